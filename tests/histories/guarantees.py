@@ -1,0 +1,30 @@
+"""Parses the table in docs/guarantees.md. The rules allow a reader only what its row says."""
+
+import re
+from pathlib import Path
+
+from tests.histories.history import Kind
+
+PAGE = Path(__file__).parents[2] / "docs" / "guarantees.md"
+WORDS = {"error", "repeats", "omits", "wrong", "stale", "waits", "blocks"}
+
+
+def _parse() -> dict[str, dict[Kind, str]]:
+    lines = (
+        re.search(r"^\| Reader \|.*?\n\n", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)[0]
+        .strip()
+        .splitlines()
+    )
+    (_, *kinds), _, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in lines)
+    return {reader: dict(zip(map(Kind, kinds), cells, strict=True)) for reader, *cells in rows}
+
+
+TABLE = _parse()
+
+
+def allowed(reader: str, kind: Kind, is_marked: bool) -> set[str]:
+    """The words in a cell. In `a / b`, the second part is for a marked topic."""
+    cell = TABLE[reader].get(kind, "ok").split("/")[-1 if is_marked else 0]
+    words = set(re.findall(r"\w+", cell)) - {"ok"}
+    assert words <= WORDS, cell
+    return words

@@ -1,0 +1,446 @@
+"""Every way to read a topic or to hold a position in it.
+
+To add one, subclass `Reader`, name its row in docs/guarantees.md, and write `read`. The tests then find it.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+import urllib.error
+import urllib.parse
+import urllib.request
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from typing import Any
+
+import numpy as np
+
+import jjq
+from jjq.server.kafka.codes import Code
+from tests.histories.clients import (
+    KEYED,
+    RAW,
+    SCHEMA,
+    SHAPES,
+    TOPIC,
+    TYPED,
+    Client,
+    Refused,
+    collect,
+    decoded,
+    row_of,
+    table_of,
+    values_of,
+)
+from tests.histories.history import Read, View
+from tests.support import readers as spark
+from tests.support.kafka import Wire, records_in
+
+READERS: dict[str, type[Reader]] = {}
+
+
+class Reader(Client):
+    guarantee: str
+    view: View
+    shapes = SHAPES
+    binds_handle = False  # see `Read`
+    keeps_offsets = False  # it marks the topic, or is a consumer
+    can_start_at_end = False
+    since: float | None = None  # when its position was current, if that was before its last read
+
+    def __init_subclass__(cls) -> None:
+        if not cls.__name__.startswith("_"):
+            READERS[cls.__name__] = cls
+
+    def __init__(self, seed: object, from_end: bool | None = None) -> None:
+        super().__init__(type(self).__name__, seed)
+        self.run = 0
+        self.start_again(from_end)
+
+    def start_again(self, from_end: bool | None = None) -> None:
+        self.run, self.failures = self.run + 1, 0
+        self.from_end = self.can_start_at_end and (self.random.random() < 0.5 if from_end is None else from_end)
+        self.position: Any = None
+        self.replica: list[dict[str, Any]] = []
+
+    @property
+    def start(self) -> str:
+        return "latest" if self.from_end else "earliest"
+
+    def read(self) -> Iterable[Any]:
+        """Returns or yields the rows that `view` asks for, and moves `position`, which is None at first."""
+        raise NotImplementedError
+
+    def step(self) -> None:
+        """Reads once. After an error it tries the same position again, which must not hide a loss, and then a new one."""
+        if self.failures > (self.position is not None):
+            self.start_again()
+        if self.position is None or self.failures or self.random.random() < 0.3:
+            self.close_handle()
+        fields = {
+            name: getattr(self, name) for name in ("view", "guarantee", "run", "from_end", "binds_handle", "since")
+        }
+        with self.recording(Read(client=self.name, name=f"at {self.position}", **fields)) as call:
+            collect(call, self.read())
+        self.failures = self.failures + 1 if call.error else 0
+
+    def apply(self, changes: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Applies a feed to the replica. If it removes a row that is not there, the replica gets that row twice."""
+        for change in changes:
+            row = decoded(change)
+            if change["_change_type"] in ("insert", "update_postimage"):
+                self.replica.append(row)
+            elif row in self.replica:
+                self.replica.remove(row)
+            else:
+                self.replica += [row, row]
+        return self.replica
+
+    def http(self, route: str, **query: Any) -> Any:
+        url = f"{self.site.http}/api/topics/{TOPIC}/{route}?{urllib.parse.urlencode(query)}"
+        try:
+            with urllib.request.urlopen(url) as response:
+                return json.load(response)
+        except urllib.error.HTTPError as error:
+            with error:
+                body = json.load(error)
+            body = body.get("error", body)
+            raise Refused(body["code"], body["message"]) from None
+
+    @property
+    def spark_columns(self) -> dict[str, str]:
+        return {} if self.site.shape == RAW else {"columns": ",".join(SCHEMA)}
+
+
+# The current table
+
+
+class Table(Reader):
+    guarantee, view = "Current table", View.TABLE
+
+    def read(self):
+        return table_of(self.topic())
+
+
+class Filtered(Table):
+    def read(self):
+        return table_of(self.topic(), where="_offset >= 0")
+
+
+class Lookup(Table):
+    shapes = (KEYED,)
+
+    def read(self):
+        return self.topic().get_many(range(100)).to_pylist()
+
+
+class Sql(Table):
+    def read(self):
+        return self.store.sql(f"SELECT * FROM {TOPIC}").to_arrow_table().to_pylist()
+
+
+class Slices(Table):
+    shapes, binds_handle = (TYPED, RAW), True
+
+    def read(self):
+        found = self.store.offsets([TOPIC]).get(TOPIC)
+        if found is None:
+            raise Refused("topic_not_found", "the offsets omit the topic")
+        planner = self.store.reader(found.id, TOPIC)
+        slices = [one for at in found.partitions for one in planner.plan(at.partition, at.start, at.end)]
+        return [row for batch in self.store.read_slices(slices) for row in batch.to_pylist()]
+
+
+class HttpTable(Table):
+    def read(self):
+        return self.http("table", max=10_000, all_records=json.dumps(self.site.shape != KEYED))["records"]
+
+
+class SparkTable(Table):
+    def read(self):
+        reader = spark.batch(self.store, latestByKey=self.site.shape == KEYED)
+        return spark.rows(reader, reader.partitions())
+
+
+# An earlier table
+
+
+class AtVersion(Reader):
+    guarantee, view, binds_handle = "Table at a version", View.PAST, True
+
+    def read(self):
+        version = self.topic().versions(1)[0].version if self.position is None else self.position
+        rows, self.position = table_of(self.topic(), version=version), version
+        return rows
+
+
+class AtTime(Reader):
+    guarantee, view, shapes = "Keyed table at a time", View.PAST, (KEYED,)
+
+    def read(self):
+        end = self.position or datetime.now(UTC)
+        rows, self.position = table_of(self.topic(), end=end), end
+        return rows
+
+
+# Change feeds
+
+
+class PointFeed(Reader):
+    guarantee, view, binds_handle = "Feed from a read point", View.REPLICA, True
+
+    def read(self):
+        topic = self.topic()
+        start, end = jjq.ReadPoint.from_json(self.position) if self.position else "earliest", jjq.ReadPoint.of(topic)
+        changes, self.position = topic.change_feed(start, end).read_all(), end.to_json()
+        return self.apply(changes.to_pylist())
+
+
+class TimeFeed(PointFeed):
+    guarantee = "Feed from a time"
+
+    def read(self):
+        end = datetime.now(UTC)
+        changes, self.position = self.topic().change_feed(self.position or "earliest", end).read_all(), end
+        return self.apply(changes.to_pylist())
+
+
+class VersionFeed(PointFeed):
+    """Continues at the version after the last that it saw, which it takes from NumPy, as a user of pandas would."""
+
+    guarantee, number = "Feed from a version", np.int64
+
+    def read(self, end="latest"):
+        start = None if self.position is None else self.number(self.position + 1)
+        changes = self.topic().change_feed(end=end, starting_version=start, metadata=["_commit_version"]).read_all()
+        self.position = max(changes["_commit_version"].to_pylist(), default=self.position)
+        return self.apply(changes.to_pylist())
+
+
+class NightlyFeed(VersionFeed):
+    """First reads up to a past time, which may be between two pushes of one version."""
+
+    number = int
+
+    def read(self):
+        if self.position is not None:
+            super().read(self.last_read + (datetime.now(UTC) - self.last_read) / 2)
+        rows, self.last_read = super().read(), datetime.now(UTC)
+        return rows
+
+
+class WholeFeed(VersionFeed):
+    since = 0.0
+
+    def read(self):
+        self.replica = []
+        return self.apply(self.topic().change_feed(starting_version=0).read_all().to_pylist())
+
+
+# Records
+
+
+class _Records(Reader):
+    view, can_start_at_end = View.RECORDS, True
+
+    @property
+    def consumer_name(self) -> str:
+        return f"{self.name}-{self.run}"
+
+
+class Offsets(_Records):
+    guarantee, binds_handle = "Plain offsets", True
+
+    def read(self):
+        topic = self.topic()
+        self.position = self.position or topic.resolve(self.start)
+        ends = topic.resolve("latest")
+        rows = topic.read(self.position, metadata=["_partition", "_offset"]).read_all().to_pylist()
+        self.position = ends | {row["_partition"]: row["_offset"] + 1 for row in rows}
+        return rows
+
+
+class Subscriber(_Records):
+    guarantee, keeps_offsets = "Subscriber", True
+
+    def read(self):
+        if self.position is None:
+            for old in self.store.subscribers():
+                self.store.delete_subscriber(old.name)
+            self.store.create_subscriber(TOPIC, self.consumer_name, start=self.start).close()
+            self.position = self.consumer_name
+        self.handle = self.handle or self.store.subscriber(self.position)
+        while True:
+            records = self.handle.poll(20, timeout=0.01)
+            self.handle.commit()
+            yield from (record.value for record in records)
+            if all(at.position == at.end for at in self.handle.lag()):
+                return
+
+
+class Channel(_Records):
+    guarantee, keeps_offsets = "Channel", True
+
+    def read(self):
+        if self.position is None:
+            for old in self.store.channels():
+                self.store.delete_channel(TOPIC, old.name)
+            self.store.channel(TOPIC, self.consumer_name, create=True, start=self.start, ack_timeout="10min").close()
+            self.position = self.consumer_name
+        self.handle = self.handle or self.store.channel(TOPIC, self.position)
+        while True:
+            deliveries = self.handle.receive(20, timeout=0.01)
+            yield from (delivery.record.value for delivery in deliveries)
+            self.handle.ack_many(deliveries)
+            counts = self.handle.counts()
+            if not (counts.depth or counts.in_flight):
+                return
+
+
+class Pipe(_Records):
+    guarantee, keeps_offsets, shapes = "Pipe", True, (RAW,)
+
+    def read(self):
+        name = self.consumer_name
+        if self.position is None:
+            for old in self.store.pipes():
+                self.store.delete_pipe(old.name)
+            self.store.create_topic(name, schema=SCHEMA)
+            self.store.create_pipe(TOPIC, name, start=self.start)
+            self.position, self.copied = name, Counter()
+        self.store.resume_pipe(name)
+        while (pipes := self.store.run_pipes([name])) and pipes[0].state == "delayed":
+            time.sleep(0.05)
+        if not pipes or pipes[0].state == "stopped":
+            raise Refused("data_loss", str(pipes))
+        self.store.pause_pipe(name)  # or the broker would never let it fall behind
+        before, self.copied = self.copied, Counter(map(row_of, table_of(self.store.topic(name))))
+        return map(values_of, (self.copied - before).elements())
+
+
+class HttpCursor(_Records):
+    guarantee = "HTTP cursor"
+
+    def read(self):
+        while True:
+            page = self.http("records", start=self.position or self.start, max=20)
+            self.position = page["next"]
+            yield from page["records"]
+            if not page["records"]:
+                return
+
+
+class Kafka(_Records):
+    """Saves its own offsets, as Spark and Flink do. If it starts at the end, its first run only lists that."""
+
+    guarantee, keeps_offsets = "Kafka, without a group", True
+
+    def read(self):
+        self.handle = self.handle or Wire(self.site.kafka_port)
+        if self.position is None:
+            self.position = {p: self.list_offset(p, self.from_end) for p in self.partitions()}
+            if self.from_end:
+                return
+        yield from self.fetch()
+
+    def checked(self, reply: Any) -> Any:
+        if reply.error_code:
+            name = Code(reply.error_code).name.lower()
+            raise Refused("topic_not_found" if name == "unknown_topic_or_partition" else name, str(reply))
+        return reply
+
+    def partitions(self) -> range:
+        reply = self.handle.call("Metadata", topics=[{"name": TOPIC}], allow_auto_topic_creation=False)
+        return range(len(self.checked(reply.topics[0]).partitions))
+
+    def list_offset(self, partition: int, is_end: bool) -> int:
+        asked = [{"name": TOPIC, "partitions": [{"partition_index": partition, "timestamp": -1 if is_end else -2}]}]
+        return self.checked(self.handle.call("ListOffsets", topics=asked).topics[0].partitions[0]).offset
+
+    def fetch(self) -> Iterator[bytes]:
+        self.position = {
+            p: self.position[p] if p in self.position else self.list_offset(p, False) for p in self.partitions()
+        }
+        for partition in self.position:
+            end = self.list_offset(partition, True)
+            while True:
+                reply = self.checked(self.handle.fetch(TOPIC, self.position[partition], partition))
+                for record in records_in(reply.records or b""):
+                    if record.offset >= self.position[partition]:
+                        self.position[partition] = record.offset + 1
+                        yield record.value
+                if reply.records:  # a batch without records moves a client too
+                    self.position[partition] = max(self.position[partition], _end_of(bytes(reply.records)))
+                elif reply.log_start_offset >= end or self.position[partition] >= min(
+                    end, self.list_offset(partition, True)
+                ):
+                    break
+
+
+def _end_of(batches: bytes) -> int:
+    """The offset after the last of some Kafka batches."""
+    while rest := batches[12 + int.from_bytes(batches[8:12]) :]:
+        batches = rest
+    return int.from_bytes(batches[:8]) + int.from_bytes(batches[23:27]) + 1
+
+
+class KafkaGroup(Kafka):
+    guarantee = "Kafka, with a group"
+
+    def read(self):
+        self.handle = self.handle or Wire(self.site.kafka_port)
+        group = self.consumer_name
+        if self.position is None:
+            for old in self.store.groups():
+                self.store.delete_group(old.name)
+            self.store.reset_group(group, self.start, topic=TOPIC, create=True)
+        asked = [{"name": TOPIC, "partition_indexes": list(self.partitions())}]
+        saved = self.checked(self.handle.call("OffsetFetch", 7, group_id=group, topics=asked)).topics[0].partitions
+        self.position = {at.partition_index: at.committed_offset for at in saved if at.committed_offset >= 0}
+        if not self.position:
+            raise Refused("group_not_found", "the group has no offsets")
+        values = list(self.fetch())
+        offsets = [{"partition_index": p, "committed_offset": offset} for p, offset in self.position.items()]
+        fields = {"group_id": group, "member_id": "", "generation_id_or_member_epoch": -1}
+        reply = self.handle.call("OffsetCommit", 8, **fields, topics=[{"name": TOPIC, "partitions": offsets}])
+        for partition in reply.topics[0].partitions:
+            self.checked(partition)
+        return values
+
+
+class SparkStream(_Records):
+    """Calls the source as Spark does. Its position is the checkpoint, and a new handle is a restarted query."""
+
+    guarantee, options = "Spark stream", ()
+
+    def read(self):
+        if self.handle is None:
+            create = self.random.choice([spark.stream, spark.adapter_stream])
+            options = dict.fromkeys(self.options, True) | self.spark_columns
+            self.handle = create(self.store, startingOffsets=self.start, maxOffsetsPerTrigger=30, **options)
+        self.position = self.position or spark.json_round_trip(self.handle.initialOffset())
+        while True:
+            end, rows = spark.advance(self.handle, self.position)
+            if end == self.position:
+                return
+            self.position = end
+            yield from rows
+
+    def close_handle(self):
+        handle, self.handle = self.handle, None
+        if handle is not None:
+            handle.stop()
+
+
+class SparkSkippingStream(SparkStream):
+    guarantee, options, shapes = "Spark stream with `skipChangeCommits`", ("skipChangeCommits",), (TYPED, RAW)
+    keeps_offsets = True
+
+
+class SparkFeed(SparkStream):
+    guarantee, options, view, can_start_at_end = "Spark stream of a feed", ("readChangeFeed",), View.REPLICA, False
+
+    def read(self):
+        return self.apply(super().read())

@@ -1,0 +1,64 @@
+"""The rules reject each kind of wrong history, and accept its right neighbour."""
+
+import pytest
+
+from tests.histories.history import Effect, History, Kind, Read, Row, View, Write
+from tests.histories.rules import violations
+
+A, B, C = (Row(n, n) for n in range(3))
+READERS = {
+    "table": (View.TABLE, "Current table"),
+    "past": (View.PAST, "Table at a version"),
+    "feed": (View.REPLICA, "Feed from a read point"),
+    "kafka": (View.RECORDS, "Kafka, without a group"),
+    "subscriber": (View.RECORDS, "Subscriber"),
+}
+
+
+def write(began, *rows, kind=Kind.COMMIT, removes=(), takes=0.5, **fields):
+    effects = [Effect(frozenset(rows), frozenset(removes))]
+    return Write(client="w", name="", began=began, ended=began + takes, kind=kind, effects=effects, **fields)
+
+
+def read(reader, began, *rows, takes=0.5, **fields):
+    view, row = READERS[reader]
+    return Read(
+        client=reader, name="", began=began, ended=began + takes, view=view, guarantee=row, rows=list(rows), **fields
+    )
+
+
+def delete(began, row, **fields):
+    return write(began, kind=Kind.CORRECT, removes=[row], **fields)
+
+
+# The broken rule, the common calls, and a wrong and a right last call.
+CASES = {
+    "half a commit": (1, [write(1, A, B)], read("table", 1, A), read("table", 1)),
+    "lost write": (1, [write(1, A)], read("table", 2), read("table", 2, A)),
+    "row twice": (1, [write(1, A)], read("table", 2, A, A), read("table", 2, A)),
+    "writes out of order": (1, [write(1, A), read("table", 0, B, takes=9)], write(2, B), write(1.2, B)),
+    "changed past": (1, [write(1, A), read("past", 1)], read("past", 2, A), read("past", 2)),
+    "unwritten record": (1, [read("kafka", 1, A)], write(2, A), write(1, A)),
+    "redacted value": (
+        1, [write(1, A), write(2, kind=Kind.REDACT, redacted=frozenset([A]))],
+        read("table", 3, A), read("table", 3, A, erased={A}),
+    ),
+    "skipped record": (2, [read("kafka", 0), write(1, A, B, C), delete(2, A)], read("kafka", 3, C), read("kafka", 3, B, C)),
+    "repeated record": (2, [write(0, A, B), read("kafka", 1, A, B), read("kafka", 3, A)], write(2), delete(2, B)),
+    "missed delete": (
+        3, [write(0, A), read("feed", 1, A), delete(2, A)], read("feed", 3, A), read("feed", 3, error="data_loss"),
+    ),
+    "loss without a cause": (4, [read("feed", 1), read("feed", 3, error="data_loss")], delete(0, A), delete(2, A)),
+    "crash": (4, [read("feed", 0), delete(1, A)], read("feed", 2, error="exception"), read("feed", 2, error="data_loss")),
+    "needless conflict": (4, [delete(1, A, error="commit_conflict")], delete(1, B), write(1, kind=Kind.TRIM)),
+    "needless block": (
+        4, [write(1, A), delete(3, A, error="topic_in_use")], read("subscriber", 2, A), read("subscriber", 0),
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_only_the_wrong_history_breaks_its_rule(case):
+    rule, calls, wrong, right = CASES[case]
+    assert [finding.rule for finding in violations(History([*calls, wrong]))] == [rule]
+    assert violations(History([*calls, right])) == []

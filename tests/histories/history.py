@@ -116,6 +116,7 @@ class Read(Call):
     run: int = 0  # a new run has a new position
     from_end: bool = False
     binds_handle: bool = False  # it makes calls that a handle refuses once its topic is corrected
+    keeps_offsets: bool = False  # it marks the topic, or is a consumer
     rows: list[Row] = field(default_factory=list)
     erased: set[Row] = field(default_factory=set)  # those that it saw redacted
 

@@ -308,7 +308,12 @@ def restore(w: Writer) -> None:
     (arguments, rows, since), w.bookmark = w.bookmark, None
     kind = Kind.REPLACE if w.has_run(since, Kind.REPLACE) else w.unless_keyed(Kind.REPLACE)
     with w.write(kind, Effect(rows, clears=True), restores=True, since=since):
-        w.store.restore_topic(TOPIC, **arguments)
+        try:
+            w.store.restore_topic(TOPIC, **arguments)
+        except jjq.InvalidArgument as error:  # a push's own time is refused, and the error names the one that undoes it
+            if w.running != "undo_push" or "before" not in error.details:
+                raise
+            w.store.restore_topic(TOPIC, error.details["before"])
 
 
 @operation(OWNER)

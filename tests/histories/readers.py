@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
 
 import jjq
 from jjq.server.kafka.codes import Code
@@ -45,8 +46,7 @@ class Reader(Client):
     guarantee: str
     view: View
     shapes = SHAPES
-    binds_handle = False  # see `Read`
-    keeps_offsets = False  # it marks the topic, or is a consumer
+    binds_handle = keeps_offsets = False  # see `Read`
     can_start_at_end = False
     since: float | None = None  # when its position was current, if that was before its last read
 
@@ -80,7 +80,8 @@ class Reader(Client):
         if self.position is None or self.failures or self.random.random() < 0.3:
             self.close_handle()
         fields = {
-            name: getattr(self, name) for name in ("view", "guarantee", "run", "from_end", "binds_handle", "since")
+            name: getattr(self, name)
+            for name in ("view", "guarantee", "run", "from_end", "binds_handle", "keeps_offsets", "since")
         }
         with self.recording(Read(client=self.name, name=f"at {self.position}", **fields)) as call:
             collect(call, self.read())
@@ -226,7 +227,11 @@ class NightlyFeed(VersionFeed):
 
     def read(self):
         if self.position is not None:
-            super().read(self.last_read + (datetime.now(UTC) - self.last_read) / 2)
+            try:
+                super().read(self.last_read + (datetime.now(UTC) - self.last_read) / 2)
+            except jjq.InvalidArgument as error:
+                if "version" not in error.details:  # another client may have recorded a version around that time
+                    raise
         rows, self.last_read = super().read(), datetime.now(UTC)
         return rows
 
@@ -237,6 +242,19 @@ class WholeFeed(VersionFeed):
     def read(self):
         self.replica = []
         return self.apply(self.topic().change_feed(starting_version=0).read_all().to_pylist())
+
+
+class DeltaExport(Reader):
+    guarantee, view = "Delta export", View.REPLICA
+
+    def read(self):
+        import deltalake  # slow, and few histories need it
+
+        self.position = str(self.site.folder / f"{self.name}-{self.run}")
+        self.store.export_delta(
+            TOPIC, self.position, partition_by="day" if self.run % 2 and self.site.shape != RAW else None
+        )
+        return pa.table(deltalake.DeltaTable(self.position).scan()).to_pylist()
 
 
 # Records

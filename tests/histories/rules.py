@@ -111,7 +111,7 @@ class _Judge:
         seen: Counter[Row] = Counter()
         waived: set[Row] = set()
         for read in run:
-            held = {View.PAST: first, View.REPLICA: last, View.RECORDS: last or run[0]}.get(read.view) or read
+            held = {View.PAST: first, View.REPLICA: last or run[0], View.RECORDS: last or run[0]}.get(read.view) or read
             passed = self.between(held.began if read.since is None else read.since, read.ended)
             if read.view is View.RECORDS:
                 yield from self.check_delivered(read, passed, seen)
@@ -222,7 +222,7 @@ class _Judge:
         if write.restores and write.error in {"data_loss", "invalid_argument"}:
             return any(other.kind in LOSSES for other in passed) or self.may_lack_replaced_topic(write, passed)
         if write.error == "commit_conflict" and write.kind is Kind.REPLACE:
-            return bool(during - {Kind.UPKEEP})
+            return bool(during - {Kind.UPKEEP}) or self.may_get_mark(write)
         if write.error == "commit_conflict":  # no two clients correct the same rows
             return write.kind in {Kind.CORRECT, Kind.EDIT} and bool(during & DISTURBS_CORRECTIONS)
         if write.error in NO_TOPIC:
@@ -233,6 +233,10 @@ class _Judge:
                 or (write.kind is Kind.EMPTY and Kind.CORRECT in during)
             )
         return write.error in {"schema_mismatch", "staged_file_missing"} and Kind.REPLACE in during
+
+    def may_get_mark(self, write: Write) -> bool:
+        marking = (read for read in self.reads if read.keeps_offsets)
+        return not self.is_marked and any(read.overlaps(write.began, write.ended) for read in marking)
 
     def is_blocked(self, write: Write) -> bool:
         """Whether a consumer exists that blocks the write, or that may not have read a row that it removes."""

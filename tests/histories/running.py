@@ -105,7 +105,7 @@ class Mix:
     readers: list[str]
     rounds: int = 2
     steps: int = 10
-    pause_s: float = 0.05  # the mean time between a reader's calls
+    rest: float = 4  # a reader's mean pause, as a multiple of its last call's duration
 
     @classmethod
     def draw(cls, site: Site, seed: object, **settings: Any) -> Mix:
@@ -206,7 +206,7 @@ def _write(writer: Writer, mix: Mix, finished: Path) -> None:
     try:
         for _ in range(mix.steps):
             writer.step()
-            time.sleep(writer.random.uniform(0, mix.pause_s / 2))
+            time.sleep(writer.random.uniform(0, 0.005 * mix.rest))
     finally:
         (finished / writer.name).touch()
 
@@ -217,6 +217,7 @@ def _repeat(client: Reader | Writer, mix: Mix, finished: Path) -> None:
     while len(list(finished.iterdir())) < WRITERS:
         if is_reader and client.random.random() < 0.05:
             client.start_again()
+        began = time.monotonic()
         client.step()
-        time.sleep(client.random.expovariate(1) * (mix.pause_s if is_reader else 0.1))
+        time.sleep(min(client.random.expovariate(1) * (time.monotonic() - began) * (mix.rest if is_reader else 3), 0.5))
     client.step()

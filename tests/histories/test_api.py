@@ -17,7 +17,7 @@ LEFT_OUT = {
         Store.await_records""",
     "it is another form of a call that the histories make": """
         Topic.apush Topic.apush_many Topic.get Topic.offset_for_timestamp Topic.plan Topic.records Topic.scan_polars
-        Topic.to_pandas""",
+        Topic.to_pandas Store.follow_delta""",
     "it never says that it has reached the end, so only a timeout could tell a missing record from a late one": """
         Store.follow Store.pubsub""",
     "it belongs to pub/sub": """

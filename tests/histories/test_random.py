@@ -59,8 +59,8 @@ RACES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("race", RACES)
 @pytest.mark.parametrize("backend", [pytest.param("directory", marks=pytest.mark.core), "postgres"])
-def test_readers_that_never_pause_keep_the_rules(processes, sites, backend, race):
+def test_readers_that_hardly_pause_keep_the_rules(processes, sites, backend, race):
     partitions, operations, readers = RACES[race]
     site = sites(backend, shape=TYPED, partitions=partitions, is_marked=True)
     steps = by_tier(fast=6, default=10, full=30)
-    check(processes, site, Mix(0, [*operations, "maintain"], readers, rounds=1, steps=steps, pause_s=0.002))
+    check(processes, site, Mix(0, [*operations, "maintain"], readers, rounds=1, steps=steps, rest=0.2))

@@ -17,6 +17,8 @@ ALL = ReadAllAvailable()
 
 
 def location_option(store: jjq.Store) -> dict[str, str]:
+    if store.location.startswith("jjq://"):
+        return {"broker": store.location}
     return {"url" if "://" in store.location else "path": store.location}
 
 

@@ -273,3 +273,11 @@ def test_joins_are_planned_with_the_sizes_of_the_topics(store, orders):
     store.create_topic("log", schema={"id": int}, sync="none").push_table(pa.table({"id": range(789)}))
     plan = store.sql("SELECT total FROM sales.orders JOIN log USING (id)").explain()
     assert {"789", "5"} <= set(re.findall(r"~(\d+) rows", plan))
+
+
+def test_a_relation_keeps_its_rows_after_a_correction_that_keeps_the_offsets(store):
+    store.create_topic("days", schema={"day": int, "run": int}).push_many([{"day": day, "run": 1} for day in (1, 2)])
+    store.create_subscriber("days", "keeps-offsets", start="latest").close()
+    relation = store.sql("SELECT day, run FROM days ORDER BY day")
+    store.overwrite_topic("days", [{"day": 1, "run": 2}], "day = 1")
+    assert relation.fetchall() == [(1, 1), (2, 1)]

@@ -268,3 +268,18 @@ def test_a_snapshot_with_later_producer_timestamps_is_not_used(store):
     assert store.maintain().snapshots == 1
     topic.push({"id": "a", "n": 20}, timestamp=day + timedelta(20))
     assert [topic.table(day + timedelta(n))["n"].to_pylist() for n in (5, 10, 30)] == [[3, 1], [3, 8], [8, 20]]
+
+
+def test_maintenance_does_not_plan_a_snapshot_with_the_offsets_of_a_replacement(store, monkeypatch):
+    change(create(store), 10)
+    draft, due_caches = store.draft_topic("t", mode="overwrite"), building.Snapshots.due_caches
+    change(draft, 100)
+    drafts = [draft]
+
+    def swap_first(self, topics):
+        if drafts:
+            store.swap_topic(drafts.pop())
+        return due_caches(self, topics)
+
+    monkeypatch.setattr(building.Snapshots, "due_caches", swap_first)
+    assert (store.maintain().errors, drafts) == ([], [])

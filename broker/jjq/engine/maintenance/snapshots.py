@@ -20,7 +20,7 @@ from jjq.engine.snapshots.locator import Locator, Plan
 from jjq.engine.topic_log import open_topic
 from jjq.errors import DamagedSegment, DataLoss, JjqError
 from jjq.format.codec import NO_TS
-from jjq.model import PartitionOffsets, Slice, TablePart, TableSnapshot, TopicRow
+from jjq.model import Slice, TablePart, TableSnapshot, TopicOffsets, TopicRow
 from jjq.scans import history, latest
 from jjq.storage.context import Context
 from jjq.storage.snapshot_writer import STORED_METADATA, discard, write
@@ -98,7 +98,9 @@ class Snapshots:
         newest = {(each.topic_id, each.partition): each for each in self._catalog.snapshots.current(None)}
         for name, offsets in self._offsets(list(tables)):
             topic, parts = tables[name], []
-            for each in offsets:
+            if offsets.id != topic.id:
+                continue  # it was replaced since it was listed
+            for each in offsets.partitions:
                 known, start = newest.get((topic.id, each.partition)), history.emptied_at(topic, each.partition)
                 if known is None and each.start != start:
                     continue  # records have expired
@@ -108,14 +110,14 @@ class Snapshots:
             if parts:
                 yield topic, parts
 
-    def _offsets(self, names: list[str]) -> Iterator[tuple[str, Sequence[PartitionOffsets]]]:
+    def _offsets(self, names: list[str]) -> Iterator[tuple[str, TopicOffsets]]:
         try:
             found = self._context.storage.topics.offsets(names, None)
         except DamagedSegment:  # readers report it, and the other topics go on
             for name in names if len(names) > 1 else ():
                 yield from self._offsets([name])
         else:
-            yield from ((name, each.partitions) for name, each in found.items())
+            yield from found.items()
 
     def build_caches(self, topic: TopicRow, parts: Sequence[TablePart]) -> None:
         with contextlib.suppress(DataLoss):  # the topic was emptied, or lost its end, since the parts were chosen

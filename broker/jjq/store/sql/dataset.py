@@ -29,7 +29,7 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
 
     def __init__(self, topic: Topic, point: ReadPoint, *, current: bool, on_data_loss: str) -> None:
         self._name, self._topic, self._point, self._current = topic.name, topic.pinned(), point, current
-        self._by_name = topic
+        self._by_name = topic._fixed()  # a corrected topic has other rows before the point's ends
         self._is_counted = not current and on_data_loss == "error"  # then offsets alone give the row count
         self._read = functools.partial(
             self._read_even_if_replaced,

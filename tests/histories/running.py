@@ -111,9 +111,9 @@ class Mix:
     def draw(cls, site: Site, seed: object, **settings: Any) -> Mix:
         """Draws a few of each. With all of them, consumers would block most changes, and every error would have a cause."""
         draw = random.Random(f"{seed} mix")
-        shares = {WRITER: 0.6, OWNER: 0.25, MAINTAINER: 0.7, OFFLINE: 0.7}
+        shares = {WRITER: draw.choice([0.2, 0.6]), OWNER: 0.25, MAINTAINER: 0.7, OFFLINE: 0.7}
         operations = {name for name, kind in OPERATIONS.items() if draw.random() < shares[kind.role]}
-        operations |= {"push_atomically", "maintain", "repair"}
+        operations |= {"push_many", "maintain", "repair", draw.choice(["push_atomically", "load_day", "delete_day"])}
         if operations & {"bookmark", "restore"}:
             operations |= {"bookmark", "restore"}
         readers = [name for name, kind in READERS.items() if site.shape in kind.shapes]
@@ -122,8 +122,8 @@ class Mix:
         count = draw.choice([0, 0, 2])
         return cls(seed, sorted(operations), draw.sample(consumers, count) + draw.sample(others, 6 - count), **settings)
 
-    def of(self, *roles: str) -> list[str]:
-        return [name for name in self.operations if OPERATIONS[name].role in roles]
+    def of(self, role: str) -> list[str]:
+        return [name for name in self.operations if OPERATIONS[name].role == role]
 
 
 class Processes:
@@ -159,7 +159,7 @@ class Processes:
 
     def run(self, site: Site, mix: Mix) -> History:
         groups: list[list[Any]] = [
-            [Writer(n, mix.seed, mix.of(WRITER) if n else mix.of(WRITER, OWNER))] for n in range(WRITERS)
+            [Writer(n, mix.seed, mix.of(WRITER) if n else mix.of(WRITER) + 3 * mix.of(OWNER))] for n in range(WRITERS)
         ]
         groups[-1].append(Writer(WRITERS, mix.seed, mix.of(MAINTAINER)))
         readers = [READERS[name](f"{mix.seed} {number}") for number, name in enumerate(mix.readers)]

@@ -28,6 +28,7 @@ _ADAPTER_SETTING = "spark.jjq.formatAdapter"
 # credentials have another prefix, whose word "secret" makes Spark redact them everywhere else.
 _SECRET_PREFIX, _SECRET_OPTIONS = "jjq.secret", ("token", "url", "data")
 _INTERPRETER_SETTING = "jjq.interpreter"  # see Interpreter.java
+_CREDENTIAL_VARIABLES = ("JJQ_TOKEN", "JJQ_TLS_CA", "JJQ_CLIENT_CERT", "JJQ_CLIENT_KEY")  # of BROKER_OPTIONS
 _MUTABLE_LOADER = "org.apache.spark.util.MutableURLClassLoader"
 
 
@@ -84,13 +85,16 @@ def _register_locally(spark: SparkSession) -> None:
 
 @contextlib.contextmanager
 def _using_task_python(spark: SparkSession) -> Iterator[SparkContext]:
+    """Also passes on this process's current credentials, because the JVM has only the variables of its start."""
     context = spark.sparkContext
+    configured = context.pythonExec, context.environment
+    credentials = {name: os.environ[name] for name in _CREDENTIAL_VARIABLES if name in os.environ}
     with _activated(spark):
-        configured, context.pythonExec = context.pythonExec, _task_python(spark)
+        context.pythonExec, context.environment = _task_python(spark), credentials | context.environment
         try:
             yield context
         finally:
-            context.pythonExec = configured
+            context.pythonExec, context.environment = configured
 
 
 def _configure(function: Any, context: SparkContext) -> None:
@@ -215,8 +219,7 @@ def _add_jar(spark: SparkSession) -> bool:
         from jjq import InvalidArgument
 
         raise InvalidArgument(OLD_JAR)  # its classes would be mixed with the new ones
-    system = jvm.java.lang.System
-    jar = cached_jar(spark.version, system.getProperty("java.home"), system.getProperty("java.class.path"))
+    jar = cached_jar(spark.version, spark.sparkContext._gateway)
     while loader is not None and is_instance_of(spark.sparkContext._gateway, loader, "java.net.URLClassLoader"):
         loader, outermost = loader.getParent(), loader
     if outermost is not None and is_instance_of(spark.sparkContext._gateway, outermost, _MUTABLE_LOADER):

@@ -1,15 +1,15 @@
-"""Store access. Stores are cached per process, as Spark reuses workers and opening costs more than a small task."""
+"""Access to stores and their topics, through the cache of this process."""
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import gc
+import logging
 import os
 import re
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -38,21 +38,21 @@ from jjq.integration import (
     topic_to_read_at,
     version_of,
 )
+from pyspark_jjq import store_cache
 from pyspark_jjq.options.boundaries import Instant
-from pyspark_jjq.options.parse import Access, BrokerUrl, SharedUrl
+from pyspark_jjq.options.parse import BrokerUrl, SharedUrl
 from pyspark_jjq.options.selection import Selection
 
 Result = TypeVar("Result")
 
-_Key = tuple[int, str | tuple[str, Access]]
-_opened: dict[_Key, tuple[object, Store]] = {}
-_polled_ids: dict[object, set[str]] = {}  # by a shared store's URL and a selection, the topics of its last poll
+log = logging.getLogger("jjq.spark")
 
 # Spark does not retry a source's driver-side calls, so a transient disk error would end the query.
 ATTEMPTS = 5
 FIRST_PAUSE_S = 0.05
 
 _ADDRESS = r"([\w.-]+|\[[\da-fA-F:.]+\]):[1-9]\d{2,4}"  # a shorter number is more likely part of a time or a name
+_ARTIFACTS = re.compile(r"/jjq-artifacts-[\da-f-]{36}(/|$)")  # see Host.java
 _ADDRESSES = re.compile(rf"{_ADDRESS}(, *{_ADDRESS})*")
 
 
@@ -65,48 +65,37 @@ def open_store(path: str, *, create: bool = False) -> Store:
         return _connect(path)
     if isinstance(path, SharedUrl):
         return _open_shared(path, create)
-    # A forked child must not use its parent's handles, and a recreated directory is a different store.
-    key = (os.getpid(), os.path.abspath(path))
-    identity = store_identity(path)
-    known = _opened.get(key)
-    if known is not None and known[0] == identity and identity is not None:
-        return known[1]
-    if (advice := _address_advice(path)) is not None:
+    key, identity = os.path.abspath(path), store_identity(path)  # a recreated directory is a different store
+    known = store_cache.find(key)
+    if known is not None and known.identity == identity and identity is not None:
+        return known.store
+    if (advice := _path_advice(path)) is not None:
         raise InvalidArgument(advice, option="path") if create else StoreNotFound(advice)
     # Driver-side processes live as long as the query, so they run maintenance. Tasks do not.
     store = jjq.open(path, create=create, maintenance=TaskContext.get() is None)
     maintain_while_present(store)  # Spark's workers outlive a temporary store
     if known is not None:
-        _discard(key, known[1])
+        store_cache.retire(key, known, close=True)
     return _keep(key, store_identity(path), store)
 
 
-def _keep(key: _Key, identity: object, store: Store) -> Store:
-    """Cache a store and return it. If another thread has opened it meanwhile, return that thread's instead."""
-    kept = _opened.setdefault(key, (identity, store))[1]
-    if kept is not store:
-        store.close()
+def _keep(key: Hashable, identity: object, store: Store) -> Store:
+    kept = store_cache.add(key, identity, store)
     freeze_gc.cache_clear()  # opening a store imports its backend
     freeze_gc()
     return kept
 
 
-def _discard(key: _Key, store: Store) -> None:
-    """Close a store that was removed or replaced."""
-    if _opened.get(key, (None, None))[1] is store:
-        _opened.pop(key, None)
-    with contextlib.suppress(JjqError, OSError):  # its files may be gone
-        store.close()
-
-
 def check_new_store(path: str) -> None:
     """Raise InvalidArgument if a write must not create a store here."""
-    if not isinstance(path, BrokerUrl | SharedUrl) and (advice := _address_advice(path)) is not None:
+    if not isinstance(path, BrokerUrl | SharedUrl) and (advice := _path_advice(path)) is not None:
         raise InvalidArgument(advice, option="path")
 
 
-def _address_advice(path: str) -> str | None:
-    """Explain the mistake if a missing directory is named like Kafka's bootstrap servers, or else return None."""
+def _path_advice(path: str) -> str | None:
+    """Explain the mistake if a missing directory would be temporary, or is named like Kafka's bootstrap servers."""
+    if _ARTIFACTS.search(os.path.abspath(path)) and store_identity(path) is None:
+        return f"the path {path!r} is among the session's artifacts, which are temporary; use an absolute path"
     directory, name = os.path.split(os.path.abspath(path))  # a catalog's path is already absolute
     if not _ADDRESSES.fullmatch(name) or directory != os.getcwd() or os.path.exists(path):
         return None
@@ -162,21 +151,21 @@ def not_visible_error(path: str) -> StoreNotFound:
 
 def polled_store(path: str) -> Store:
     """Like `open_store`, without the round trip that checks whether a shared store was replaced."""
-    known = _opened.get((os.getpid(), path.full)) if isinstance(path, SharedUrl) else None
-    return open_store(path) if known is None else known[1]
+    known = store_cache.find(path.full) if isinstance(path, SharedUrl) else None
+    return open_store(path) if known is None else known.store
 
 
 def _open_shared(url: SharedUrl, create: bool) -> Store:
-    key = (os.getpid(), url.full)
-    if (known := _opened.get(key)) is not None:
-        store = known[1]
+    key = url.full
+    if (known := store_cache.find(key)) is not None:
+        store = known.store
         try:
             store.engine.probe()
             return store
         except JjqError as error:
             if error.retryable:  # the store's calls wait for the server
                 return store
-            _discard(key, store)
+            store_cache.retire(key, known, close=True)
     # A worker needs the database only for moments, so it gives up its one connection when that is idle.
     in_task = TaskContext.get() is not None
     limits = f"{'&' if '?' in url.full else '?'}pool_size=1&idle_s=1" if in_task else ""
@@ -187,9 +176,12 @@ def _open_shared(url: SharedUrl, create: bool) -> Store:
 def _connect(broker: BrokerUrl) -> Store:
     # Credentials are part of the key, so that one token never uses another's connection.
     access = broker.access
-    key = (os.getpid(), (str(broker), access))
-    known = _opened.get(key)
-    if known is None:
+    key = (str(broker), access)
+    files = tuple(_file_version(path) for path in (access.tls_ca, access.tls_cert, access.tls_key) if path)
+    known = store_cache.find(key)
+    if known is not None and known.identity == files:
+        return known.store
+    try:
         store = jjq.connect(
             broker,
             token=access.token,
@@ -198,12 +190,31 @@ def _connect(broker: BrokerUrl) -> Store:
             tls_key=access.tls_key,
             retry_s=access.retry_s,
         )
-        if access.direct_cold_reads:
-            store.see_cold_store()
-        if access.files is not None:
-            store.see_files(access.files)
-        return _keep(key, None, store)
-    return known[1]
+    except JjqError:
+        if known is None:
+            raise
+        _warn_of_unusable_files(str(broker), files)  # a renewal changes several files and the broker, one at a time
+        return known.store
+    if access.direct_cold_reads:
+        store.see_cold_store()
+    if access.files is not None:
+        store.see_files(access.files)
+    if known is not None:
+        store_cache.retire(key, known, close=False)
+    return _keep(key, files, store)
+
+
+def _file_version(path: str) -> tuple[int, int, int] | None:
+    try:
+        found = os.stat(path)
+    except (OSError, ValueError):  # connecting reports it
+        return None
+    return found.st_ino, found.st_size, found.st_mtime_ns
+
+
+@functools.lru_cache(16)
+def _warn_of_unusable_files(broker: str, files: Hashable) -> None:
+    log.warning("cannot connect to %s with the changed TLS files; using the earlier connection until they work", broker)
 
 
 def open_topics(path: str, selection: Selection) -> list[Topic]:
@@ -272,17 +283,18 @@ def _offsets(path: str, selection: Selection) -> tuple[Store, dict[str, TopicOff
         store = open_store(path)
         return store, read(store)
     # A shared store that still has the topics of the last poll cannot have been replaced.
-    polled, key = polled_store(path), (path.full, selection.names, selection.pattern)
+    polled, key = polled_store(path), (selection.names, selection.pattern)
+    polled_ids = known.polled_ids if (known := store_cache.find(path.full)) else {}
     try:
         offsets = read(polled)
-        if _polled_ids.get(key, set()) >= (ids := {each.id for each in offsets.values()}):
+        if polled_ids.get(key, set()) >= (ids := {each.id for each in offsets.values()}):
             return polled, offsets
     except JjqError:
         if (store := open_store(path)) is polled:
             raise
         return store, read(store)
     store = open_store(path)
-    _polled_ids[key] = ids
+    polled_ids[key] = ids
     return store, offsets if store is polled else read(store)
 
 

@@ -60,6 +60,12 @@ def test_tasks_run_in_the_shipped_environment(version: str) -> None:
     assert "2 passed" in python("-m", "pytest", *options, "tests/spark/test_archives.py", path=(pyspark(version),))
 
 
+@pytest.mark.parametrize("version", ["4.0.0", "4.2.0"])
+def test_the_driver_compiles_the_adapter(version: str) -> None:
+    options = ["-q", "--all", "--tb=short", "-Wignore", "--noconftest"]
+    assert "1 passed" in python("-m", "pytest", *options, "tests/spark/test_first_job.py", path=(pyspark(version),))
+
+
 def test_what_the_adapter_adds_to_the_format_on_the_oldest_spark() -> None:
     options = ["-qs", "--all", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
     files = [f"tests/spark/test_format_{name}.py" for name in ("adapter", "programs")]

@@ -69,9 +69,10 @@ def test_a_jar_is_reused_only_if_it_is_intact_private_and_for_this_spark(tmp_pat
 
 
 @pytest.mark.exhaustive
-def test_a_class_path_may_be_longer_than_a_command_line(tmp_path):
+def test_a_class_path_may_be_longer_than_a_command_line(tmp_path, monkeypatch):
     folder = tmp_path / ('a "b" \\ #' + "c" * 200)
-    folder.mkdir()
-    jars = [*Path(pyspark.__file__).with_name("jars").glob("*.jar"), *[folder] * 600]
-    jar.write_jar(folder / "a.jar", class_path=os.pathsep.join(map(str, jars)))
+    (home := folder / ("d" * 250) / ("e" * 250)).mkdir(parents=True)
+    (home / "jars").symlink_to(Path(pyspark.__file__).with_name("jars"))
+    monkeypatch.setenv("SPARK_HOME", str(home))
+    jar.write_jar(folder / "a.jar")
     assert zipfile.is_zipfile(folder / "a.jar")

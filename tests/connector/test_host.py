@@ -22,6 +22,7 @@ from pyspark_jjq import DefaultSource, adapter
 from pyspark_jjq.errors import OLD_JAR
 from pyspark_jjq.host.link import Link, LinkClosedError
 from pyspark_jjq.host.processes import READY
+from pyspark_jjq.store_cache import MAX_UNUSED
 from tests.support.cluster import wait_until
 from tests.support.host_processes import DRIVER, TASK, descendants, is_running
 from tests.support.readers import location_option
@@ -89,6 +90,8 @@ def read(host, driver, store):
     _, [reader] = driver.call("scan", **request)
     _, [planned] = driver.call("tasks", reader)
     task = host.link("task")
+    task.call("read", reader, planned, columnar=True)
+    assert task.call("stop") == ({"result": None}, [])
     _, [rows] = task.call("read", reader, planned, columnar=True)
     assert task.call("next") == ({"result": None}, [])
     return pa.ipc.read_record_batch(pa.py_buffer(rows), ROWS.schema)
@@ -147,6 +150,25 @@ def test_a_stuck_call_holds_up_no_other_and_ends_with_the_last_link(store, stack
         other.close()
         wait_until(lambda: not host.children(DRIVER))
     assert topic.read().read_all()["n"].to_pylist() == [0]
+
+
+@pytest.mark.slow
+def test_the_drivers_child_closes_old_stores_except_that_of_a_stream(stack, tmp_path):
+    host, paths = Host(stack), [tmp_path / str(n) for n in range(MAX_UNUSED + 2)]
+    stream, driver = host.link("driver"), host.link("driver")
+    for path in paths:
+        with jjq.open(path, maintenance=False) as store:
+            store.create_topic("t", schema=ROWS.schema)
+        link, operation = (stream, "stream") if path == paths[0] else (driver, "schema")
+        assert "result" in link.call(operation, options=options(store), format={"schema": SCHEMA, "inferred": True})[0]
+    [child] = host.children(DRIVER)
+
+    def closed():
+        with contextlib.suppress(FileNotFoundError):
+            files = [file.readlink() for file in Path(f"/proc/{child}/fd").iterdir()]
+            return [path for path in paths if not any(file.is_relative_to(path) for file in files)]
+
+    assert wait_until(closed) == [paths[1]]
 
 
 @pytest.mark.slow

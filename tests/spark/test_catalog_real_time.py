@@ -18,7 +18,7 @@ from pyspark_jjq.versions import SPARK
 from tests.spark.programs.real_time_job import SETTINGS, writer_of
 from tests.support.brokers import create_token_secret, serving
 from tests.support.cluster import wait_until
-from tests.support.host_processes import TASK, descendants, is_running
+from tests.support.host_processes import DRIVER, TASK, descendants, is_running
 from tests.support.spark_catalog import await_rows
 from tests.support.spark_types import NESTED, VALUES, draw
 
@@ -58,6 +58,19 @@ def ids(store):
 def await_checkpoint(query):
     before = len(query.recentProgress)
     wait_until(lambda: query.awaitTermination(0.1) or len(query.recentProgress) > before)
+
+
+def test_a_new_query_survives_the_drivers_child(session, store, checkpoint):
+    push(topic := store.create_topic("t", schema={"id": int}), [1])
+    query = writer_of(session.readStream.table("jjq.t"), checkpoint).toTable("jjq.out")
+    await_rows(query, store, 1)
+    for pid in descendants(os.getpid(), DRIVER):
+        os.kill(pid, signal.SIGKILL)
+    for _ in range(2):
+        await_checkpoint(query)
+    push(topic, [2])
+    await_rows(query, store, 2)
+    assert ids(store) == [1, 2]
 
 
 def test_one_checkpoint_alternates_between_the_modes(session, store, checkpoint):

@@ -10,6 +10,7 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
 from pyspark.errors import AnalysisException, PythonException, StreamingQueryException
 from pyspark.sql import functions as f
@@ -17,6 +18,7 @@ from pyspark.sql import functions as f
 import jjq
 import pyspark_jjq
 from tests.support.adapter import ADAPTER_SETTING
+from tests.support.brokers import create_token_secret, serving
 from tests.support.cluster import wait_until
 from tests.support.host_processes import DRIVER, TASK, descendants, hosts, is_running
 
@@ -183,6 +185,29 @@ def test_errors_are_short_and_keep_their_classes(own, store, tmp_path, adapter):
     writer = own.sql("SELECT CAST(NULL AS LONG) AS n FROM range(2000000)").write.format("jjq").mode("append")
     with pytest.raises(PythonException, match=r"jjq\.errors\."):
         writer.save(store.location, topic="keyed")
+
+
+def test_reads_that_end_early_keep_their_children(own, store):
+    store.create_topic("long", schema={"n": int}).push_table(pa.table({"n": range(200_000)}))
+    frame, before = own.read.format("jjq").load(store.location, topic="long"), descendants(os.getpid(), TASK)
+    seen = set()
+    for _ in range(5):
+        assert not frame.where("n % 2 = 1").isEmpty()
+        assert frame.coalesce(1).agg(f.sum("n")).first()[0] == sum(range(200_000))
+        seen |= descendants(os.getpid(), TASK)
+    assert len(seen - before) <= 2
+
+
+def test_register_passes_on_a_token_that_was_set_after_spark_started(own, store, monkeypatch):
+    token = create_token_secret(store.path, "reader", read="t")
+    with serving(store.path) as served, monkeypatch.context() as patch:
+        reader = own.read.format("jjq").options(broker=served.ready["flight"], topic="t")
+        with pytest.raises(AnalysisException, match="Unauthorized"):
+            reader.load()
+        patch.setenv("JJQ_TOKEN", token)
+        pyspark_jjq.register(own)
+        assert len(reader.load().collect()) == COUNT
+        assert "JJQ_TOKEN" not in own.sparkContext.environment
 
 
 def test_the_name_of_the_format_has_any_case(own, store):

@@ -36,6 +36,15 @@ def test_the_format_uses_the_jar_of_a_spark_connect_server(store, catalog_jar, t
     check_results(store)
 
 
+def test_a_jar_on_the_class_path_is_not_compiled_again(spark, store, tmp_path, monkeypatch):
+    pyspark_jjq.register_catalog(spark.newSession(), path=store.location)
+    installed = jar.cached_jar(spark.version)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.delattr(jar, "_compile_in_driver")
+    copy = jar.cached_jar(spark.version, spark.sparkContext._gateway)
+    assert (copy.is_relative_to(tmp_path), copy.read_bytes()) == (True, installed.read_bytes())
+
+
 def test_register_only_warns_if_the_adapter_cannot_be_compiled(spark, store, monkeypatch, caplog):
     def fail(*_):
         raise JjqError("cannot compile\nwith details")

@@ -17,8 +17,11 @@ import tempfile
 import zipfile
 from importlib import resources
 from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
 
 import pyspark
+from py4j.protocol import Py4JJavaError
 from pyspark.find_spark_home import _find_spark_home
 
 # `register` imports this module before it starts the host, so it imports neither jjq nor `versions`, which load Arrow.
@@ -44,32 +47,27 @@ def sources() -> dict[str, bytes]:
     return {each.name: _VERSIONED.sub(keep, each.read_bytes()) for each in files}
 
 
-def write_jar(target: Path, java_home: str | None = None, class_path: str | None = None) -> None:
-    """Compile the adapter and replace `target` atomically. The defaults are the Java and Spark that pyspark starts."""
-    from jjq import JjqError
+def _digest(spark_version: str) -> str:
+    return hashlib.sha256(repr((spark_version, sorted(sources().items()))).encode()).hexdigest()[:16]
 
-    java_home = java_home or os.environ.get("JAVA_HOME")
-    java = os.path.join(java_home, "bin", "java") if java_home else "java"
-    class_path = class_path or os.pathsep.join(map(str, sorted(Path(_find_spark_home(), "jars").glob("*.jar"))))
+
+def write_jar(target: Path, gateway: Any = None) -> None:
+    """Compile the adapter in the JVM of a Py4J gateway, or else in a new one, and replace `target` atomically."""
+    marker = f"jjq/spark/{_digest(pyspark.__version__)}"
     with tempfile.TemporaryDirectory(prefix=".jjq-", dir=target.parent) as scratch:
-        files, classes, jar = sources(), Path(scratch, "classes"), Path(scratch, "new.jar")
-        for name, text in files.items():
+        classes, jar = Path(scratch, "classes"), Path(scratch, "new.jar")
+        if gateway and (installed := _jar_with(marker, gateway.jvm)):
+            shutil.copyfile(installed, jar).replace(target)
+            return
+        for name, text in sources().items():
             Path(scratch, name).write_bytes(text)
-        arguments = ["-cp", class_path, *_JANINO, "-classpath", class_path, "-d", str(classes)]
-        arguments += [str(Path(scratch, name)) for name in files]
-        listed = Path(scratch, "arguments")  # a class path can be too long for a command line
-        listed.write_bytes(os.fsencode("\n".join(json.dumps(each, ensure_ascii=False) for each in arguments)))
-        command = [java, f"@{listed}"]
-        env = {name: value for name, value in os.environ.items() if name not in _DRIVER_VARIABLES}
-        try:
-            done = subprocess.run(
-                command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
-            )
-        except OSError as error:
-            raise JjqError(f"cannot run {java}: {error.strerror}; install Java 17 or later, or set JAVA_HOME") from None
-        if done.returncode:
-            raise JjqError(f"cannot compile the catalog for Spark {pyspark.__version__}: {done.stdout}{done.stderr}")
+        files = sorted(map(str, Path(scratch).glob("*.java")))
+        if gateway:
+            _compile_in_driver(files, classes, gateway)
+        else:
+            _compile_in_new_jvm(files, classes)
         with zipfile.ZipFile(jar, "w", zipfile.ZIP_DEFLATED) as archive:
+            archive.writestr(marker, b"")
             for each in sorted(classes.rglob("*.class")):
                 archive.write(each, each.relative_to(classes))
             # Spark matches the name of a format in any case, but not the name of a class.
@@ -80,12 +78,63 @@ def write_jar(target: Path, java_home: str | None = None, class_path: str | None
         jar.replace(target)
 
 
-def cached_jar(spark_version: str, java_home: str | None = None, class_path: str | None = None) -> Path:
+def _jar_with(resource: str, jvm: Any) -> Path | None:
+    """Find the jar on the driver's class path that has a resource."""
+    url = jvm.java.lang.Thread.currentThread().getContextClassLoader().getResource(resource)
+    found = re.fullmatch(r"jar:file:(.*)!/.*", url.toString()) if url else None
+    return path if found and zipfile.is_zipfile(path := Path(unquote(found[1]))) else None
+
+
+def _compile_in_driver(files: list[str], classes: Path, gateway: Any) -> None:
+    """This is faster than a new JVM, because the driver has opened Spark's jars, and needs Janino anyway."""
+    janino, file = gateway.jvm.org.codehaus.janino, gateway.jvm.java.io.File
+    compiler, given = janino.Compiler(), gateway.new_array(file, len(files))
+    given[:] = [file(name) for name in files]
+    # Read Spark's class files, because reflection fails on a class whose methods name a library that is not installed.
+    finders = gateway.jvm.org.codehaus.commons.compiler.util.resource.ResourceFinders
+    spark = finders.fromClassLoader(compiler.getClass().getClassLoader())
+    java = janino.ClassLoaderIClassLoader(gateway.jvm.java.lang.ClassLoader.getPlatformClassLoader())
+    compiler.setIClassLoader(janino.ResourceFinderIClassLoader(spark, java))
+    compiler.setTargetVersion(8)
+    compiler.setCharacterEncoding("UTF-8")
+    compiler.setDebugSource(True)
+    compiler.setDebugLines(True)
+    compiler.setDestinationDirectory(file(str(classes)), True)
+    try:
+        compiler.compile(given)
+    except Py4JJavaError as error:
+        raise _compile_error(error.java_exception.toString()) from None
+
+
+def _compile_in_new_jvm(files: list[str], classes: Path) -> None:
+    """Use the Java and Spark that pyspark would start."""
+    java = os.path.join(home, "bin", "java") if (home := os.environ.get("JAVA_HOME")) else "java"
+    class_path = os.pathsep.join(map(str, sorted(Path(_find_spark_home(), "jars").glob("*.jar"))))
+    arguments = ["-cp", class_path, *_JANINO, "-classpath", class_path, "-d", str(classes), *files]
+    listed = classes.with_name("arguments")  # a class path can be too long for a command line
+    listed.write_bytes(os.fsencode("\n".join(json.dumps(each, ensure_ascii=False) for each in arguments)))
+    command = [java, f"@{listed}"]
+    env = {name: value for name, value in os.environ.items() if name not in _DRIVER_VARIABLES}
+    try:
+        done = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    except OSError as error:
+        reason = f"cannot run {java}: {error.strerror}; install Java 17 or later, or set JAVA_HOME"
+        raise _compile_error(reason) from None
+    if done.returncode:
+        raise _compile_error(done.stdout + done.stderr)
+
+
+def _compile_error(reason: str) -> Exception:
+    from jjq import JjqError
+
+    return JjqError(f"cannot compile the adapter for Spark {pyspark.__version__}: {reason}")
+
+
+def cached_jar(spark_version: str, gateway: Any = None) -> Path:
     """Return the jar for these sources and this Spark, compiling it on first use."""
-    digest = hashlib.sha256(repr((spark_version, sorted(sources().items()))).encode()).hexdigest()
-    jar = _private_directory() / f"jjq-catalog-{digest[:16]}.jar"
+    jar = _private_directory() / f"jjq-catalog-{_digest(spark_version)}.jar"
     if not zipfile.is_zipfile(jar):
-        write_jar(jar, java_home, class_path)
+        write_jar(jar, gateway)
     return jar
 
 

@@ -9,7 +9,7 @@ import signal
 import sys
 from pathlib import Path
 
-from pyspark_jjq.adapter import LINK_VERSION
+from pyspark_jjq.adapter import SERVED_VERSIONS
 from pyspark_jjq.errors import OLD_JAR
 
 
@@ -22,7 +22,7 @@ def _has_pyspark(version: str) -> bool:
 def main(link_version: str, spark_version: str, spark_path: str) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl+C in a shell or notebook reaches the whole process group
     faulthandler.enable()
-    if link_version != LINK_VERSION:
+    if link_version not in SERVED_VERSIONS:
         sys.exit(OLD_JAR)
     if not _has_pyspark(spark_version):  # Spark's own copy is a zip file, which Python compiles at every start
         sys.path[:0] = filter(None, spark_path.split(os.pathsep))

@@ -19,6 +19,7 @@ class DriverCalls:
     """Answers the requests of one link."""
 
     _stream: AdapterStream
+    has_state = False
 
     def __init__(self, _: Link) -> None:
         pass
@@ -41,7 +42,7 @@ class DriverCalls:
                 return self._answer_stream(request)
         answer = requests.answer(json.dumps(request))
         if isinstance(answer.attachment, AdapterStream):
-            self._stream = answer.attachment
+            self._stream, self.has_state = answer.attachment, True
             return Message(answer.reply)
         return Message(answer.reply, [] if answer.attachment is None else [pickle.dumps(answer.attachment)])
 

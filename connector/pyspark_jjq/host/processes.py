@@ -1,7 +1,8 @@
 """The host and its children.
 
-The host imports the connector, opens no store and starts no thread, so it can fork safely. It listens on two sockets.
+The host imports the connector, opens no store and starts no thread, so it can fork safely. It listens on three sockets.
 One child accepts all links to `driver`, and answers each in a thread. Each link to `task` has a child of its own.
+All print to the connection to `log`, because Java closes the pipes of a process that has died.
 
 A child exits when the JVM has closed all its links, even during a call to a store that does not answer. The host exits
 when its standard input closes. Both also happen if the JVM is killed.
@@ -19,6 +20,7 @@ import socket
 import sys
 import tempfile
 import threading
+import time
 import traceback
 from pathlib import Path
 from typing import NoReturn
@@ -26,11 +28,12 @@ from typing import NoReturn
 import pyarrow as pa
 
 from jjq.integration import preload
+from pyspark_jjq import store_cache
 from pyspark_jjq.host.driver import DriverCalls
-from pyspark_jjq.host.link import Link
+from pyspark_jjq.host.link import Link, Message
 from pyspark_jjq.host.tasks import TaskCalls
 
-DRIVER, TASK = "driver", "task"
+DRIVER, TASK, LOG = "driver", "task", "log"
 READY = "jjq host listens in "  # Host.java waits for this line
 
 _MAX_FOLDER_BYTES = 80  # of the temporary folder, because a socket's path is limited to about 100
@@ -49,12 +52,12 @@ def run_host() -> None:
     is_short = len(os.fsencode(tempfile.gettempdir())) <= _MAX_FOLDER_BYTES
     folder = tempfile.mkdtemp(prefix="jjq-", dir=None if is_short else "/tmp")  # noqa: S108 - only we can enter it
     try:
-        driver, tasks = (
+        driver, tasks, log = (
             socket.create_server(os.path.join(folder, role), family=socket.AF_UNIX, backlog=socket.SOMAXCONN)
-            for role in (DRIVER, TASK)
+            for role in (DRIVER, TASK, LOG)
         )
         os.write(1, os.fsencode(f"\n{READY}{folder}\n"))
-        _start_children(driver, tasks)
+        _start_children(driver, tasks, log)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -64,15 +67,19 @@ def _can_fork() -> bool:
     return sys.platform == "linux" and threading.active_count() == 1
 
 
-def _start_children(driver: socket.socket, tasks: socket.socket) -> None:
+def _start_children(driver: socket.socket, tasks: socket.socket, log: socket.socket) -> None:
     """Start children until standard input closes."""
     driver_alive: int | None = None  # a pipe that the driver's child holds open
     while True:
-        ready, _, _ = select.select([0, tasks.fileno(), driver_alive or driver.fileno()], [], [])
+        ready, _, _ = select.select([0, log.fileno(), tasks.fileno(), driver_alive or driver.fileno()], [], [])
         if 0 in ready:
             return
-        own = [tasks.fileno(), *([driver_alive] if driver_alive else [])]
-        if tasks.fileno() in ready:
+        own = [log.fileno(), tasks.fileno(), *([driver_alive] if driver_alive else [])]
+        if log.fileno() in ready:
+            with log.accept()[0] as output:
+                os.dup2(output.fileno(), 1)
+                os.dup2(output.fileno(), 2)
+        elif tasks.fileno() in ready:
             with tasks.accept()[0] as link:
                 _start_child(TASK, link.fileno(), [*own, driver.fileno()])
         elif driver_alive in ready:
@@ -102,11 +109,18 @@ def _run_child(role: str, descriptor: int) -> NoReturn:
             signal.signal(number, signal.SIG_DFL)
         with contextlib.suppress(OSError):  # the name in `top`, as a forked child has the host's command line
             Path("/proc/self/comm").write_text(f"python:{role}")
+        threading.Thread(target=_close_unused_stores, daemon=True).start()
         (_serve_driver if role == DRIVER else _serve_task)(socket.socket(fileno=descriptor))
     except BaseException:  # noqa: BLE001 - a forked child must never return to the host's code
         traceback.print_exc()
     finally:
         os._exit(0)
+
+
+def _close_unused_stores() -> NoReturn:
+    while True:
+        time.sleep(1)
+        store_cache.close_unused()
 
 
 def _serve_driver(listener: socket.socket) -> None:
@@ -141,11 +155,31 @@ def _serve_task(link: socket.socket) -> None:
     _answer(link, TaskCalls)
 
 
-def _answer(connection: socket.socket, calls: type[DriverCalls | TaskCalls]) -> None:
-    with connection:
+def _set_threads(count: str) -> None:
+    """Arrow has already read the variable in the host. Like Arrow, use the first number of a list."""
+    os.environ["OMP_NUM_THREADS"] = count
+    with contextlib.suppress(ValueError):
+        pa.set_cpu_count(int(count.partition(",")[0]))
+
+
+def _answer(connection: socket.socket, kind: type[DriverCalls | TaskCalls]) -> None:
+    def answer(message: Message) -> Message:
+        """A request holds its stores until its reply. A stream or real-time task holds them until its link closes."""
+        if message.value["operation"] == "threads":
+            _set_threads(message.value["threads"])
+            return Message()
+        if not calls.has_state:
+            held.enter_context(store_cache.holding())
         try:
-            link = Link(connection)
-            link.serve(calls(link).answer)
+            return calls.answer(message)
+        finally:
+            if not calls.has_state:
+                held.close()
+
+    with connection, contextlib.ExitStack() as held:
+        try:
+            calls = kind(link := Link(connection))
+            link.serve(answer)
         finally:
             with contextlib.suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)

@@ -24,6 +24,10 @@ class TaskCalls:
     def __init__(self, link: Link) -> None:
         self._link = link
 
+    @property
+    def has_state(self) -> bool:
+        return self._real_time is not None
+
     def answer(self, message: Message) -> Message:
         request = message.value
         match request.pop("operation"):
@@ -50,11 +54,16 @@ class TaskCalls:
     def _read(self, message: Message) -> None:
         """Reply to each request with the next rows, which are read while the JVM works on the previous ones."""
         TaskContext._getOrCreate()
+        has_replied = False
         for batch in filter(len, message.load(0).read(message.load(1))):
             step = min(_MESSAGE_ROWS, -(-len(batch) // max(1, batch.nbytes // _MESSAGE_BYTES)))
             for start in range(0, len(batch), step):
                 rows = batch.slice(start, step)
-                self._link.reply(Message(None, [rows.serialize() if message.value["columnar"] else _stream(rows)]))
+                encoded = rows.serialize() if message.value["columnar"] else _stream(rows)
+                if has_replied and self._link.receive().value["operation"] == "stop":
+                    return
+                self._link.reply(Message(None, [encoded]))
+                has_replied = True
 
     def _received_rows(self) -> Iterator[pa.RecordBatch]:
         """Acknowledge each request at once, so that the JVM builds its next rows while these are written."""

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import UTC, datetime
-from functools import cache, cached_property, reduce
+from functools import cached_property, lru_cache, reduce
 from typing import Any
 
 import pyarrow as pa
@@ -504,12 +504,12 @@ class KafkaRows(Destination):
         return frozenset(self.schema.fieldNames())
 
 
-@cache
+@lru_cache(1024)
 def _warn_settings_ignored(path: str, topic: str, options: str) -> None:
     log.warning("topic %r already exists and keeps its own %s; use `jjq topic alter` to change it", topic, options)
 
 
-@cache
+@lru_cache(1024)
 def _warn_not_kafka_rows(path: str, topic: str, columns: str) -> None:
     log.warning(
         "this write creates topic %r with a schema, because it has %s beside key and value, so Kafka's consumers get no "
@@ -520,7 +520,7 @@ def _warn_not_kafka_rows(path: str, topic: str, columns: str) -> None:
     )
 
 
-@cache
+@lru_cache(1024)
 def _warn_key_is_bytes(path: str, topic: str | None, column: str, kind: str) -> None:
     log.warning(
         "key column %r has %s, but keys are compared as bytes, so values that are equal in Spark can be different "
@@ -530,7 +530,7 @@ def _warn_key_is_bytes(path: str, topic: str | None, column: str, kind: str) -> 
     )
 
 
-@cache
+@lru_cache(1024)
 def _warn_timestamps_ignored(path: str, topic: str) -> None:
     """Warns once per process, store and topic."""
     log.warning(

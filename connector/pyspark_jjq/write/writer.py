@@ -338,7 +338,7 @@ def _log_duplicate(done: Commit, batch: WriterBatch, files: Sequence[StagedFile]
         )
 
 
-@functools.cache
+@functools.lru_cache(1024)
 def warn_of_null_rows(path: str, topic: str | None) -> None:
     log.warning(
         "topic %r gets rows that have only a key and nulls. If they are the deletes of a keyed source, also select the "

@@ -14,6 +14,8 @@ from pyspark_jjq import register_catalog
 def main(store: str, jar: str | None = None) -> None:
     builder = SparkSession.builder.config("spark.sql.shuffle.partitions", "2")
     spark = (builder.remote("local[2]").config("spark.jars", jar) if jar else builder).getOrCreate()
+    if jar:
+        spark.addArtifact(__file__, pyfile=True)
     for _ in range(2):
         register_catalog(spark, path=store)
     joined = "jjq.flights a JOIN jjq.flights b USING (carrier)"

@@ -4,7 +4,9 @@ Arguments: the store, and the jar of a Spark Connect server to start. Without a 
 """
 
 import os
+import shutil
 import sys
+from pathlib import Path
 
 from pyspark.sql import SparkSession
 
@@ -14,6 +16,10 @@ import pyspark_jjq
 path, *jar = sys.argv[1:]
 builder = SparkSession.builder.config("spark.sql.shuffle.partitions", "1")
 spark = (builder.remote("local[2]").config("spark.jars", *jar) if jar else builder).getOrCreate()
+if jar:  # each query gets a copy of the artifacts
+    Path("rules.py").write_text("LIMIT = 15\n")
+    spark.addArtifact("rules.py", pyfile=True)
+    spark.addArtifact(shutil.make_archive("more", "zip", ".", "rules.py") + "#more", archive=True)
 
 
 def flights():
@@ -33,7 +39,8 @@ for query in running:
 if jar:  # the executor has a class loader for each stream
     from tests.support.host_processes import hosts
 
-    assert len(hosts(os.getpid())) == 1
+    [host] = hosts(os.getpid())
+    assert Path(f"/proc/{host}/cwd/more/rules.py").read_text() == "LIMIT = 15\n"
 pyspark_jjq.register(spark)
 with jjq.open(path) as store:
     store.topic("flights").push({"carrier": "UA", "delay": 40})
@@ -43,4 +50,12 @@ for query in running:
 counts = flights().groupBy("carrier").count().writeStream.format("jjq").outputMode("update").trigger(availableNow=True)
 counts.start(path, topic="counts", key="carrier", checkpointLocation="counts").awaitTermination()
 assert spark.read.format("jjq").load(path, topic="late").select("delay").collect() == [(31,), (40,)]
+if jar:  # the same names with other contents
+    before, other = hosts(os.getpid()), SparkSession.builder.remote(f"sc://{spark.client._builder.endpoint}").create()
+    Path("rules.py").write_text("LIMIT = 16\n")
+    other.addArtifact("rules.py", pyfile=True)
+    other.addArtifact("more.zip#more", archive=True)
+    assert len(other.read.format("jjq").load(path, topic="late").collect()) == 2
+    [host] = hosts(os.getpid()) - before
+    assert Path(f"/proc/{host}/cwd/rules.py").read_text() == "LIMIT = 16\n"
 spark.stop()

@@ -300,8 +300,8 @@ class Guard:
             return Caller(ANYBODY, self)
         if not token:
             raise Unauthorized(
-                "this broker needs a token: pass token= in Python, JJQ_TOKEN for the command line and Spark, or the "
-                "header Authorization: Bearer; an operator creates one with `jjq token create`"
+                "this broker needs a token: pass token= in Python, JJQ_TOKEN for the command line, the option token in "
+                "Spark, or the header Authorization: Bearer; an operator creates one with `jjq token create`"
             )
         secret_hash = hashed(token)
         found = self.token(secret_hash)

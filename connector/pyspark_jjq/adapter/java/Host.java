@@ -3,6 +3,7 @@ package jjq.spark;
 import java.io.BufferedReader;
 import java.io.File;
 import java.io.IOException;
+import java.io.InputStream;
 import java.io.InputStreamReader;
 import java.io.InterruptedIOException;
 import java.nio.charset.StandardCharsets;
@@ -11,6 +12,8 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.TimeUnit;
+import org.apache.commons.io.FileUtils;
+import org.apache.spark.SparkEnv;
 import org.apache.spark.TaskContext;
 import org.slf4j.LoggerFactory;
 
@@ -28,26 +31,30 @@ final class Host {
   static final String DRIVER = "driver";
   static final String TASK = "task";
 
-  private static final String LINK_VERSION = "1"; // see adapter/__init__.py
+  private static final String LOG = "log";
+  private static final String LINK_VERSION = "2"; // see adapter/__init__.py
   private static final String READY = "jjq host listens in ";
   private static final long CHECK_MS = 200;
   private static final long IDLE_NS = TimeUnit.MINUTES.toNanos(30); // without any link
+  private static final long SESSION_IDLE_NS = TimeUnit.MINUTES.toNanos(1); // for a session's artifacts or class loader
   private static final Map<Object, Host> RUNNING = new HashMap<Object, Host>();
   private static final String STARTING = "jjq.spark.Host"; // a literal is the same object in every class loader
 
+  final SparkEnv context = SparkEnv.get();
   private final String key; // also the name of the system property
-  private final File files;
   private final List<Link> links = new ArrayList<Link>(); // the most recently released is last
   private Process process; // null if another class loader has started the host
+  private File artifacts; // the copy in which the process runs, if its session has any
   private File folder; // of the sockets; null until the host is ready
   private String failure; // why it never became ready
   private boolean hasWarned;
   private boolean isStopped;
-  private long usedAt = System.nanoTime();
+  private volatile long usedAt = System.nanoTime();
 
   /** Returns the host at once. One that could not start is replaced only with `retry`. */
   static Host of(Interpreter interpreter, boolean retry) {
-    File files = Interpreter.files();
+    checkRunning(SparkEnv.get());
+    File[] files = Artifacts.ofSession();
     String key = "jjq.host." + interpreter.digest(files);
     synchronized (STARTING) {
       Host host = (Host) RUNNING.get(key);
@@ -55,10 +62,11 @@ final class Host {
         if (host != null) {
           host.stop();
         }
-        host = new Host(key, files);
-        host.start(interpreter.command(files, LINK_VERSION));
+        host = new Host(key);
+        host.start(interpreter, files);
         RUNNING.put(key, host);
       }
+      host.usedAt = System.nanoTime();
       return host;
     }
   }
@@ -67,11 +75,11 @@ final class Host {
   static Link link(Interpreter interpreter, String role, String pool) throws IOException {
     Host host = of(interpreter, true);
     try {
-      return host.open(role, pool);
+      return host.open(interpreter, role, pool);
     } catch (java.net.SocketException justDied) {
       host.withdraw();
       host.stop();
-      return of(interpreter, true).open(role, pool);
+      return of(interpreter, true).open(interpreter, role, pool);
     }
   }
 
@@ -85,9 +93,15 @@ final class Host {
     }
   }
 
-  private Host(String key, File files) {
+  static void checkRunning(SparkEnv context) {
+    if (context == null || context.isStopped()) {
+      throw new IllegalStateException("the Spark context has stopped, which ends jjq's reads and writes; call query.stop()"
+          + " before spark.stop(). A stream resumes from its checkpoint in a new session");
+    }
+  }
+
+  private Host(String key) {
     this.key = key;
-    this.files = files;
   }
 
   static void daemon(String name, Runnable work) {
@@ -96,12 +110,17 @@ final class Host {
     thread.start();
   }
 
-  synchronized void start(ProcessBuilder command) { // not private, because Janino would then lock the class
+  synchronized void start(Interpreter interpreter, File[] files) { // not private, because Janino would then lock the class
     if (System.getProperty(key) == null) {
       try {
-        process = command.start();
+        if (files.length > 0) {
+          artifacts = new File(Artifacts.root(), "jjq-artifacts-" + java.util.UUID.randomUUID());
+          Artifacts.copy(files, artifacts);
+        }
+        process = interpreter.command(artifacts, LINK_VERSION).start();
       } catch (IOException error) {
         failure = error.getMessage();
+        FileUtils.deleteQuietly(artifacts);
         return;
       }
       System.setProperty(key, "");
@@ -119,7 +138,7 @@ final class Host {
   }
 
   private boolean isAlive() {
-    return process == null ? folder == null || folder.exists() : process.isAlive();
+    return process == null ? folder == null || folder.exists() : process.isAlive() && (artifacts == null || artifacts.exists());
   }
 
   synchronized boolean awaitStart() throws IOException {
@@ -148,7 +167,7 @@ final class Host {
     return failure == null;
   }
 
-  private Link open(String role, String pool) throws IOException {
+  private Link open(Interpreter interpreter, String role, String pool) throws IOException {
     if (!awaitStart()) {
       throw new IOException("jjq's Python host cannot start: " + failure + "; point PYSPARK_PYTHON at a Python with this"
           + " version of jjq, or use format(\"jjq\") and set spark.jjq.formatAdapter to false");
@@ -160,6 +179,7 @@ final class Host {
         links.add(link);
       }
     }
+    link.setThreads(interpreter.threads(context));
     return link;
   }
 
@@ -185,28 +205,48 @@ final class Host {
     }
   }
 
+  /** Returns when the host and all its children have exited. */
   void copyLog() {
-    BufferedReader lines = new BufferedReader(new InputStreamReader(process.getInputStream(), StandardCharsets.UTF_8));
-    String last = "it exited without a message";
+    String last;
     try {
-      for (String line = lines.readLine(); line != null; line = lines.readLine()) {
-        if (!line.isEmpty() && !(line.startsWith(READY) && started(new File(line.substring(READY.length())), null))) {
-          System.err.println(line);
-          last = line;
-        }
+      last = copyLines(process.getInputStream(), true);
+      if (last.startsWith(READY)) {
+        File sockets = new File(last.substring(READY.length()));
+        InputStream log = java.nio.channels.Channels.newInputStream((java.nio.channels.ReadableByteChannel) Link.connect(new File(sockets, LOG)));
+        started(sockets, null);
+        copyLines(log, false);
+        log.close();
       }
     } catch (IOException killed) {
       last = killed.toString();
     }
     started(null, last);
+    FileUtils.deleteQuietly(artifacts);
   }
 
-  /** Only the first call counts, because the children later print to the same pipe. */
-  synchronized boolean started(File sockets, String reason) {
+  /** Returns the last line. */
+  private static String copyLines(InputStream output, boolean untilReady) throws IOException {
+    BufferedReader lines = new BufferedReader(new InputStreamReader(output, StandardCharsets.UTF_8));
+    String last = "it exited without a message";
+    for (String line = lines.readLine(); line != null; line = lines.readLine()) {
+      if (untilReady && line.startsWith(READY)) {
+        return line;
+      }
+      if (!line.isEmpty()) {
+        System.err.println(line);
+        last = line;
+      }
+    }
+    return last;
+  }
+
+  /** Only the first call counts. */
+  synchronized void started(File sockets, String reason) {
     if (folder != null) {
-      return false;
+      return;
     }
     folder = sockets;
+    usedAt = System.nanoTime();
     failure = reason;
     if (sockets == null || isStopped) {
       System.clearProperty(key);
@@ -214,7 +254,6 @@ final class Host {
       System.setProperty(key, sockets.getPath());
     }
     notifyAll();
-    return true;
   }
 
   void watch() {
@@ -232,9 +271,9 @@ final class Host {
     }
   }
 
-  /** Returns whether anything is left to watch. Spark removes the files when its context stops. */
+  /** Returns whether anything is left to watch. */
   synchronized boolean check() {
-    boolean hasContext = files.exists();
+    boolean hasContext = !context.isStopped();
     for (int i = links.size() - 1; i >= 0; i--) {
       usedAt = System.nanoTime();
       if (!hasContext) {
@@ -244,7 +283,8 @@ final class Host {
         links.remove(i);
       }
     }
-    if (!isStopped && (!hasContext || !isAlive() || System.nanoTime() - usedAt > IDLE_NS)) {
+    long idleNs = folder != null && (process == null || artifacts != null) ? SESSION_IDLE_NS : IDLE_NS;
+    if (!isStopped && (!hasContext || !isAlive() || System.nanoTime() - usedAt > idleNs)) {
       stop();
     }
     return !(isStopped && links.isEmpty());
@@ -270,6 +310,7 @@ final class Host {
     if (folder != null) { // a killed host leaves it behind
       new File(folder, DRIVER).delete();
       new File(folder, TASK).delete();
+      new File(folder, LOG).delete();
       folder.delete();
     }
   }

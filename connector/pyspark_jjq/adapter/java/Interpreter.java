@@ -9,8 +9,8 @@ import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
 import java.util.UUID;
-import org.apache.spark.JobArtifactState;
-import org.apache.spark.SparkFiles;
+import org.apache.spark.SparkEnv;
+import org.apache.spark.TaskContext;
 import org.apache.spark.api.python.PythonFunction;
 import org.apache.spark.api.python.PythonUtils;
 import org.apache.spark.sql.classic.SparkSession;
@@ -26,6 +26,7 @@ public final class Interpreter implements Serializable {
   private static final long serialVersionUID = 1L;
   private static final String SETTING = "jjq.interpreter"; // an index of REGISTERED; a session's copies inherit it
   private static final String PLAIN_NAME = "jjq_python"; // see AdapterSource in source.py
+  private static final String THREADS = "OMP_NUM_THREADS";
   private static final List<Interpreter> REGISTERED = new ArrayList<Interpreter>();
 
   private final String python;
@@ -62,6 +63,7 @@ public final class Interpreter implements Serializable {
   }
 
   static Interpreter ofSession() {
+    Host.checkRunning(SparkEnv.get());
     Interpreter given = registered();
     return given != null ? given : new Interpreter(((PythonDataSourceV2) plainSource()).source().dataSourceCls());
   }
@@ -84,32 +86,23 @@ public final class Interpreter implements Serializable {
   }
 
   /** Sessions share a host if they have the same interpreter and files. */
-  String digest(File files) {
-    String text = Call.JSON.createArrayNode().addPOJO(key()).add(files.getPath()).toString();
+  String digest(File[] artifacts) {
+    String text = Call.JSON.createArrayNode().addPOJO(key()).add(Artifacts.root().getPath()).add(Artifacts.digest(artifacts)).toString();
     return UUID.nameUUIDFromBytes(text.getBytes(StandardCharsets.UTF_8)).toString();
   }
 
-  /** The folder of the running session's artifacts, if it has any for Python. Otherwise, that of all sessions. */
-  static File files() {
-    scala.Option<JobArtifactState> session = org.apache.spark.JobArtifactSet$.MODULE$.getCurrentJobArtifactState();
-    if (session.isDefined()) {
-      File own = new File(SparkFiles.getRootDirectory(), ((JobArtifactState) session.get()).uuid());
-      String[] names = own.list();
-      for (int i = 0; names != null && i < names.length; i++) {
-        if (!names[i].endsWith(".jar")) {
-          return own.getAbsoluteFile();
-        }
-      }
+  /** OMP_NUM_THREADS as one of Spark's workers would have it here. On the driver, the default is all cores. */
+  String threads(SparkEnv context) {
+    if (TaskContext.get() != null) {
+      return context.conf().get("spark.executorEnv." + THREADS, Integer.toString(TaskContext.get().cpus()));
     }
-    return sharedFiles();
-  }
-
-  private static File sharedFiles() {
-    return new File(SparkFiles.getRootDirectory()).getAbsoluteFile();
+    String given = environment.containsKey(THREADS) ? (String) environment.get(THREADS) : System.getenv(THREADS);
+    return given != null ? given : Integer.toString(Runtime.getRuntime().availableProcessors());
   }
 
   /** The command of a host. Its folder and search path are those of Spark's own workers. */
-  ProcessBuilder command(File files, String linkVersion) {
+  ProcessBuilder command(File artifacts, String linkVersion) {
+    File files = artifacts == null ? Artifacts.root() : artifacts;
     ProcessBuilder command = new ProcessBuilder(new String[] {
       python, "-m", "pyspark_jjq.host", linkVersion, org.apache.spark.package$.MODULE$.SPARK_VERSION(), PythonUtils.sparkPythonPath()
     });
@@ -125,7 +118,8 @@ public final class Interpreter implements Serializable {
     variables.putAll(environment);
     variables.put("PYTHONPATH", String.join(File.pathSeparator, paths));
     variables.put("PYTHONUNBUFFERED", "1");
-    variables.putIfAbsent("OMP_NUM_THREADS", "1"); // as in Spark's workers, whose tasks have one core each
-    return command.directory(files.equals(sharedFiles()) ? null : files).redirectErrorStream(true);
+    variables.put("SPARK_LOCAL_DIRS", String.join(",", SparkEnv.get().blockManager().diskBlockManager().localDirsString()));
+    variables.put(THREADS, "1"); // the host must start no threads, and each link sets its child's number
+    return command.directory(artifacts).redirectErrorStream(true);
   }
 }

@@ -19,6 +19,7 @@ import org.apache.spark.TaskContext;
 final class Link {
   private static final int PIECE_BYTES = 256 << 10; // Java copies heap bytes through a buffer of this size for each thread
   private static final int SOCKET_BYTES = 4 << 20; // the kernel may allow less
+  private static final long STOP_SECONDS = 3;
 
   private final Host host;
   private final SocketChannel channel;
@@ -27,6 +28,8 @@ final class Link {
   private Thread owner = Thread.currentThread(); // null while idle
   private volatile TaskContext task = TaskContext.get();
   private long idleUntil;
+  private boolean isStopping; // idle, but its child has not left a read yet
+  private String threads;
 
   /** The child's error. The link can take further requests. */
   static final class Refused extends IOException {
@@ -45,11 +48,22 @@ final class Link {
   Link(Host host, File socket, String pool) throws IOException {
     this.host = host;
     this.pool = pool;
-    channel = SocketChannel.open((java.net.SocketAddress) UnixDomainSocketAddress.of(socket.getPath()));
+    channel = connect(socket);
     try {
       channel.setOption(java.net.StandardSocketOptions.SO_SNDBUF, Integer.valueOf(SOCKET_BYTES));
     } catch (IOException tooLarge) {
       return;
+    }
+  }
+
+  static SocketChannel connect(File socket) throws IOException {
+    return SocketChannel.open((java.net.SocketAddress) UnixDomainSocketAddress.of(socket.getPath()));
+  }
+
+  void setThreads(String wanted) throws IOException {
+    if (!wanted.equals(threads)) {
+      call(request("threads").put("threads", wanted));
+      threads = wanted;
     }
   }
 
@@ -76,6 +90,7 @@ final class Link {
       if (task != null) {
         task.killTaskIfInterrupted(); // a cancelled task is not a crash
       }
+      Host.checkRunning(host.context);
       throw new IOException("jjq's Python process exited during the request '" + request.get("operation").asText()
           + "'; check the log above and the machine's memory", closed);
     } finally {
@@ -140,14 +155,39 @@ final class Link {
     synchronized (host) {
       owner = null;
       task = null;
+      isStopping = false;
       idleUntil = System.nanoTime() + TimeUnit.SECONDS.toNanos(seconds);
       host.released(this);
     }
   }
 
+  /** Ends a read early, without waiting. The child is reading ahead, and is kept only if it finishes that batch soon. */
+  void stopRead() {
+    if (task != null && task.isInterrupted()) {
+      close();
+      return;
+    }
+    synchronized (host) {
+      release(STOP_SECONDS);
+      isStopping = true;
+    }
+    Host.daemon("jjq-stop-read", new Runnable() {
+      @Override public void run() { awaitStop(); }
+    });
+  }
+
+  void awaitStop() {
+    try {
+      call(request("stop"));
+      release(Call.IDLE_SECONDS);
+    } catch (Exception ended) {
+      close();
+    }
+  }
+
   /** Claims an idle link of this pool whose child is alive. The caller holds the host's lock. */
   boolean take(String wanted) {
-    if (owner != null || pool == null || !pool.equals(wanted) || !channel.isOpen()) {
+    if (owner != null || isStopping || pool == null || !pool.equals(wanted) || !channel.isOpen()) {
       return false;
     }
     try {

@@ -115,6 +115,7 @@ final class RealTimeStream extends TopicStream implements SupportsRealTimeMode {
         throw new UncheckedIOException(error);
       }
     }
+    hasUnloggedStart = false;
     JsonNode latest = parse(polled);
     int partitions = topicIn(latest).size() - 1; // without the ID
     // All tasks must run at once, since one that waits for a core reads nothing.

@@ -76,6 +76,7 @@ final class TaskReads implements PartitionReaderFactory {
     private final byte[] task;
     private Link link; // null before the first batch and after the last
     private boolean isDone;
+    private boolean hasFailed;
     private ArrowStreamReader arrow; // owns the buffers of a batch that is not columnar
     private ColumnarBatch batch;
 
@@ -107,6 +108,7 @@ final class TaskReads implements PartitionReaderFactory {
         link = Host.link(reads.interpreter, Host.TASK, Host.TASK);
         return link.call(Link.request("read").put("columnar", reads.isColumnar), new Object[] {reads.reader, task}).attachments;
       } catch (IOException error) {
+        hasFailed = true;
         throw Errors.inTask(error);
       }
     }
@@ -132,12 +134,16 @@ final class TaskReads implements PartitionReaderFactory {
       return batch;
     }
 
-    /** If rows remain, as after a limit, this ends the child. */
+    /** Rows may remain, as after a limit. */
     @Override
     public void close() throws IOException {
-      if (link != null) {
+      if (link != null && hasFailed) {
         link.close();
+      } else if (link != null) {
+        link.stopRead();
       }
+      link = null;
+      isDone = true;
       if (arrow != null) {
         arrow.close();
         arrow = null;

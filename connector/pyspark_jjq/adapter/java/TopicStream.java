@@ -34,7 +34,7 @@ class TopicStream implements MicroBatchStream, ReportsSourceMetrics, SupportsTri
   private boolean isPolled;
   private boolean hasTarget; // where an availableNow query ends
   private boolean hasWatermark;
-  private boolean hasUnloggedStart; // only Python knows that the query is new
+  boolean hasUnloggedStart; // only Python knows that the query is new
   boolean isOrdered; // by eventTimeOrder
   OrderedStreams group; // set at the first poll
 

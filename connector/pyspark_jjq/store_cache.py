@@ -1,0 +1,89 @@
+"""The open stores of a process. Spark reuses its workers, and opening a store costs more than a small task.
+
+In the adapter's children, each link holds the stores that it uses, and `close_unused` limits the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass, field
+
+from jjq import JjqError, Store
+
+MAX_UNUSED = 16
+UNUSED_S = 60.0
+
+
+@dataclass(eq=False)
+class Entry:
+    store: Store
+    identity: object  # of the files from which it was opened
+    used_at: float = field(default_factory=time.monotonic)
+    polled_ids: dict[object, set[str]] = field(default_factory=dict)  # by selection, the topics of its last poll
+
+
+_lock = threading.RLock()
+_entries: dict[tuple[int, Hashable], Entry] = {}  # by process too, as a forked child must not use its parent's handles
+_held: dict[int, set[Entry]] = {}  # by thread
+
+
+def find(key: Hashable) -> Entry | None:
+    """Return the entry, and hold it. A thread without a link, such as one that reads ahead, holds it for every link."""
+    with _lock:
+        if (entry := _entries.get((os.getpid(), key))) is not None:
+            entry.used_at, own = time.monotonic(), _held.get(threading.get_ident())
+            for held in _held.values() if own is None else [own]:
+                held.add(entry)
+        return entry
+
+
+def add(key: Hashable, identity: object, store: Store) -> Store:
+    """Cache a store and return it. If another thread has opened it meanwhile, return that thread's instead."""
+    with _lock:
+        kept = _entries.setdefault((os.getpid(), key), Entry(store, identity)).store
+        find(key)
+    if kept is not store:
+        store.close()
+    return kept
+
+
+def retire(key: Hashable, entry: Entry, *, close: bool) -> None:
+    """Free the key for another store. Without `close`, the old one stays open for those who still use it."""
+    with _lock:
+        if _entries.get((os.getpid(), key)) is entry:
+            del _entries[os.getpid(), key]
+            if not close:
+                _entries[os.getpid(), entry] = entry
+    if close:
+        _close(entry)
+
+
+@contextlib.contextmanager
+def holding() -> Iterator[None]:
+    """Keep the stores that this thread uses open, until the block ends."""
+    with _lock:
+        _held[threading.get_ident()] = set()
+    try:
+        yield
+    finally:
+        with _lock:
+            for entry in _held.pop(threading.get_ident()):
+                entry.used_at = time.monotonic()
+
+
+def close_unused() -> None:
+    with _lock:
+        held, oldest = set().union(*_held.values()), time.monotonic() - UNUSED_S
+        keys = sorted((key for key in _entries if _entries[key] not in held), key=lambda key: -_entries[key].used_at)
+        due = [_entries.pop(key) for n, key in enumerate(keys) if n >= MAX_UNUSED or _entries[key].used_at < oldest]
+    for entry in due:
+        _close(entry)
+
+
+def _close(entry: Entry) -> None:
+    with contextlib.suppress(JjqError, OSError):  # its files may be gone
+        entry.store.close()

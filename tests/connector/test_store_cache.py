@@ -1,0 +1,76 @@
+"""How long the connector keeps a store open."""
+
+import shutil
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import jjq
+from jjq.server.auth.guard import Guard
+from jjq.server.flight.server import FlightServer
+from jjq.server.settings import ServerSettings
+from pyspark_jjq import store_cache
+from pyspark_jjq.options.parse import parse_source
+from pyspark_jjq.stores import open_store
+from tests.support.certificates import create_certificates
+from tests.support.connector_stores import close_stores
+from tests.support.ports import free_port
+
+
+@pytest.fixture(autouse=True)
+def _empty_cache():
+    close_stores()
+    yield
+    close_stores()
+
+
+def still_open(stores):
+    store_cache.close_unused()
+    return [not store._closing for store in stores]
+
+
+def test_only_stores_that_nobody_holds_are_closed_by_number_and_by_age(tmp_path, monkeypatch):
+    monkeypatch.setattr(store_cache, "MAX_UNUSED", 1)
+    stores = [open_store(str(tmp_path / name), create=True) for name in "abcd"]
+    with store_cache.holding(), ThreadPoolExecutor() as helpers:
+        open_store(stores[0].location)
+        helpers.submit(open_store, stores[1].location).result()
+        assert still_open(stores) == [True, True, False, True]
+        monkeypatch.setattr(store_cache, "UNUSED_S", -1)
+        assert still_open(stores) == [True, True, False, False]
+    assert still_open(stores) == [False] * 4
+    assert open_store(stores[0].location).topics() == []
+
+
+def test_no_store_is_created_among_the_temporary_artifacts(tmp_path, monkeypatch):
+    (folder := tmp_path / f"jjq-artifacts-{uuid.uuid4()}").mkdir()
+    monkeypatch.chdir(folder)
+    with pytest.raises(jjq.InvalidArgument):
+        open_store("data/store", create=True)
+    assert open_store(str(tmp_path / "store"), create=True).topics() == list(folder.iterdir()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.core
+def test_renewed_tls_files_are_used_as_soon_as_they_work(tmp_path, caplog):
+    pem, port = create_certificates(tmp_path / "pem"), free_port()
+    create_certificates(tmp_path / "new")
+    options = {"tlsCa": str(pem.authority), "tlsCert": str(pem.client), "tlsKey": str(pem.client_key), "retryFor": "0"}
+    url = parse_source(options | {"broker": f"jjq+tls://localhost:{port}", "topic": "t"}).path
+    tls = {"tls_cert": pem.server, "tls_key": pem.server_key, "tls_client_ca": pem.authority}
+    with jjq.open(tmp_path / "store") as store:
+        topic, settings = store.create_topic("t"), ServerSettings(store=store.path, flight_port=port, **tls)
+        (server := FlightServer(store, settings, Guard(settings))).start()
+        try:
+            old = open_store(url)
+            shutil.copytree(tmp_path / "new", tmp_path / "pem", dirs_exist_ok=True)
+            assert (open_store(url).topic("t").id, "TLS files" in caplog.text) == (topic.id, True)
+            server.stop(30)
+            (server := FlightServer(store, settings, Guard(settings))).start()
+            assert open_store(url).topic("t").id == topic.id
+            assert open_store(url) is open_store(url) is not old
+            assert still_open([old]) == [True]  # another stream may be in a call
+        finally:
+            close_stores()
+            server.stop(30)

@@ -5,6 +5,7 @@ import fcntl
 import json
 import os
 import pickle
+import re
 import signal
 import socket
 import stat
@@ -19,6 +20,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from pyspark_jjq import DefaultSource, adapter
+from pyspark_jjq.adapter import messages
 from pyspark_jjq.errors import OLD_JAR
 from pyspark_jjq.host.link import Link, LinkClosedError
 from pyspark_jjq.host.processes import READY
@@ -181,6 +183,22 @@ def test_a_jar_with_another_link_version_gets_advice():
 def test_the_jar_and_the_host_have_the_same_link_version():
     java = (Path(adapter.__file__).with_name("java") / "Host.java").read_text()
     assert (f'LINK_VERSION = "{adapter.LINK_VERSION}"' in java, f'READY = "{READY}"' in java) == (True, True)
+
+
+def test_the_declared_fields_are_those_that_java_sends_and_python_reads():
+    """mypy accepts `get` and `in` with any key."""
+
+    def found(pattern, files):
+        paths = Path(adapter.__file__).parents[1].glob(files)
+        return {name for path in paths for name in re.findall(pattern, path.read_text())}
+
+    declared = {
+        key for name, kind in vars(messages).items() if name.endswith("Request") for key in kind.__annotations__
+    }
+    assert found(r'request\.get\("(\w+)"', "*/*.py") | found(r'"(\w+)" (?:not )?in request\b', "*/*.py") <= declared
+    assert found(r'(?:arguments|request)\.(?:put\w*|set)\("(\w+)"', "adapter/java/*") <= declared
+    # Java passes on the first three from a reply, and only older jars send the last.
+    assert declared - found(r'"(\w+)"', "adapter/java/*") <= {"read_at", "removed", "redacted_at", "partitioned"}
 
 
 @pytest.mark.parametrize("method", ["schema", "writer", "streamWriter"])

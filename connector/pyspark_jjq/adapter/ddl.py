@@ -19,7 +19,8 @@ from jjq import (
 from jjq.integration import Swap, merge_schemas
 from pyspark_jjq.adapter.definition import LENGTH_KEY, accepted_format, own_properties, stored_columns, topic_arguments
 from pyspark_jjq.adapter.description import describe
-from pyspark_jjq.adapter.names import Request, is_changes, name_of, renamed, store_of, topic_of
+from pyspark_jjq.adapter.messages import CatalogRequest
+from pyspark_jjq.adapter.names import is_changes, name_of, renamed, store_of, topic_of
 from pyspark_jjq.adapter.options import Connection
 from pyspark_jjq.adapter.properties import PROVIDER, settings_of
 from pyspark_jjq.adapter.table import Table
@@ -45,7 +46,7 @@ _REWRITE = (
 )
 
 
-def _schema(request: Request) -> StructType:
+def _schema(request: CatalogRequest) -> StructType:
     schema = json.loads(request["schema"])
     for column in schema["fields"]:  # PySpark would drop these collations
         collation = column["metadata"].get("__COLLATIONS", {}).get(column["name"], "").rpartition(".")[2]
@@ -56,7 +57,7 @@ def _schema(request: Request) -> StructType:
     return StructType.fromJson(schema)
 
 
-def _arguments(request: Request) -> dict[str, Any]:
+def _arguments(request: CatalogRequest) -> dict[str, Any]:
     changes = is_changes(request["namespace"])
     arguments = topic_arguments(_schema(request), request["properties"], request["options"], changes=changes)
     properties = arguments.get("properties", {})
@@ -65,7 +66,7 @@ def _arguments(request: Request) -> dict[str, Any]:
     return arguments
 
 
-def _provider(request: Request) -> dict[str, str]:
+def _provider(request: CatalogRequest) -> dict[str, str]:
     """The property that makes a table report the format that it was created as."""
     name = accepted_format(request["properties"], Connection(request["store"]).formats)
     return {} if name is None else {PROVIDER: name}
@@ -75,7 +76,7 @@ def _with_properties(arguments: dict[str, Any], added: dict[str, str]) -> dict[s
     return arguments | {"properties": arguments.get("properties", {}) | added} if added else arguments
 
 
-def _partition_clause(request: Request) -> str:
+def _partition_clause(request: CatalogRequest) -> str:
     """The columns of PARTITIONED BY or partitionBy, in the form of the property."""
     if request.get("partitioned"):  # an older jar does not name the columns
         raise InvalidArgument("this jar cannot create a partitioned table; write it again with `jjq spark-jar`")
@@ -94,7 +95,7 @@ def _partition_clause(request: Request) -> str:
     return ",".join(transform["column"][0] for transform in transforms)
 
 
-def create(request: Request) -> dict[str, Any] | None:
+def create(request: CatalogRequest) -> dict[str, Any] | None:
     name, arguments = name_of(request), _with_properties(_arguments(request), _provider(request))
     if view_of(request, None) is not None:
         return None
@@ -111,7 +112,7 @@ def create(request: Request) -> dict[str, Any] | None:
     return describe(request, topic)
 
 
-def prepare(request: Request) -> dict[str, Any]:
+def prepare(request: CatalogRequest) -> dict[str, Any]:
     """Describe the table that AS SELECT fills, with further arguments for that write."""
     arguments, provider, old = _arguments(request), _provider(request), topic_of(request)
     check_no_view(request, old)
@@ -148,12 +149,12 @@ def _check_same_partitioning(old: Topic, declared: str) -> None:
         )
 
 
-def _is_save_as_table(request: Request) -> bool:
+def _is_save_as_table(request: CatalogRequest) -> bool:
     properties = request["properties"]
     return request["loaded"] and "provider" in properties and not own_properties(properties)
 
 
-def _has_definition(topic: Topic, request: Request, arguments: dict[str, Any]) -> bool:
+def _has_definition(topic: Topic, request: CatalogRequest, arguments: dict[str, Any]) -> bool:
     """Return whether an overwrite changes only the rows, so that a keyed topic keeps its history and its readers."""
     settings = {name: value for name, value in arguments.items() if name not in ("schema", "partitions")}
     old, new = (
@@ -167,24 +168,24 @@ def _has_definition(topic: Topic, request: Request, arguments: dict[str, Any]) -
     )
 
 
-def replace(request: Request) -> dict[str, Any]:
+def replace(request: CatalogRequest) -> dict[str, Any]:
     """REPLACE TABLE without a query."""
     prepared = prepare({**request, "loaded": False})
     return _swap_in_empty(request, Swap(prepared["write"]["draft"]), prepared["table"]["topic"])
 
 
-def _swap_in_empty(request: Request, plan: Swap, name: str) -> dict[str, Any]:
+def _swap_in_empty(request: CatalogRequest, plan: Swap, name: str) -> dict[str, Any]:
     store = store_of(request)
     with plan.aborting(store):
         plan.commit(store, [])
     return describe(request, store.topic(name))
 
 
-def discard(request: Request) -> None:
+def discard(request: CatalogRequest) -> None:
     Swap(request["draft"]).abort(store_of(request))
 
 
-def alter(request: Request) -> dict[str, Any]:
+def alter(request: CatalogRequest) -> dict[str, Any]:
     """Apply changed properties, and the columns that Spark has derived from the statement."""
     store, table = store_of(request), Table.from_json(request["table"])
     topic, settings = store.topic(table.topic), settings_of(own_properties(request["properties"]))
@@ -224,7 +225,7 @@ def _column_changes(old: pa.Schema, new: pa.Schema) -> dict[str, Any]:
     return {name: pa.schema(fields) for name, fields in changes.items() if fields}
 
 
-def rename(request: Request) -> dict[str, Any]:
+def rename(request: CatalogRequest) -> dict[str, Any]:
     """Return the table as it was before."""
     store, target = store_of(request), renamed(request)
     topic = topic_of(request) or store.topic(name_of(request))
@@ -236,7 +237,7 @@ def rename(request: Request) -> dict[str, Any]:
     return before
 
 
-def drop(request: Request) -> dict[str, Any]:
+def drop(request: CatalogRequest) -> dict[str, Any]:
     if (topic := topic_of(request)) is None:
         return {"dropped": False}
     if topic.name != name_of(request):  # a repeated DROP must not delete a topic with a similar name

@@ -5,7 +5,8 @@ from __future__ import annotations
 from jjq import InvalidArgument
 from jjq.integration import Correction, Filter, Swap, paths, plan_overwrite
 from pyspark_jjq.adapter.filters import translate_exactly
-from pyspark_jjq.adapter.names import Request, store_of
+from pyspark_jjq.adapter.messages import WriteRequest
+from pyspark_jjq.adapter.names import store_of
 from pyspark_jjq.adapter.rewrites import check_columns
 from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.adapter.writes import batch_of, target_of
@@ -14,7 +15,7 @@ from pyspark_jjq.read.rows import METADATA_TYPES
 NOT_EXACT = "this jar cannot run such a DELETE on a table without a key; write it again with `jjq spark-jar`"
 
 
-def truncate(request: Request) -> None:
+def truncate(request: WriteRequest) -> None:
     """With `sequence_by`, deletes would hide later rows with lower values, so the topic is replaced."""
     store, topic = store_of(request), target_of(request, Table.from_json(request["table"]))
     plan = Swap.begin(store, topic.name, "overwrite") if topic.config.sequence_by else plan_overwrite(store, topic)
@@ -22,7 +23,7 @@ def truncate(request: Request) -> None:
         plan.commit(store, [], batch_of(request))
 
 
-def delete(request: Request) -> None:
+def delete(request: WriteRequest) -> None:
     table = Table.from_json(request["table"])
     correction = Correction(store_of(request), target_of(request, table))
     check_columns(table, correction.topic)
@@ -31,11 +32,11 @@ def delete(request: Request) -> None:
     correction.delete(where, batch=batch_of(request))
 
 
-def can_delete(request: Request) -> bool:
+def can_delete(request: WriteRequest) -> bool:
     return _condition(request) is not None
 
 
-def _condition(request: Request) -> Filter | None:
+def _condition(request: WriteRequest) -> Filter | None:
     """Return None if only Spark can evaluate the condition exactly."""
     table = Table.from_json(request["table"])
     predicate = translate_exactly(request["where"], {field.name: field for field in (*table.schema, *table.metadata)})

@@ -13,7 +13,8 @@ from jjq import InvalidArgument, Topic
 from jjq.integration import DELETED
 from pyspark_jjq.adapter import views
 from pyspark_jjq.adapter.definition import DEFAULT_KEY, LENGTH_KEY
-from pyspark_jjq.adapter.names import CHANGES, Request, is_changes, topic_of
+from pyspark_jjq.adapter.messages import CatalogRequest
+from pyspark_jjq.adapter.names import CHANGES, is_changes, topic_of
 from pyspark_jjq.adapter.options import Connection, merges_schema, reads_change_feed
 from pyspark_jjq.adapter.properties import PROVIDER, properties_of
 from pyspark_jjq.adapter.scan import is_counted
@@ -24,14 +25,14 @@ from pyspark_jjq.write.edits import EDIT_COLUMNS, ROW_ID
 from pyspark_jjq.write.partition_columns import partition_columns
 
 
-def load(request: Request) -> dict[str, Any] | None:
+def load(request: CatalogRequest) -> dict[str, Any] | None:
     topic = topic_of(request)
     if (view := views.view_of(request, topic)) is not None:
         return views.load(request, view)
     return None if topic is None else describe(request, topic)
 
 
-def describe(request: Request, topic: Topic, future_name: str | None = None) -> dict[str, Any]:
+def describe(request: CatalogRequest, topic: Topic, future_name: str | None = None) -> dict[str, Any]:
     version = parse_version(request["version"]) if "version" in request else None
     if version is not None or "timestamp" in request:
         topic = topic_as_of(topic, request.get("timestamp"), version)

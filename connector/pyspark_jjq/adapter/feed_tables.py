@@ -9,6 +9,7 @@ import json
 
 from jjq import InvalidArgument
 from pyspark_jjq.adapter.changes_clause import range_options, without_parsed
+from pyspark_jjq.adapter.messages import CatalogRequest
 from pyspark_jjq.adapter.options import CLAUSE
 
 _SUFFIX = "$feed"
@@ -17,7 +18,7 @@ _WRITES = ("writer", "begin", "truncate", "delete", "real_time_sink")
 
 def with_feed_option(text: str) -> str:
     """Translate a request about a feed's table or a CHANGES clause. Raises InvalidArgument unless it only reads."""
-    request = json.loads(text)
+    request: CatalogRequest = json.loads(text)
     if "changes_clause" in request:
         options = without_parsed({option.lower(): value for option, value in request.get("options", {}).items()})
         bounds = {CLAUSE: json.dumps(range_options(request["changes_clause"])), "readchangefeed": "true"}

@@ -20,7 +20,7 @@ from jjq.integration import Divided, has_bases, is_hidden, last_emptied, last_re
 from pyspark_jjq.adapter import layouts
 from pyspark_jjq.adapter.filters import ALWAYS, all_of, translate
 from pyspark_jjq.adapter.first_use import FirstUse, FixedTopic
-from pyspark_jjq.adapter.names import Request
+from pyspark_jjq.adapter.messages import ReadRequest, Request
 from pyspark_jjq.adapter.scan import QueryReader
 from pyspark_jjq.options.boundaries import Boundary, Instant
 from pyspark_jjq.options.parse import SourceOptions, parse_source, warn_ignored
@@ -46,7 +46,7 @@ class FormatRead:
     inferred: bool  # Spark has asked the source for the schema
 
     @classmethod
-    def of(cls, request: Request) -> FormatRead:
+    def of(cls, request: ReadRequest) -> FormatRead:
         described = request["format"]
         return cls(options_of(request), StructType.fromJson(json.loads(described["schema"])), described["inferred"])
 
@@ -97,7 +97,7 @@ class _FixedReader(BatchReader):
 class FormatReader(_FixedReader, QueryReader):
     """One query's columns and filters of a DataFrame."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: ReadRequest) -> None:
         read = FormatRead.of(request)
         options, self.first_use = read.options(), FirstUse.from_json(request["moment"])
         if request["moment"] and not options.live_read:
@@ -153,7 +153,7 @@ def _has_lost_rows(options: SourceOptions, fixed: FixedTopic, view: TopicView) -
     return options.change_feed and any(now.start > starts.get(now.partition, now.start) for now in topic.offsets())
 
 
-def _pruned_rows(request: Request, read: FormatRead, topics: Sequence[Topic], options: SourceOptions) -> Rows:
+def _pruned_rows(request: ReadRequest, read: FormatRead, topics: Sequence[Topic], options: SourceOptions) -> Rows:
     narrowed = {field.name: field for field in StructType.fromJson(json.loads(request.get("structs", _NO_COLUMNS)))}
     names = request.get("columns", read.schema.names)
     if not topics:  # only the whole schema says what the later topics of a pattern must have

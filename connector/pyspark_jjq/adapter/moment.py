@@ -6,7 +6,7 @@ from typing import TypedDict
 
 from jjq import ReadPoint, Topic
 from jjq.integration import last_emptied
-from pyspark_jjq.adapter.names import Request
+from pyspark_jjq.adapter.messages import Request
 from pyspark_jjq.adapter.scan import current_offsets
 from pyspark_jjq.adapter.table import Table, topic_as_of
 from pyspark_jjq.options.parse import SourceOptions

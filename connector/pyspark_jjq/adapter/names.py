@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from jjq import InvalidName, Store, StoreNotFound, Topic
 from jjq.integration import check_name, table_names
+from pyspark_jjq.adapter.messages import CatalogRequest, Request
 from pyspark_jjq.adapter.options import Connection
 from pyspark_jjq.stores import find_topic, open_store
-
-Request = Mapping[str, Any]
 
 CHANGES, DEFAULT = table_names.CHANGES, table_names.DEFAULT
 is_changes, prefix_of = table_names.is_changes, table_names.prefix_of
@@ -20,11 +16,11 @@ def store_of(request: Request, *, create: bool = False) -> Store:
     return open_store(Connection(request["store"]).location(), create=create)
 
 
-def name_of(request: Request) -> str:
+def name_of(request: CatalogRequest) -> str:
     return check_name(prefix_of(request["namespace"]) + request["name"], "topic")
 
 
-def renamed(request: Request) -> Request:
+def renamed(request: CatalogRequest) -> CatalogRequest:
     """Return the request about the new name of a RENAME."""
     namespace = request["new_namespace"]
     if namespace and namespace != request["namespace"] and namespace[0].lower() == request["catalog"].lower():
@@ -32,7 +28,7 @@ def renamed(request: Request) -> Request:
     return {**request, "namespace": namespace, "name": request["new_name"]}
 
 
-def topic_of(request: Request) -> Topic | None:
+def topic_of(request: CatalogRequest) -> Topic | None:
     """Return the topic with the name, or else the only one whose name differs in case, as SQL's names may."""
     try:
         store, name = store_of(request), name_of(request)

@@ -7,14 +7,15 @@ from collections.abc import Iterable
 
 from jjq import InvalidArgument, StoreNotFound
 from jjq.integration import stored_views
-from pyspark_jjq.adapter.names import CHANGES, DEFAULT, Request, is_changes, prefix_of, store_of
+from pyspark_jjq.adapter.messages import CatalogRequest
+from pyspark_jjq.adapter.names import CHANGES, DEFAULT, is_changes, prefix_of, store_of
 
 
 def _below(prefix: str, names: Iterable[str]) -> list[str]:
     return [name[len(prefix) :] for name in names if name.lower().startswith(prefix.lower())]
 
 
-def children(request: Request) -> list[str] | None:
+def children(request: CatalogRequest) -> list[str] | None:
     """Return the namespaces within one, or None if it does not exist."""
     prefix, names = prefix_of(request["namespace"]), []
     with contextlib.suppress(StoreNotFound):
@@ -29,25 +30,25 @@ def children(request: Request) -> list[str] | None:
     return sorted(found if request["namespace"] else found | {CHANGES, DEFAULT})
 
 
-def exists(request: Request) -> bool:
+def exists(request: CatalogRequest) -> bool:
     return not prefix_of(request["namespace"]) or children(request) is not None
 
 
-def tables(request: Request) -> list[str] | None:
+def tables(request: CatalogRequest) -> list[str] | None:
     if not exists(request):
         return None
     names = [topic.name for topic in store_of(request).topics() if topic.key or not is_changes(request["namespace"])]
     return _below(prefix_of(request["namespace"]), names)
 
 
-def views(request: Request) -> list[str] | None:
+def views(request: CatalogRequest) -> list[str] | None:
     if not exists(request):
         return None
     names = [] if is_changes(request["namespace"]) else stored_views(store_of(request)).names()
     return _below(prefix_of(request["namespace"]), names)
 
 
-def create(request: Request) -> bool:
+def create(request: CatalogRequest) -> bool:
     if exists(request):
         return False
     if extra := sorted(request["properties"].keys() - {"owner"}):
@@ -55,7 +56,7 @@ def create(request: Request) -> bool:
     return store_of(request, create=True).create_namespace(prefix_of(request["namespace"])[:-1])
 
 
-def drop(request: Request) -> list[str]:
+def drop(request: CatalogRequest) -> list[str]:
     """Return the names of the topics that CASCADE has deleted."""
     if not (prefix := prefix_of(request["namespace"])) or is_changes(request["namespace"]):
         raise InvalidArgument(f"the schemas {DEFAULT} and {CHANGES} are built in, and cannot be dropped")

@@ -12,7 +12,7 @@ from pyspark.sql.types import StructField, StructType
 from jjq import Forbidden, InvalidArgument, Store
 from pyspark_jjq.adapter import columnar
 from pyspark_jjq.adapter.format_reads import FormatRead, without_column_options
-from pyspark_jjq.adapter.names import Request
+from pyspark_jjq.adapter.messages import ReadRequest, WriteRequest
 from pyspark_jjq.adapter.options import Connection
 from pyspark_jjq.adapter.stream import pruned
 from pyspark_jjq.adapter.table import Table
@@ -34,7 +34,7 @@ _MICRO_BATCH_READS = (
 _MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion")
 
 
-def source(request: Request) -> tuple[dict[str, Any], Source]:
+def source(request: ReadRequest) -> tuple[dict[str, Any], Source]:
     if "format" in request:
         read = FormatRead.of(request)
         given, whole, inferred = to_read(read.given, read.schema), read.schema, read.inferred
@@ -70,7 +70,7 @@ def source(request: Request) -> tuple[dict[str, Any], Source]:
     return reply, Source(options, rows, topic, sent)
 
 
-def sink(request: Request) -> Sink:
+def sink(request: WriteRequest) -> Sink:
     given = sink_options_of(request)
     _refuse(given, _MICRO_BATCH_WRITES, "writes at least once")
     schema = StructType.fromJson(request["schema"])

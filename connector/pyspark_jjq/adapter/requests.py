@@ -1,4 +1,4 @@
-"""The requests of the Java adapter. Each is a JSON object with an `operation`, and its answer is JSON too."""
+"""The requests of the Java adapter. `messages` declares their fields, and their answers are JSON too."""
 
 from __future__ import annotations
 
@@ -25,8 +25,9 @@ from pyspark_jjq.adapter import (
 from pyspark_jjq.adapter.cutoffs import FirstRows
 from pyspark_jjq.adapter.feed_tables import with_feed_option
 from pyspark_jjq.adapter.format_reads import FormatRead, FormatReader
+from pyspark_jjq.adapter.messages import CatalogRequest, ReadRequest, Request, WriteRequest
 from pyspark_jjq.adapter.moment import point_in, topic_in
-from pyspark_jjq.adapter.names import CHANGES, Request
+from pyspark_jjq.adapter.names import CHANGES
 from pyspark_jjq.adapter.options import Connection
 from pyspark_jjq.adapter.scan import QueryReader, TableReader
 from pyspark_jjq.adapter.stream import AdapterStream, MicroBatchReader, pruned
@@ -58,10 +59,8 @@ class Answer:
 
 def _normalized(request: Request) -> str:
     if "options" in request:  # some versions of Spark pass on `.option(name, None)`
-        request = {
-            **request,
-            "options": {name: value for name, value in request["options"].items() if value is not None},
-        }
+        given: Mapping[str, str | None] = request["options"]
+        request = {**request, "options": {name: value for name, value in given.items() if value is not None}}
     return with_feed_option(json.dumps(request))
 
 
@@ -79,16 +78,16 @@ def answer(text: str) -> Answer:
         return read(request)
 
 
-def writer(request: Request) -> BatchWriter | StreamWriter:
+def writer(request: WriteRequest) -> BatchWriter | StreamWriter:
     text, schema = _normalized(request), StructType.fromJson(json.loads(request["columns"]))
     return writes.stream_writer(text, schema) if request["streaming"] else writes.batch_writer(text, schema)
 
 
-def _refuse(request: Request) -> None:
+def _refuse(request: CatalogRequest) -> None:
     raise InvalidArgument(_REFUSALS.get(request.get("statement", ""), OLD_JAR))
 
 
-def _reader(request: Request) -> tuple[QueryReader, dict[str, Any], Topic | None]:
+def _reader(request: ReadRequest) -> tuple[QueryReader, dict[str, Any], Topic | None]:
     """Return the reader, the request's moment with this table in it, and the topic if the catalog has named it."""
     if "format" in request:
         reader = FormatReader(request)
@@ -106,16 +105,16 @@ def _reader(request: Request) -> tuple[QueryReader, dict[str, Any], Topic | None
     return TableReader(table, topic, options, columns, request.get("filters", ()), ends), moment, topic
 
 
-def _read_format(request: Request, schema: StructType) -> dict[str, Any]:
+def _read_format(request: ReadRequest, schema: StructType) -> dict[str, Any]:
     """Return the schema of the tasks' batches, and whether Spark reads them as columns or rows."""
     return {"schema": schema.jsonValue(), "columnar": columnar.is_used(request.get("columnar", "false"), schema)}
 
 
-def _schema(request: Request) -> Answer:
+def _schema(request: ReadRequest) -> Answer:
     return Answer(DefaultSource(CaseInsensitiveDict(request["options"])).schema().jsonValue())
 
 
-def _scan(request: Request) -> Answer:
+def _scan(request: ReadRequest) -> Answer:
     reader, moment, _ = _reader(request)
     reader.first_rows = [FirstRows(**first) for first in request.get("firstRows", ())]
     reader.cores = request.get("cores")
@@ -128,8 +127,8 @@ def _scan(request: Request) -> Answer:
     return Answer(reply | {"moment": moment, "filters": used}, reader)
 
 
-def _count(request: Request) -> Answer:
-    reader, moment, _ = _reader({**request, "columns": ()})
+def _count(request: ReadRequest) -> Answer:
+    reader, moment, _ = _reader({**request, "columns": []})
     # A table may have been replaced by a keyed one since Spark loaded it.
     count = (
         reader.count()
@@ -139,7 +138,7 @@ def _count(request: Request) -> Answer:
     return Answer({"count": count, "moment": moment})
 
 
-def _size(request: Request) -> Answer:
+def _size(request: ReadRequest) -> Answer:
     # Spark adds a null check for every join key. It is rarely worth the cost of statistics and a sample.
     filters = [each for each in request.get("filters", ()) if each.get("name") != "IS_NOT_NULL"]
     reader, moment, topic = _reader({**request, "filters": filters})
@@ -154,7 +153,7 @@ def _open_stream(options: Mapping[str, str], schema: StructType, *, inferred: bo
     return Answer(reply | {"name": str(stream.options.selection), "schema": schema.jsonValue()}, stream)
 
 
-def stream_reader(stream: AdapterStream, request: Request) -> Answer:
+def stream_reader(stream: AdapterStream, request: ReadRequest) -> Answer:
     """The reader of a micro-batch whose query uses only the columns in `used`, if the request has those."""
     rows = stream.rows
     if "used" in request:
@@ -162,7 +161,7 @@ def stream_reader(stream: AdapterStream, request: Request) -> Answer:
     return Answer(_read_format(request, rows.schema), MicroBatchReader(stream.options, rows, stream.policy))
 
 
-def _stream(request: Request) -> Answer:
+def _stream(request: ReadRequest) -> Answer:
     if "format" in request:
         read = FormatRead.of(request)
         schema = read.select([*request.get("columns", ()), *read.schema.names])
@@ -180,7 +179,7 @@ def _stream(request: Request) -> Answer:
     return _open_stream(options, table.select([*expected, *table.schema.names]), inferred=True, warned=False)
 
 
-_READS: dict[str, Callable[[Request], Answer]] = {
+_READS: dict[str, Callable[[ReadRequest], Answer]] = {
     "schema": _schema,
     "scan": _scan,
     "count": _count,
@@ -188,7 +187,7 @@ _READS: dict[str, Callable[[Request], Answer]] = {
     "stream": _stream,
     "real_time_source": lambda request: Answer(*real_time.source(request)),
 }
-_STATEMENTS: dict[str, Callable[[Request], Any]] = {
+_STATEMENTS: dict[str, Callable[[Any], Any]] = {
     "namespaces": namespaces.children,
     "namespace_exists": namespaces.exists,
     "create_namespace": namespaces.create,

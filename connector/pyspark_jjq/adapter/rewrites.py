@@ -11,7 +11,7 @@ from pyspark.sql.types import StructType
 from jjq import InvalidArgument, Topic
 from jjq.integration import Hint, Precondition
 from pyspark_jjq import versions
-from pyspark_jjq.adapter.names import Request
+from pyspark_jjq.adapter.messages import WriteRequest
 from pyspark_jjq.adapter.table import Table
 
 log = logging.getLogger("jjq.spark")
@@ -28,7 +28,7 @@ def check_columns(table: Table, topic: Topic) -> None:
         raise Precondition.SAME_DEFINITION.failed(topic.name, _LOAD_AGAIN)
 
 
-def check_unchanged(request: Request, topic: Topic) -> None:
+def check_unchanged(request: WriteRequest, topic: Topic) -> None:
     """Compare a table with what its overwrite has read. The plan detects the changes from its own creation on."""
     if "draft" not in request:
         check_columns(Table.from_json(request["table"]), topic)
@@ -42,7 +42,7 @@ def _columns(schema: StructType) -> set[str]:
     return {each.simpleString() for each in schema}
 
 
-def check_evolution(request: Request, table: Table) -> None:
+def check_evolution(request: WriteRequest, table: Table) -> None:
     """Spark ignores Delta Lake's setting, and before 4.3 also the clause. It has applied any change by now."""
     known, sql = {name.lower() for name in (*table.schema.names, *table.metadata.names)}, request.get("sql")
     extra = [name for name in request.get("merged_columns", ()) if name.lower() not in known]

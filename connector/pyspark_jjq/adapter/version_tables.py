@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
@@ -13,7 +13,8 @@ from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument
 from pyspark_jjq.adapter import description
-from pyspark_jjq.adapter.names import Request, store_of
+from pyspark_jjq.adapter.messages import CatalogRequest, ReadRequest
+from pyspark_jjq.adapter.names import store_of
 from pyspark_jjq.adapter.table import Table
 
 _SUFFIX = "$versions"
@@ -42,15 +43,15 @@ class _Reader(DataSourceReader):
         yield self._rows
 
 
-def _name(request: Request) -> str:
+def _name(request: CatalogRequest) -> str:
     return str(request.get("name") or request.get("table", {}).get("topic", ""))
 
 
-def is_about(request: Request) -> bool:
+def is_about(request: CatalogRequest) -> bool:
     return _name(request).lower().endswith(_SUFFIX)
 
 
-def answer(request: Request) -> tuple[Any, DataSourceReader | None]:
+def answer(request: CatalogRequest) -> tuple[Any, DataSourceReader | None]:
     """Return the reply to the adapter, and the reader of a scan. Raises InvalidArgument unless it is a batch read."""
     name = _name(request)[: -len(_SUFFIX)]
     match request["operation"]:
@@ -60,15 +61,19 @@ def answer(request: Request) -> tuple[Any, DataSourceReader | None]:
         case "size":
             return {"bytes": _MAX_BYTES}, None
         case "scan":
-            columns = pa.schema(map(_COLUMNS.field, request.get("columns") or _COLUMNS.names))
+            columns = pa.schema(map(_COLUMNS.field, cast("ReadRequest", request).get("columns") or _COLUMNS.names))
             rows = [version.to_dict() for version in store_of(request).topic(name).versions()]
-            reply = {"schema": from_arrow_schema(columns).jsonValue(), "moment": request.get("moment"), "filters": ""}
+            reply: dict[str, Any] = {
+                "schema": from_arrow_schema(columns).jsonValue(),
+                "moment": request.get("moment"),
+                "filters": "",
+            }
             reply["columnar"] = False
             return reply, _Reader(pa.RecordBatch.from_pylist(rows, columns))
     raise InvalidArgument(f"the versions of {name!r} can only be listed by a query; name the table without {_SUFFIX}")
 
 
-def _describe(request: Request, found: dict[str, Any]) -> dict[str, Any]:
+def _describe(request: CatalogRequest, found: dict[str, Any]) -> dict[str, Any]:
     table = Table.from_json(found["table"])
     table = replace(table, topic=table.topic + _SUFFIX, schema=from_arrow_schema(_COLUMNS), typed=False, latest=False)
     return found | {

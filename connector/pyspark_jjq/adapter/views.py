@@ -7,11 +7,12 @@ from typing import Any
 from jjq import InvalidArgument, InvalidName, StoreNotFound, Topic
 from jjq.integration import find_view, stored_views
 from pyspark_jjq import versions
-from pyspark_jjq.adapter.names import CHANGES, Request, is_changes, name_of, renamed, store_of, topic_of
+from pyspark_jjq.adapter.messages import CatalogRequest
+from pyspark_jjq.adapter.names import CHANGES, is_changes, name_of, renamed, store_of, topic_of
 from pyspark_jjq.adapter.options import reads_change_feed
 
 
-def view_of(request: Request, topic: Topic | None) -> str | None:
+def view_of(request: CatalogRequest, topic: Topic | None) -> str | None:
     """Return the name of the request's view, unless `topic`, the result of `topic_of`, matches at least as well."""
     if is_changes(request["namespace"]) or (topic is not None and topic.name == name_of(request)):
         return None
@@ -22,12 +23,12 @@ def view_of(request: Request, topic: Topic | None) -> str | None:
     return found if topic is None or found == name_of(request) else None
 
 
-def check_no_view(request: Request, topic: Topic | None) -> None:
+def check_no_view(request: CatalogRequest, topic: Topic | None) -> None:
     if (name := view_of(request, topic)) is not None:
         raise InvalidArgument(f"{name!r} is a view; choose another name for the table, or run DROP VIEW first")
 
 
-def load(request: Request, name: str) -> dict[str, Any] | None:
+def load(request: CatalogRequest, name: str) -> dict[str, Any] | None:
     """Return None if Spark asks only for a table."""
     if versions.SPARK < (4, 2):
         raise InvalidArgument(f"{name!r} is a stored view, which needs Spark 4.2 or later; query its tables instead")
@@ -41,7 +42,7 @@ def load(request: Request, name: str) -> dict[str, Any] | None:
     return None if definition is None else {"view": {"catalog": request["catalog"]} | definition}
 
 
-def put(request: Request) -> bool:
+def put(request: CatalogRequest) -> bool:
     name, topic, definition = _new_name(request), topic_of(request), dict(request["view"])
     if (mode := definition.get("schema_mode")) in ("EVOLUTION", "TYPE EVOLUTION"):
         raise InvalidArgument(
@@ -55,18 +56,18 @@ def put(request: Request) -> bool:
     return stored_views(store_of(request, create=True)).put(known or name, definition, request["mode"])
 
 
-def rename(request: Request) -> bool:
+def rename(request: CatalogRequest) -> bool:
     name, target = view_of(request, topic_of(request)) or name_of(request), renamed(request)
     is_free = topic_of(target) is None and view_of(target, None) in (None, name)
     return is_free and stored_views(store_of(request)).rename(name, _new_name(target))
 
 
-def drop(request: Request) -> bool:
+def drop(request: CatalogRequest) -> bool:
     name = view_of(request, topic_of(request))
     return name is not None and stored_views(store_of(request)).delete(name)
 
 
-def _new_name(request: Request) -> str:
+def _new_name(request: CatalogRequest) -> str:
     if is_changes(request["namespace"]):
         raise InvalidArgument(f"the schema {CHANGES} has only the changes of tables; put the view in another one")
     return name_of(request)

@@ -16,8 +16,9 @@ from pyspark_jjq.adapter import rewrites
 from pyspark_jjq.adapter.definition import DEFAULT_KEY
 from pyspark_jjq.adapter.filters import translate_exactly
 from pyspark_jjq.adapter.format_reads import options_of, points_of
+from pyspark_jjq.adapter.messages import WriteRequest
 from pyspark_jjq.adapter.moment import point_in, removed_in
-from pyspark_jjq.adapter.names import CHANGES, Request, store_of
+from pyspark_jjq.adapter.names import CHANGES, store_of
 from pyspark_jjq.adapter.options import Connection, merges_schema
 from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.options.parse import parse_sink, parse_source
@@ -33,7 +34,7 @@ from pyspark_jjq.write.transactions import batch_owner
 _ASYNC_PROGRESS = "asyncprogresstrackingenabled"
 
 
-def begin(request: Request) -> dict[str, Any]:
+def begin(request: WriteRequest) -> dict[str, Any]:
     """Fix the positions after which other writers' records conflict with a statement, before it runs."""
     table = Table.from_json(request["table"])
     rewrites.check_evolution(request, table)
@@ -59,7 +60,7 @@ def begin(request: Request) -> dict[str, Any]:
 
 
 def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
-    request = json.loads(text)
+    request: WriteRequest = json.loads(text)
     if "format" in request:
         return _format_writer(request, schema)
     if request.get("reads_cache") and (request.get("overwrite") or "draft" in request):
@@ -98,13 +99,13 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
     return found
 
 
-def _selected_by(request: Request) -> list[str]:
+def _selected_by(request: WriteRequest) -> list[str]:
     """The columns by which a statement selects records, unless it may have looked up their offsets in the table itself."""
     names = [] if request.get("own_reads") else request.get("selected_by", [])
     return names if request["table"]["typed"] else [f"_{name.removeprefix('_')}" for name in names]
 
 
-def _format_writer(request: Request, schema: StructType) -> writer.BatchWriter:
+def _format_writer(request: WriteRequest, schema: StructType) -> writer.BatchWriter:
     given, statement = _options(request), Statement()
     if overwrite := request.get("overwrite", False):
         options = writer.sink_options(given, schema)
@@ -132,7 +133,7 @@ def _format_overwrite(topic: Topic, points: Sequence[ReadPoint | None]) -> State
     )
 
 
-def check_defaults(request: Request, schema: StructType) -> None:
+def check_defaults(request: WriteRequest, schema: StructType) -> None:
     """Spark fills in no defaults in a stream, or if it does not match the query's columns with the table's."""
     given = set(map(str.lower, schema.names))
     for column in request["table"]["schema"]["fields"] if "table" in request else ():
@@ -144,15 +145,15 @@ def check_defaults(request: Request, schema: StructType) -> None:
             )
 
 
-def _read_point(request: Request) -> ReadPoint | None:
-    if not request.get("read_at"):
+def _read_point(request: WriteRequest) -> ReadPoint | None:
+    if not (text := request.get("read_at")):
         return None
-    point = ReadPoint.from_json(request["read_at"])
+    point = ReadPoint.from_json(text)
     return replace(point, removed=request.get("removed"), redacted_at=request.get("redacted_at"))
 
 
 def stream_writer(text: str, schema: StructType) -> writer.StreamWriter:
-    request = json.loads(text)
+    request: WriteRequest = json.loads(text)
     check_defaults(request, schema)
     overwrite, is_first = request.get("overwrite", False), request.get("is_first", False)
     if "format" in request:  # update mode appends, as in Kafka's sink
@@ -172,7 +173,7 @@ def check_update_mode(target: Destination) -> None:
         )
 
 
-def batch_of(request: Request) -> WriterBatch | None:
+def batch_of(request: WriteRequest) -> WriterBatch | None:
     """Identify a statement that runs no tasks."""
     setting = request.get("session", {}).get
     if (owner := batch_owner(parse_sink(_options(request)), setting)) is None:
@@ -181,12 +182,12 @@ def batch_of(request: Request) -> WriterBatch | None:
     return WriterBatch(*owner, query_id, query_id and run_id_of(setting(RUN_ID)), rows_may_differ=True)
 
 
-def _options(request: Request) -> dict[str, str]:
+def _options(request: WriteRequest) -> dict[str, str]:
     source = {SOURCE_OPTION: digest(request["offset_log"].encode())} if "offset_log" in request else {}
     return sink_options_of(request) | source
 
 
-def sink_options_of(request: Request) -> dict[str, str]:
+def sink_options_of(request: WriteRequest) -> dict[str, str]:
     if "format" not in request:
         return Connection(request["store"]).write(request["table"]["topic"], request["options"])
     given = options_of(request)
@@ -195,7 +196,7 @@ def sink_options_of(request: Request) -> dict[str, str]:
     return given
 
 
-def target_of(request: Request, table: Table) -> Topic:
+def target_of(request: WriteRequest, table: Table) -> Topic:
     topic = store_of(request).topic(table.topic)
     table.check_same(topic.id)
     if topic.key and not table.latest:
@@ -203,7 +204,7 @@ def target_of(request: Request, table: Table) -> Topic:
     return topic
 
 
-def _replaced_rows(request: Request) -> Predicate | None:
+def _replaced_rows(request: WriteRequest) -> Predicate | None:
     """The condition of an overwrite. Spark does not check it again, so every part of it must be exact."""
     if "where" not in request:
         return None

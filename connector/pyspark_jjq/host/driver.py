@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import pickle
 from collections.abc import Sequence
-from typing import Any
 
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 
 from pyspark_jjq.adapter import requests
+from pyspark_jjq.adapter.messages import StreamRequest, WriteRequest
 from pyspark_jjq.adapter.scan import EMPTY_TASK
 from pyspark_jjq.adapter.stream import AdapterStream
 from pyspark_jjq.host.link import Link, Message
@@ -25,7 +25,7 @@ class DriverCalls:
         pass
 
     def answer(self, message: Message) -> Message:
-        request = message.value
+        request: WriteRequest = message.value
         match request["operation"]:
             case "tasks":
                 reader: DataSourceReader = message.load(0)
@@ -39,17 +39,17 @@ class DriverCalls:
                 getattr(writer, step)(outputs, *([request["batch"]] if "batch" in request else []))
                 return Message()
             case operation if operation.startswith("stream_"):
-                return self._answer_stream(request)
+                return self._answer_stream(message.value)
         answer = requests.answer(json.dumps(request))
         if isinstance(answer.attachment, AdapterStream):
             self._stream, self.has_state = answer.attachment, True
             return Message(answer.reply)
         return Message(answer.reply, [] if answer.attachment is None else [pickle.dumps(answer.attachment)])
 
-    def _answer_stream(self, request: dict[str, Any]) -> Message:
+    def _answer_stream(self, request: StreamRequest) -> Message:
         """Offsets travel as text, because Spark compares them as text."""
         stream, offsets = self._stream, None
-        start, end = (json.loads(request.get(name, "{}")) for name in ("start", "end"))
+        start, end = json.loads(request.get("start", "{}")), json.loads(request.get("end", "{}"))
         match request["operation"].removeprefix("stream_"):
             case "tasks":
                 return _tasks(stream.partitions(start, end))

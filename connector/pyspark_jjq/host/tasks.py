@@ -9,6 +9,7 @@ from typing import Any
 import pyarrow as pa
 from pyspark import TaskContext
 
+from pyspark_jjq.adapter.messages import TaskRequest
 from pyspark_jjq.host.link import Link, Message
 from pyspark_jjq.real_time.sink import Sink
 
@@ -29,7 +30,7 @@ class TaskCalls:
         return self._real_time is not None
 
     def answer(self, message: Message) -> Message:
-        request = message.value
+        request: TaskRequest = message.value
         match request.pop("operation"):
             case "read":
                 self._read(message)
@@ -41,7 +42,7 @@ class TaskCalls:
                 self._real_time = self._real_time or message.load(0)
                 if request["index"] or not isinstance(self._real_time, Sink):
                     TaskContext._getOrCreate()  # without it, a query's first writer runs maintenance
-                self._real_time.begin(**request)
+                self._real_time.begin(**message.value)
             case "poll":
                 rows = self._real_time.next_message(request["ms"] / 1000)
                 return Message() if rows is None else Message(None, [rows])

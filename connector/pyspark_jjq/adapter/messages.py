@@ -1,0 +1,120 @@
+"""The JSON of the adapter's requests, by family. A request has only the fields that its operation needs."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, TypedDict
+
+Json = dict[str, Any]
+SchemaText = str  # the JSON of a StructType
+
+
+class Format(TypedDict, total=False):
+    schema: SchemaText
+    inferred: bool  # rather than given by the user or a table
+
+
+class Request(TypedDict, total=False):
+    """A request of format("jjq") has `format`. One of the catalog has `store`, and a `table` or a `name`."""
+
+    operation: str
+    options: dict[str, str]
+    format: Format
+    store: dict[str, str]
+    table: Json  # see table.py
+    moment: Json  # see moment.py and first_use.py
+    changes_clause: Json
+    session: dict[str, str]  # see Session.java
+    draft: str  # the hidden topic of a CREATE or REPLACE
+
+
+class CatalogRequest(Request, total=False):
+    catalog: str
+    namespace: list[str]
+    name: str
+    new_namespace: list[str]
+    new_name: str
+    privileges: list[str]  # of a table that is loaded for a write
+    timestamp: int
+    version: str
+    schema: SchemaText
+    properties: dict[str, Any]  # null removes one
+    partitioning: list[Json]
+    partitioned: bool
+    retyped: list[list[str]]
+    replace: bool
+    loaded: bool  # Spark has just loaded the table to overwrite it
+    for_stream: bool
+    cascade: bool
+    views: bool  # whether a load may return a view
+    view: Json
+    mode: Literal["create", "replace", "create_or_replace"]
+    statement: str  # the one to refuse
+
+
+class ReadRequest(Request, total=False):
+    columns: list[str]
+    structs: SchemaText  # the columns of which a query uses only some fields
+    used: SchemaText  # the columns of a micro-batch
+    columnar: str  # the session's setting
+    filters: list[Json]
+    filterTexts: list[str]
+    firstRows: list[Json]
+    cores: int
+    exactTasks: bool
+    numberedTasks: bool
+
+
+class StreamRequest(ReadRequest, total=False):
+    start: str
+    end: str
+    limited: bool
+    before: int  # an event time
+
+
+class WriteRequest(Request, total=False):
+    columns: SchemaText
+    overwrite: bool
+    dynamic: bool
+    where: list[Json]
+    # What the statement has read:
+    read_at: str | None
+    removed: int | None
+    redacted_at: int | None
+    reads: list[Json | None]
+    own_reads: list[str | None]
+    reads_cache: bool
+    # Its plan; see Plans.java and RowChanges.java:
+    command: str
+    sql: str | None
+    changes_rows: bool
+    edits_rows: bool
+    by_name: bool
+    narrows: bool
+    merges: bool
+    filled_columns: list[str]
+    merged_columns: list[str]
+    selected_by: list[str]
+    # Its streaming query:
+    streaming: bool
+    query_id: str
+    batch: int
+    offset_log: str
+    output_mode: str
+    aggregates: bool
+    is_first: bool
+    resumes: bool
+    schema: Json  # of a real-time sink
+
+
+class TaskRequest(TypedDict, total=False):
+    operation: str
+    columnar: bool
+    partition: int
+    properties: dict[str, str]
+    # Real-time mode; see Source.begin:
+    index: int
+    count: int
+    start: Json
+    latest: Json
+    ms: int
+    taken: int

@@ -96,4 +96,23 @@ def start(run: Run) -> list[Row]:
     ]
 
 
-BENCHMARKS = {"spark-start": start}
+def first_run(run: Run) -> list[Row]:
+    """Each round has a new cache, as a new container does. Its second job finds the adapter there."""
+    try:
+        environment = _environments(run)["jjq"]
+    except Missing as why:
+        return [Row("the first job", "Parquet", "s", skipped=str(why))]
+    first, later, theirs = [], [], []
+    for _ in range(run.amount(3, 1)):
+        with run.place() as cache:
+            variables = environment | {"XDG_CACHE_HOME": str(cache.absolute())}
+            for side, times in (("jjq", first), ("Parquet", theirs), ("jjq", later)):
+                times.append(_measure(run, "job", side, variables, "")["seconds"])
+            assert list(cache.rglob("*.jar"))
+    return [
+        Row("the first job, which compiles the adapter", "Parquet", "s", first, theirs, at_most(1.25)),
+        Row("the next job", "Parquet", "s", later, theirs, at_most(1.25)),
+    ]
+
+
+BENCHMARKS = {"spark-start": start, "spark-first-run": first_run}

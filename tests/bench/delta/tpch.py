@@ -86,7 +86,7 @@ def compare(
     times = time_queries(queries(run.cache), [*stores, DELTA], scale)
     for name, (*_, target) in stores.items():
         ours, theirs = times[name], times[DELTA]
-        _, worst = max((ours[number] / theirs[number], number) for number in ours)
+        worst = sorted(((ours[number] / theirs[number], number) for number in ours), reverse=True)[:3]
         rows += [
             Row(
                 f"All 22 queries, scale {scale}, {name}",
@@ -96,7 +96,10 @@ def compare(
                 [sum(theirs.values())],
                 target and at_most(target),
             ),
-            Row(f"Worst query ({worst}), scale {scale}, {name}", PEER, "s", [ours[worst]], [theirs[worst]]),
+            *(
+                Row(f"{rank} query ({number}), scale {scale}, {name}", PEER, "s", [ours[number]], [theirs[number]])
+                for rank, (_, number) in zip(("Worst", "Second worst", "Third worst"), worst, strict=True)
+            ),
             Row(f"Size of lineitem, scale {scale}, {name}", PEER, "B", [sizes[name]], [delta_bytes]),
         ]
     return rows

@@ -42,7 +42,7 @@ def stream_rate(query: StreamingQuery) -> float:
 
 def source(run: Run, kafka: Kafka) -> list[Row]:
     rows = []
-    with place(run) as here:
+    with place(run) as here, with_adapter():
         for size, full, shown in ((100, 2_000_000, "100 B"), (1024, 500_000, "1 KB")):
             count, name = run.amount(full, 2000), f"source{size}"
             fill(here.store.create_topic(name, partitions=PARTITIONS), count, size)

@@ -148,7 +148,7 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
     """Make a store's topics the tables of a Spark catalog, such as `jjq.flights`.
 
     `options` are the connection options of `format("jjq")`: `path`, `url`, or `broker` with its token and TLS files.
-    The first call on a machine compiles a small adapter, which a Spark Connect server must already have. Registering a
+    The first call on a machine compiles the adapter, which a Spark Connect server must already have. Registering a
     name again changes its store. Raises InvalidArgument.
     """
     from jjq import InvalidArgument

@@ -92,6 +92,7 @@ public final class Interpreter implements Serializable {
   }
 
   /** OMP_NUM_THREADS as one of Spark's workers would have it here. On the driver, the default is all cores. */
+  @SuppressWarnings("deprecation") // Spark itself sets the variable from cpus()
   String threads(SparkEnv context) {
     if (TaskContext.get() != null) {
       return context.conf().get("spark.executorEnv." + THREADS, Integer.toString(TaskContext.get().cpus()));

@@ -33,6 +33,7 @@ from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserv
 from jjq.config import MAX_PARTITIONS, has_bases
 from jjq.decoding.inference import common_schema
 from jjq.decoding.names import RESCUED, Rules
+from jjq.decoding.protobuf_settings import with_compiled_proto, with_proto_content
 from jjq.errors import Hint
 from jjq.filters import columns as filter_columns
 from jjq.filters.language import parse_where
@@ -257,6 +258,8 @@ __all__ = [
     "warn_of_unknown_read",
     "whole_version_ends",
     "with_closed_end",
+    "with_compiled_proto",
+    "with_proto_content",
     "without_password",
 ]
 

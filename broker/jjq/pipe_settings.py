@@ -11,8 +11,8 @@ from jjq.base.suggestions import did_you_mean
 from jjq.errors import InvalidArgument
 from jjq.model import EPHEMERAL, check_name
 
-DEBEZIUM = "debezium"
-FORMATS = ("json", "avro", DEBEZIUM)
+DEBEZIUM, PROTOBUF = "debezium", "protobuf"
+FORMATS = ("json", "avro", PROTOBUF, DEBEZIUM)
 EPOCH_UNITS = ("s", "ms", "us", "ns")
 DECIMALS = ("base64", "string")
 ON_ERROR = ("dead_letter", "stop", "rescue")
@@ -21,13 +21,15 @@ REGISTRY_USER_INFO, REGISTRY_TOKEN = "JJQ_REGISTRY_USER_INFO", "JJQ_REGISTRY_TOK
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Decoding:
-    """How values become rows; see `Store.create_pipe`."""
+    """How values become rows; see `Store.create_pipe`. `proto` is a descriptor set in base64, or .proto text."""
 
     format: str = "json"
     registry: str | None = None
     epoch_unit: str | None = None
     timezone: str | None = None
     max_columns: int = 500
+    proto: str | None = None
+    message: str | None = None
 
     def __post_init__(self) -> None:
         _one_of("format", self.format, FORMATS if isinstance(self, PipeSettings) else FORMATS[:-1])
@@ -40,6 +42,15 @@ class Decoding:
             _check_registry(self.registry)
         elif self.format == "avro":
             raise InvalidArgument("the format avro needs the URL of a schema registry")
+        for name, value in (("proto", self.proto), ("message", self.message)):
+            if not isinstance(value, str | None):
+                raise InvalidArgument(f"{name} must be text, not {short_repr(value)}")
+            if value is not None and self.format != PROTOBUF:
+                raise InvalidArgument(f"{name} needs the format protobuf; set that format, or unset {name}")
+        if self.format == PROTOBUF and (self.registry is None) == (self.proto is None):
+            raise InvalidArgument(
+                "the format protobuf needs either a registry, or proto for messages without schema IDs"
+            )
 
     @classmethod
     def of(cls, given: dict[str, Any]) -> Self:
@@ -103,11 +114,16 @@ class PipeSettings(Decoding):
         """Ignores the settings of later versions."""
         stored = stored | {"on_error": "rescue"} if stored.get("rescue") else stored
         stored = stored | {"format": DEBEZIUM} if stored.get(DEBEZIUM) else stored
+        stored = stored | stored.get(PROTOBUF, {})
         return cls(**{each.name: stored[each.name] for each in fields(cls) if each.name in stored})
 
     def to_dict(self) -> dict[str, Any]:
         """Older versions run no pipes at all if one has an unknown `on_error` or `format`, so those are stored apart."""
         stored = asdict(self) | ({"on_error": None, "rescue": True} if self.on_error == "rescue" else {})
+        if self.format == PROTOBUF:
+            # They cannot read this `schema`, which keeps them from altering the pipe or running it as JSON.
+            own = {name: stored.pop(name) for name in ("format", "schema", "proto", "message")}
+            return stored | {"format": "json", "schema": PROTOBUF, PROTOBUF: own}
         return stored | ({"format": "json", DEBEZIUM: True} if self.mirrors else {})
 
     @property
@@ -131,7 +147,8 @@ class PipeInfo:
     partition. `rows` and `dead` count the rows and dead letters that it has written, and `rescued` the rows with a value
     in `_rescued`. `created_at` is when it was created or last rebuilt, in microseconds. `stopped_partition` has the record
     that stopped it. During a rebuild, `rebuild` has the `state`, `problem`, `lag` and `rows` of that. `rebuilt` has the
-    table's `rows`, `dead` and `columns`, both `before` and `after` the last rebuild.
+    table's `rows`, `dead` and `columns`, both `before` and `after` the last rebuild. For Protobuf, `message` is the
+    chosen type, and `warnings` names the unknown and renamed fields.
     """
 
     name: str
@@ -156,14 +173,18 @@ class PipeInfo:
     stopped_partition: int | None = None
     rebuild: dict[str, Any] | None = None
     rebuilt: dict[str, Any] | None = None
+    message: str | None = None
+    warnings: tuple[str, ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
         """The fields in JSON's types."""
-        return asdict(self) | {"positions": {str(p): at for p, at in self.positions.items()}, "key": list(self.key)}
+        lists = {"key": list(self.key), "warnings": list(self.warnings)}
+        return asdict(self) | {"positions": {str(p): at for p, at in self.positions.items()}} | lists
 
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> PipeInfo:
         changed = {"positions": {int(p): at for p, at in values["positions"].items()}, "key": tuple(values["key"])}
+        changed["warnings"] = tuple(values.get("warnings", ()))
         return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values} | changed)
 
 

@@ -30,6 +30,7 @@ class _Call:
     has_schema: bool
     subject: str | None
     id: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)
+    field_names: dict[str, str] = dataclasses.field(default_factory=dict, compare=False)  # as the driver found them
 
 
 @functools.lru_cache(16)
@@ -38,9 +39,11 @@ def _decoder(call: _Call, *, infers: bool) -> Any:
 
     settings = call.decoding if infers else dataclasses.replace(call.decoding, max_columns=0)
     rescue = call.on_error == "rescue"
-    return decoder(
+    reader = decoder(
         settings, rescue=rescue, ignore_new=call.has_schema and not rescue, subject=call.subject, retry_s=_RETRY_S
     )
+    reader.field_names = call.field_names
+    return reader
 
 
 def decode(
@@ -57,19 +60,20 @@ def decode(
     """Replace the column `value` with the columns that it encodes, as a pipe does. Kafka's other columns get a `_`.
 
     With `schema`, other fields are ignored. With `subject`, the columns are those of all its versions in the registry.
-    With neither, which a stream does not allow, a pass over the frame finds them. With `key`, a null value becomes a
+    With neither, which a stream allows only with `proto`, a pass over the frame finds them. With `key`, a null value becomes a
     row with `_deleted` set. A record that does not fit fails the query, or with `on_error="keep"` becomes a row with
     `_error` and `_value`. With `on_error="rescue"`, unknown fields and values that do not fit an inferred column go
-    to the column `_rescued`. `settings` are `epoch_unit`, `timezone` and `max_columns`; see `Store.create_pipe`.
+    to the column `_rescued`. `settings` are `epoch_unit`, `timezone`, `max_columns`, `proto`, `proto_path` and
+    `message`; see `Store.create_pipe`.
     """
     import pyarrow as pa
     from pyspark.sql import functions, types
 
     from jjq import InvalidArgument, SchemaMismatch
-    from jjq.integration import RESCUED, Decoding, Rules, declare
-    from pyspark_jjq.schemas import spark_field
+    from jjq.integration import RESCUED, Decoding, Rules, check_schema, declare, with_compiled_proto, with_proto_content
+    from pyspark_jjq.schemas import spark_field, topic_schema
 
-    decoding = Decoding.of(settings | {"format": format, "registry": registry})
+    decoding = Decoding.of(with_proto_content(settings) | {"format": format, "registry": registry})
     if on_error not in ("fail", "keep", "rescue"):
         raise InvalidArgument(f"on_error must be 'fail', 'keep' or 'rescue', not {on_error!r}")
     if "value" not in frame.columns or (key and not {"key", "_key"} & set(frame.columns)):
@@ -77,11 +81,14 @@ def decode(
     frame = frame.drop("timestampType").withColumnsRenamed({name: f"_{name}" for name in _KAFKA})
     binary = [name for name in ("value", "_key") if name in frame.columns]
     frame = frame.withColumns({name: functions.col(name).cast("binary") for name in binary})
+    declared = pa.schema([])
+    if schema is not None:
+        declared = check_schema(topic_schema(frame.sparkSession.createDataFrame([], schema).schema))
     call, names = (
-        _Call(decoding, on_error, schema is not None, subject),
+        _Call(with_compiled_proto(decoding, declared), on_error, schema is not None, subject),
         (key,) if isinstance(key, str) else tuple(key or ()),
     )
-    columns = _columns(frame, call, schema, Rules(names))
+    columns = _columns(frame, call, declared, Rules(names))
     if key:
         columns, names = declare(columns, names)
     rules = Rules(names, declared=columns) if call.has_schema else Rules(names)
@@ -97,34 +104,63 @@ def decode(
     )
 
 
-def _columns(frame: DataFrame, call: _Call, schema: StructType | str | None, rules: Rules) -> pa.Schema:
+def _columns(frame: DataFrame, call: _Call, declared: pa.Schema, rules: Rules) -> pa.Schema:
     import pyarrow as pa
     from pyspark.sql import functions
 
     from jjq import InvalidArgument
-    from jjq.integration import check_schema
-    from pyspark_jjq.schemas import topic_schema
 
     decoding, subject, reader = call.decoding, call.subject, _decoder(call, infers=True)
-    if subject is not None and (schema is not None or decoding.format != "avro"):
-        raise InvalidArgument("subject names Avro schemas in the registry; use it with the format avro and no schema")
-    if schema is not None:
-        return check_schema(topic_schema(frame.sparkSession.createDataFrame([], schema).schema))
+    # Protobuf's versions show which fields were renamed, so they matter even if the columns are declared.
+    has_versions = decoding.format == "protobuf" and decoding.registry is not None
+    if subject is not None and not has_versions and (call.has_schema or decoding.format != "avro"):
+        raise InvalidArgument("subject names schemas in a registry; use it with protobuf, or with avro and no schema")
     if subject is not None:
-        found = reader.subject_columns(subject)
+        found = reader.subject_columns(subject, declared)
+    elif call.has_schema and (frame.isStreaming or not has_versions):
+        return declared
+    elif decoding.proto is not None:
+        found = reader.prefix_columns([b""], pa.nulls(1, pa.string()))
     elif frame.isStreaming:
-        raise InvalidArgument("a stream's columns are fixed when it starts; pass schema, or for Avro a subject")
-    elif decoding.format == "avro":
+        raise InvalidArgument("a stream's columns are fixed when it starts; pass schema, or a subject in the registry")
+    elif decoding.format != "json":
         topic = (functions.col("_topic") if "_topic" in frame.columns else functions.lit(None)).cast("string")
-        prefixes = frame.where("value is not null").select(functions.substring("value", 1, 5), topic).distinct()
-        rows = sorted(prefixes.limit(10_000).collect(), key=lambda row: (row[0], row[1] or ""))
-        found = reader.prefix_columns([bytes(row[0]) for row in rows], pa.array([row[1] for row in rows], pa.string()))
+        headers, filled = {"_headers"} & set(frame.columns), frame.where("value is not null")
+        if headers or has_versions:
+            prefixes = filled.select("value", topic.alias("topic"), *headers)
+            prefixes = prefixes.mapInArrow(functools.partial(_prefixes, call), "prefix binary, topic string")
+        else:
+            prefixes = filled.select(functions.substring("value", 1, 5), topic)
+        rows = sorted(prefixes.distinct().limit(10_000).collect(), key=lambda row: (row[0], row[1] or ""))
+        topics = pa.array([row[1] for row in rows], pa.string())
+        found = reader.prefix_columns([bytes(row[0]) for row in rows], topics, declared)
     else:
         parts = frame.select("value").mapInArrow(functools.partial(_infer, call, rules), "schema binary").collect()
         found = reader.common_columns([pa.ipc.read_schema(pa.py_buffer(bytes(row[0]))) for row in parts])
     if not len(found):
         raise InvalidArgument(f"the frame has no {decoding.format} values to infer columns from; pass schema")
-    return found
+    return declared if call.has_schema else found
+
+
+def _headers(batch: pa.RecordBatch) -> pa.Array | None:
+    """The column `_headers`, if it has Kafka's form."""
+    import pyarrow as pa
+
+    if "_headers" not in batch.schema.names:
+        return None
+    item = getattr(batch["_headers"].type, "value_type", None)
+    if not isinstance(item, pa.StructType) or item.names != ["key", "value"]:
+        return None
+    is_binary = item["value"].type in (pa.binary(), pa.large_binary())
+    return batch["_headers"] if is_binary else None
+
+
+def _prefixes(call: _Call, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    import pyarrow as pa
+
+    for batch in batches:
+        prefixes = _decoder(call, infers=True).prefixes(batch["value"].cast(pa.binary()), _headers(batch))
+        yield pa.record_batch({"prefix": prefixes, "topic": batch["topic"]})
 
 
 def _infer(call: _Call, rules: Rules, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -149,7 +185,7 @@ def _decode_batches(
         with message_first():
             values, keys = batch["value"].cast(pa.binary()), batch["_key"].cast(pa.binary()) if key else None
             topics = batch["_topic"].cast(pa.string()) if "_topic" in kept else None
-            found = reader.decode(values, columns, rules, keys, topics=topics)
+            found = reader.decode(values, columns, rules, keys, topics=topics, headers=_headers(batch))
             reader.end_batch()
             if found.rejected and not keep_errors:
                 index = min(found.rejected)

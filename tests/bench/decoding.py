@@ -20,7 +20,7 @@ from jjq.decoding.decoder import Decoder
 from jjq.pipe_settings import Decoding
 from tests.bench.run import Run
 from tests.bench.table import Row, at_least
-from tests.support import debezium
+from tests.support import debezium, protobuf
 from tests.support.registry import record, serving
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -93,12 +93,18 @@ def decode_json(run: Run) -> list[Row]:
     return rows
 
 
-def decode_avro(run: Run) -> list[Row]:
-    """The peer only makes a dict of each value."""
+def avro_events(count: int) -> list[bytes]:
+    """With the schema ID 1."""
     parsed, values = fastavro.parse_schema(EVENT), []
-    for number in range(run.amount(30_000, 200)):
+    for number in range(count):
         fastavro.schemaless_writer(buffer := io.BytesIO(), parsed, event(number))
         values.append(b"\0\0\0\0\1" + buffer.getvalue())
+    return values
+
+
+def decode_avro(run: Run) -> list[Row]:
+    """The peer only makes a dict of each value."""
+    parsed, values = fastavro.parse_schema(EVENT), avro_events(run.amount(30_000, 200))
 
     def peer() -> object:
         return [fastavro.schemaless_reader(io.BytesIO(each[5:]), parsed) for each in values]
@@ -107,6 +113,39 @@ def decode_avro(run: Run) -> list[Row]:
         registry.register("events", {"schema": json.dumps(EVENT)})
         found = _compare(run, values, Decoding(format="avro", registry=registry.url), peer)
     return [Row("Avro to columns per CPU second", "fastavro alone", "/s", *found, at_least(0.6))]
+
+
+def decode_protobuf(run: Run) -> list[Row]:
+    """Two pipes read the same events, with schemas from a registry, and commit the same table."""
+    text = """syntax = "proto3"; import "google/protobuf/timestamp.proto"; message Event { int64 id = 1;
+        google.protobuf.Timestamp at = 2; string country = 3; optional string item = 4; int32 quantity = 5;
+        double price = 6; }"""
+    message, count = protobuf.Compiled(text)["Event"], run.amount(200_000, 200)
+
+    def rate(kind: str, total: int, batch: int) -> float:
+        with tempfile.TemporaryDirectory() as path, jjq.open(path, maintenance=False) as store:
+            source = store.create_topic("events", sync="none")
+            store.create_pipe("events", "table", format=kind, registry=registry.url)
+            for start in range(0, total, batch):
+                source.push_many(values[kind][start : start + batch])
+            before = time.process_time()
+            [pipe] = store.run_pipes()
+            seconds = time.process_time() - before
+            last = store.topic("table").read(total - 1, columns=list(event(0))).read_all().to_pylist()
+            assert (pipe.rows, last) == (total, [event(total - 1)])
+        return total / seconds
+
+    with serving() as registry:
+        registry.register("avro", {"schema": json.dumps(EVENT)})
+        prefix = protobuf.registered(registry, text) + b"\0"
+        messages = [prefix + message(**event(number)).SerializeToString() for number in range(count)]
+        values = {"protobuf": messages, "avro": avro_events(count)}
+        for kind in values:  # loads the libraries and compiles the schema
+            rate(kind, 1, 1)
+        found = run.interleave(
+            {"jjq": lambda: rate("protobuf", count, 1000), "peer": lambda: rate("avro", count, 1000)}
+        )
+    return [Row("Protobuf to a table per CPU second", "an Avro pipe", "/s", *found.values(), at_least(1.0))]
 
 
 def mirror_debezium(run: Run) -> list[Row]:
@@ -138,4 +177,9 @@ def mirror_debezium(run: Run) -> list[Row]:
     return [Row("Debezium's events to a table per CPU second", "Replica", "/s", *found.values(), at_least(0.8))]
 
 
-BENCHMARKS = {"pipe-json": decode_json, "pipe-avro": decode_avro, "pipe-debezium": mirror_debezium}
+BENCHMARKS = {
+    "pipe-json": decode_json,
+    "pipe-avro": decode_avro,
+    "pipe-protobuf": decode_protobuf,
+    "pipe-debezium": mirror_debezium,
+}

@@ -49,3 +49,20 @@ def test_alter_and_rebuild(cli: Cli) -> None:
     advice = cli.error("pipe", "create", "orders", "table", "--start", "0=1", code=2)
     cli.run("pipe", "create", "orders", "table", *shlex.split(advice[advice.index("--start") :]))
     assert [(each["rows"], each["lag"]) for each in cli.json("pipe", "run")] == [(0, 0)]
+
+
+def test_protobuf_file_with_imports(cli: Cli, tmp_path) -> None:
+    (folder := tmp_path / "protos" / "transit").mkdir(parents=True)
+    (folder / "stop.proto").write_text('syntax = "proto3"; message Stop { int32 n = 1; }')
+    (folder / "trip.proto").write_text(
+        'syntax = "proto3"; package transit; import "transit/stop.proto"; message Trip { int32 id = 4; Stop stop = 1; }'
+    )
+    cli.run("topic", "create", "trips")
+    cli.run("push", "trips", "--format", "lines", stdin="hi A\n")  # the fields 13 and 4
+    create = "pipe", "create", "trips", "table", "--format", "protobuf", "--proto", str(folder / "trip.proto")
+    assert "--proto-path" in cli.error(*create, code=2)
+    assert cli.json(*create, "--proto-path", str(folder.parent), "--message", "Trip")["message"] == "transit.Trip"
+    (folder / "trip.proto").unlink()
+    cli.run("pipe", "run", said=cli.where == str(cli.store))  # otherwise the broker logs the warning
+    assert "#13" in cli.text("pipe", "list")
+    assert cli.json("pipe", "alter", "table", "--on-error", "stop")["rows"] == 1

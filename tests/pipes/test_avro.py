@@ -189,7 +189,7 @@ def in_batches(registry, *batches, schema=(), **settings):
     """The row of each value, when each is decoded against the columns that the earlier ones gave."""
     decoder, schema, rows = Decoder(Decoding(format="avro", registry=registry.url, **settings)), pa.schema(schema), []
     for values in batches:
-        schema, columns, _, rejected = decoder.decode(pa.array(values), schema)
+        schema, columns, _, rejected, _ = decoder.decode(pa.array(values), schema)
         assert rejected == {}
         rows += pa.Table.from_arrays(columns, schema=schema).to_pylist()
     return rows

@@ -101,6 +101,21 @@ def test_avro_key_is_recognised_under_a_new_schema(store, registry):
     assert rows(store) == [(1, 3, "new", None)]
 
 
+@pytest.mark.slow
+def test_dead_letter_with_schema_ids_in_headers_holds_back_only_its_key(store, registry):
+    source = store.create_topic("events")
+    mirror(store, registry=registry.url, on_error="dead_letter", schema={"id": int, "n": "int8"})
+    changes = (1, 1, "a"), (2, 1, "b"), (1, 999, "new"), (1, 3, UNCHANGED), (2, 3, UNCHANGED)
+    events = [dict(zip(("id", "n", "note"), change, strict=True)) for change in changes]
+    keys = serialized(registry.url, record("Key", id="int"), events, "events", "key")
+    values = serialized(registry.url, record("Value", id="int", n="int", note="string"), events, "events")
+    for key, value in zip(keys, values, strict=True):
+        headers = {"__key_schema_id": b"\1" + key[:5].rjust(16, b"\0"), "__value_schema_id": value[:5]}
+        source.push(value[5:], key=key[5:], headers=headers)
+        store.run_pipes()
+    assert rows(store) == [(1, 1, "a"), (2, 3, "b")]
+
+
 def with_loss(store, **options):
     """The pipe has skipped the loss of an update of row 1."""
     table = table_of(store, **options)

@@ -7,6 +7,7 @@ import pytest
 import jjq
 import pyspark_jjq
 from tests.pipes.decoding import encoded
+from tests.support import protobuf
 from tests.support.registry import record, serialized, serving
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
@@ -92,3 +93,32 @@ def test_tasks_of_a_worker_share_schemas(spark):
         assert len(pyspark_jjq.decode(frame, format="avro", registry=registry.url, schema="id int").collect()) == 20
         assert set(registry.requests[before:]) == {"/schemas/ids/1?subject=orders-value"}
         assert len(registry.requests) - before <= 10
+
+
+def test_bare_protobuf_with_an_unknown_field_does_not_fit(spark):
+    compiled = protobuf.order("uint64 id = 1; message P { int32 n = 1; } map<string, P> m = 2;")
+    value = compiled["Order"](id=2**64 - 1, m={"a": {"n": 1}}).SerializeToString()
+    frame = frame_of(spark, [value, value + b"\x18\1"])
+    decoded = pyspark_jjq.decode(frame, format="protobuf", proto=compiled.data, on_error="keep")
+    assert decoded.selectExpr("id", "m.a.n", "_error is null").collect() == [(2**64 - 1, 1, True), (None, None, False)]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("options", "name"),
+    [
+        ({}, "id"),
+        ({"subject": "orders-value"}, "id"),
+        ({"schema": "number int"}, "number"),
+        ({"schema": "number int", "subject": "orders-value"}, "number"),
+    ],
+)
+def test_protobuf_with_ids_in_headers_and_a_renamed_field(spark, options, name):
+    with serving() as registry:
+        rows = []
+        for number, field in enumerate(("id", "number"), 1):
+            message, headers = protobuf.order(f"int32 {field} = 1;")["Order"](**{field: number}), {}
+            rows.append((protobuf.serialized(registry.url, message, headers=headers), list(headers.items())))
+        frame = spark.createDataFrame(rows, "value binary, headers array<struct<key: string, value: binary>>")
+        decoded = pyspark_jjq.decode(frame, format="protobuf", registry=registry.url, **options).drop("_headers")
+        assert [row.asDict() for row in decoded.collect()] == [{name: 1}, {name: 2}]

@@ -4,6 +4,7 @@ import contextlib
 import json
 import re
 import threading
+import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote
 
@@ -34,9 +35,17 @@ class Registry(ThreadingHTTPServer):
 
     def version(self, subject, number):
         schema_id = self.subjects[subject][number - 1]
-        return {"subject": subject, "version": number, "id": schema_id, **self.schemas[schema_id - 1]}
+        return {
+            "subject": subject,
+            "version": number,
+            "id": schema_id,
+            "guid": str(uuid.UUID(int=schema_id)),
+            **self.schemas[schema_id - 1],
+        }
 
     def answer(self, path, body):
+        if match := re.fullmatch(r"/schemas/guids/(.+)", path):
+            path = f"/schemas/ids/{uuid.UUID(match[1]).int}"
         if match := re.fullmatch(r"/schemas/ids/(\d+)", path):
             if 0 < int(match[1]) <= len(self.schemas):
                 return 200, self.schemas[int(match[1]) - 1]

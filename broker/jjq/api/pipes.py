@@ -10,6 +10,7 @@ from jjq.base.clock import format_duration, parse_duration
 from jjq.base.suggestions import which
 from jjq.columns.definitions import to_schema
 from jjq.columns.evolution import schema_to_text
+from jjq.decoding.protobuf_settings import with_proto_content
 from jjq.errors import PipeNotFound
 from jjq.pipe_settings import PipeInfo, PipeSettings
 
@@ -33,9 +34,9 @@ def not_found(name: str, known: Sequence[str]) -> PipeNotFound:
 
 
 def settings_as_text(settings: dict[str, Any]) -> dict[str, Any]:
-    """Gives `history` and `schema` the form in which they are sent and stored."""
+    """Gives `history`, `schema` and `proto` the form in which they are sent and stored."""
     if isinstance(history := settings.get("history"), timedelta):
         settings["history"] = format_duration(parse_duration(history, "history") or 0)
     if settings.get("schema") is not None:
         settings["schema"] = schema_to_text(to_schema(settings["schema"]))
-    return settings
+    return with_proto_content(settings)

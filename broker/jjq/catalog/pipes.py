@@ -8,12 +8,13 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from jjq.catalog.rows import Driver, Statements, transaction
-from jjq.pipe_settings import PipeSettings
+from jjq.pipe_settings import PROTOBUF, PipeSettings
 
 BLOCKED, MAY_SKIP = 1, 2
 REBUILD = "#rebuild:"  # the hidden pipe that rebuilds NAME is called `#rebuild:NAME`
-# Stored instead of `running`, so that version 0.4.0 runs no hidden pipe, and 0.5.0 no Debezium pipe.
-_REBUILDING, _MIRRORING = "rebuilding", "mirroring"
+# Stored instead of `running`, so that version 0.4.0 runs no hidden pipe, 0.5.0 no Debezium pipe, and 0.11.0 no
+# Protobuf pipe.
+_RUNNING = _REBUILDING, _MIRRORING, _PROTOBUF = "rebuilding", "mirroring", "protobuf"
 
 
 class Rebuild(NamedTuple):
@@ -123,7 +124,7 @@ class PipeCatalog:
     def all(self) -> list[PipeRow]:
         """Sorted by name, including the hidden pipes of rebuilds."""
         pipes = (PipeRow(*row) for row in self._driver.rows("pipes"))
-        return [each._replace(state="running") if each.state in (_REBUILDING, _MIRRORING) else each for each in pipes]
+        return [each._replace(state="running") if each.state in _RUNNING else each for each in pipes]
 
     def rescued(self) -> dict[str, int]:
         """By pipe ID."""
@@ -210,6 +211,8 @@ class PipeCatalog:
 
 
 def _running(settings: PipeSettings, rebuild: Rebuild | None) -> str:
+    if settings.format == PROTOBUF:
+        return _PROTOBUF
     return _MIRRORING if settings.mirrors else _REBUILDING if rebuild else "running"
 
 

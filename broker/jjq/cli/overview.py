@@ -83,6 +83,7 @@ def pipe_blocks(pipes: Sequence[Stats], empty: str = "") -> list[output.Block]:
         for each in pipes
     ]
     problems = [f"pipe {each['name']} is {each['state']}: {each['problem']}" for each in pipes if each["problem"]]
+    problems += [f"warning: pipe {each['name']}: {text}" for each in pipes for text in each.get("warnings", ())]
     for name, rebuild in ((each["name"], each["rebuild"]) for each in pipes if each.get("rebuild")):
         detail = rebuild["problem"] or f"its lag is {output.number(rebuild['lag'])}"
         problems.append(f"the rebuild of pipe {name} is {rebuild['state']}: {detail}")

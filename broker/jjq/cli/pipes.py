@@ -1,4 +1,4 @@
-"""`jjq pipe`: pipes, which decode a topic of JSON or Avro into a table."""
+"""`jjq pipe`: pipes, which decode a topic of JSON, Avro or Protobuf into a table."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ from jjq.cli.overview import pipe_blocks
 from jjq.cli.parsing import Group, option
 from jjq.pipe_settings import DECIMALS, EPOCH_UNITS, FORMATS, describe_rebuild
 
-group = Group("pipe", "Manage pipes, which decode JSON or Avro records into a table.")
+group = Group("pipe", "Manage pipes, which decode JSON, Avro or Protobuf records into a table.")
 _pipe = click.argument("pipe")
 _OPTIONS = [
     option("--format", "Format of the source's values.  [default: json]", FORMATS),
-    option("--registry URL", "Schema registry, for Avro. Credentials come from $JJQ_REGISTRY_USER_INFO or _TOKEN."),
+    option("--registry URL", "Schema registry. Credentials come from $JJQ_REGISTRY_USER_INFO or _TOKEN."),
+    option("--proto FILE", "For Protobuf without a registry: a .proto file or a descriptor set."),
+    option("--proto-path DIR", "Folder with the imports of the .proto file; repeatable.", multiple=True),
+    option("--message NAME", "The Protobuf message type.  [default: the file's only one]"),
     option(
         "--key COLUMNS",
         "Comma-separated columns that identify a row. A null value then deletes its key.",
@@ -66,7 +69,7 @@ def _given(
 ) -> dict[str, Any]:
     """The settings that the options name, as the library takes them."""
     others |= {"schema": pa.schema(column) if column else None, "on_error": on_error and on_error.replace("-", "_")}
-    others["allow_new_columns"] = others["allow_new_columns"] or None
+    others |= {name: others[name] or None for name in ("allow_new_columns", "proto_path")}
     defaults = dict.fromkeys("schema" if name == "column" else name.replace("-", "_") for name in unset)
     return defaults | {name: value for name, value in others.items() if value is not None}
 

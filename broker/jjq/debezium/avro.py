@@ -7,7 +7,8 @@ from typing import Any
 
 from jjq.decoding.avro_format import AvroFormat
 from jjq.decoding.connect_types import CONNECT, DEBEZIUM, DECIMAL
-from jjq.decoding.registry import PREFIX_BYTES, Registry
+from jjq.decoding.framing import prefix_of, schema_name
+from jjq.decoding.registry import Registry
 
 _TYPES = {"int": "int32", "long": "int64", "enum": "string", "fixed": "bytes", "record": "struct"}
 _LOGICAL = {
@@ -27,10 +28,12 @@ class AvroRecords:
 
     def unwrap(self, data: bytes, subject: str) -> tuple[Any, Any]:
         """Raises ValueError or RegistryUnavailable."""
-        prefix, payload = data[:PREFIX_BYTES], _as_json(self.format.plain(data, subject))
+        prefix, payload = prefix_of(data), _as_json(self.format.plain(data, subject))
         if (schema := self._schemas.get((prefix, subject))) is None:
             named: dict[str, Any] = {}
-            *_, schema = (_schema(each, named, "") for each in self.registry.schemas((int.from_bytes(prefix), subject)))
+            name = schema_name(prefix, subject)
+            assert name is not None
+            *_, schema = (_schema(each, named, "") for each in self.registry.schemas(name))
             self._schemas[prefix, subject] = schema
         return schema, payload if schema["type"] == "struct" and not schema.get("optional") else payload["value"]
 

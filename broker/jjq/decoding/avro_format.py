@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -13,32 +13,24 @@ from jjq.columns.coercion import CONVERSION_ERRORS
 from jjq.columns.schema import check_schema
 from jjq.decoding.avro_schemas import translate
 from jjq.decoding.declared import AS_IS, top_level
+from jjq.decoding.extras import MissingExtra, require
+from jjq.decoding.framing import SchemaName, prefix_of, schema_name
 from jjq.decoding.names import NO_COLUMNS
-from jjq.decoding.registry import PREFIX_BYTES, Registry, SchemaName
+from jjq.decoding.registry import Registry
 from jjq.decoding.rows import RECORD_ERRORS, Rows
-from jjq.errors import InvalidArgument
 
 _READ_ERRORS = (*RECORD_ERRORS, EOFError, IndexError, StopIteration, MemoryError)
 _MAX_READERS = 1000
-
-
-class MissingExtra(InvalidArgument):
-    """This process lacks fastavro."""
-
-
-def require_fastavro() -> Any:
-    try:
-        import fastavro
-    except ImportError as error:
-        raise MissingExtra("the format avro needs fastavro; install jjq with the extra `avro`") from error
-    return fastavro
 
 
 class _Reader:
     """Reads the values of one schema. Raises ValueError if that is invalid or has no form as columns."""
 
     def __init__(self, schemas: list[Any], table: pa.Schema, has_epoch_unit: bool) -> None:
-        fastavro, self.table = require_fastavro(), table
+        require("avro")
+        import fastavro
+
+        self.table = table
         try:
             plain, (self.type, self._fix), self.unions = translate(schemas, pa.struct(table), has_epoch_unit)
             self._parsed = fastavro.parse_schema(plain)
@@ -52,7 +44,7 @@ class _Reader:
 
     def read(self, data: bytes, is_plain: bool = False) -> Any:
         source = io.BytesIO(data)
-        source.seek(PREFIX_BYTES)
+        source.seek(len(prefix_of(data)))
         try:
             value = self._read(source, self._parsed)
         except _READ_ERRORS as error:
@@ -83,10 +75,6 @@ class _Reader:
         return value
 
 
-def _schema_name(data: bytes, subject: str | None) -> SchemaName | None:
-    return None if len(data) < PREFIX_BYTES or data[0] else (int.from_bytes(data[:PREFIX_BYTES]), subject)
-
-
 class AvroFormat:
     def __init__(self, registry: Registry, has_epoch_unit: bool) -> None:
         self._registry, self._has_epoch_unit = registry, has_epoch_unit
@@ -101,36 +89,32 @@ class AvroFormat:
             self._readers[name] = _Reader(self._registry.schemas(name), table, self._has_epoch_unit)
         return self._readers[name]
 
-    def expect(self, values: Iterable[tuple[bytes, str | None]]) -> None:
-        """Takes values with their subjects; see `Registry.expect`."""
-        self._registry.expect(filter(None, (_schema_name(*each) for each in values)))
-
     def columns(self, prefix: bytes, subject: str | None, table: pa.Schema) -> pa.Schema:
-        return self._reader(_schema_name(prefix, subject), table).columns
+        return self._reader(schema_name(prefix, subject), table).columns
 
     def plain(self, data: bytes, subject: str | None) -> Any:
         """A value without its logical types. Raises ValueError."""
-        return self._reader(_schema_name(data, subject), NO_COLUMNS).read(data, True)
+        return self._reader(schema_name(data, subject), NO_COLUMNS).read(data, True)
 
     def value(self, data: bytes, subject: str | None) -> Any:
         """A value with its logical types, such as decimals and times. Raises ValueError."""
-        reader = self._reader(_schema_name(data, subject), NO_COLUMNS)
+        reader = self._reader(schema_name(data, subject), NO_COLUMNS)
         return reader.typed([reader.read(data)])[0].as_py()
 
     def key(self, data: bytes, subject: str | None, columns: Sequence[pa.Field]) -> Any:
         """The value of a key that has this format. Raises ValueError."""
-        reader = self._reader(_schema_name(data, subject), pa.schema([*columns, columns[0].with_name("value")]))
+        reader = self._reader(schema_name(data, subject), pa.schema([*columns, columns[0].with_name("value")]))
         value = reader.typed([reader.read(data)])[0].as_py()
         return value["value"] if list(value) == ["value"] else value
 
     def read(self, values: pa.Array, indices: pa.Array, rows: Rows, subjects: Sequence[str | None]) -> None:
         by_schema: dict[tuple[bytes, str | None], dict[int, bytes]] = {}
         for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
-            by_schema.setdefault((data[:PREFIX_BYTES], subjects[index]), {})[index] = data
-        self.expect(by_schema)
+            by_schema.setdefault((prefix_of(data), subjects[index]), {})[index] = data
+        self._registry.expect(by_schema)
         for name, records in by_schema.items():
             try:
-                reader = self._reader(_schema_name(*name), rows.schema)
+                reader = self._reader(schema_name(*name), rows.schema)
             except MissingExtra:
                 raise
             except ValueError as error:

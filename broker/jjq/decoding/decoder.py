@@ -4,28 +4,35 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
+from jjq.base.properties import cached_property
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
-from jjq.columns.provisional import Path, innermost, leaves, replaced, with_innermost
+from jjq.columns.provisional import innermost, leaves, replaced
 from jjq.columns.schema import match_names
-from jjq.decoding.avro_format import AvroFormat, MissingExtra, require_fastavro
+from jjq.decoding.avro_format import AvroFormat
 from jjq.decoding.connect import struct_fields
+from jjq.decoding.extras import MissingExtra, require
+from jjq.decoding.framing import KEY_HEADER, PREFIX_BYTES, VALUE_HEADER, framed, prefix_of, schema_name
 from jjq.decoding.inference import common_schema, width
 from jjq.decoding.json_format import JsonFormat
 from jjq.decoding.names import NO_COLUMNS, RESCUED, Rules, column_name
-from jjq.decoding.registry import PREFIX_BYTES, Registry
-from jjq.decoding.rows import RECORD_ERRORS, Decoded, Rows
+from jjq.decoding.registry import Registry
+from jjq.decoding.rows import RECORD_ERRORS, Decoded, Rows, only_leaves
 from jjq.decoding.sizes import SizeLimit
 from jjq.decoding.values import Converters
 from jjq.errors import InvalidArgument
-from jjq.pipe_settings import Decoding
+from jjq.pipe_settings import PROTOBUF, Decoding
 
+if TYPE_CHECKING:
+    from jjq.decoding.protobuf_format import ProtobufFormat
+
+_MAX_PREFIX_BYTES = 100
 _INFERENCE_PASSES = 4  # enough for a field to go from dates through both kinds of time to text
 
 
@@ -33,6 +40,7 @@ class Decoder:
     """For one thread at a time. See `Converters` for `ignore_new`, and `Registry` for `wait_s` and `retry_s`.
 
     `subject` is that of the values' schemas in the registry. By default it is named after each record's topic.
+    `field_names` has the columns of Protobuf's field numbers, which the caller keeps from one decoder to the next.
     """
 
     def __init__(
@@ -50,6 +58,19 @@ class Decoder:
         self._json, self._is_json = JsonFormat(), settings.format == "json"
         self._registry = None if settings.registry is None else Registry(settings.registry, wait_s, retry_s)
         self._avro = None if self._registry is None else AvroFormat(self._registry, settings.epoch_unit is not None)
+        self._settings, self._ignore_new = settings, ignore_new
+        self.field_names: dict[str, str] = {}
+
+    @cached_property
+    def _protobuf(self) -> ProtobufFormat:
+        require(PROTOBUF)
+        from jjq.decoding.protobuf_format import ProtobufFormat
+
+        return ProtobufFormat(self._settings, self._registry, self.field_names, self._ignore_new)
+
+    @property
+    def _binary(self) -> AvroFormat | ProtobufFormat:
+        return self._protobuf if self._avro is None or self._settings.format == PROTOBUF else self._avro
 
     def decode(
         self,
@@ -59,6 +80,7 @@ class Decoder:
         keys: pa.Array | None = None,
         *,
         topics: pa.Array | None = None,
+        headers: pa.Array | None = None,
         max_bytes: int | None = None,
     ) -> Decoded:
         """Fits binary `values` to `schema`, which the result extends. Raises RegistryUnavailable or TooLarge.
@@ -71,18 +93,25 @@ class Decoder:
         rows = Rows(schema, rules, self._max_columns, self._converters, self._rescue, size)
         indices = pc.arange(0, len(values))
         topics = pa.nulls(len(values), pa.string()) if topics is None else topics
+        headers = headers if self._registry else None
+        values = values if self._is_json else framed(values, headers, VALUE_HEADER)
         if values.null_count:
             rows.deletes += indices.filter(values.is_null()).to_pylist()
             values, indices = values.drop_null(), indices.filter(values.is_valid())
-        if self._avro is None or self._is_json:
+        if self._is_json:
             self._json.read(values, indices, rows)
         else:
-            self._avro.read(values, indices, rows, _subjects(topics, "value", self._subject))
+            self._binary.read(values, indices, rows, _subjects(topics, "value", self._subject))
         if rules.key and keys is not None:
+            keys = framed(keys, headers, KEY_HEADER) if rows.deletes else keys
             self._add_deletes(rows, match_names(rules.key, rows.schema.names), keys, topics)
             return _with_keys(rows.finish(), match_names(rules.key, rows.schema.names))
         rows.rejected |= dict.fromkeys(rows.deletes, "a null value is a delete, but the table has no key")
         return rows.finish()
+
+    def value(self, data: bytes, subject: str) -> Any:
+        """One Avro or Protobuf value, for display. Raises ValueError or RegistryUnavailable."""
+        return self._binary.value(data, subject)
 
     def end_batch(self) -> None:
         """Forgets which schemas the registry lacked. Until then, decoding a batch again treats them as still unknown."""
@@ -116,30 +145,46 @@ class Decoder:
         present = leaves(common)
         paths = [path for each in schemas for path in leaves(each) if path in present]
         limit = max([self._max_columns, *map(width, schemas)])  # a key may exceed the limit
-        return pa.schema(_only(common, set(list(dict.fromkeys(paths))[:limit])))
+        return pa.schema(only_leaves(common, set(list(dict.fromkeys(paths))[:limit])))
 
-    def subject_columns(self, subject: str) -> pa.Schema:
+    def subject_columns(self, subject: str, schema: pa.Schema = NO_COLUMNS) -> pa.Schema:
         """The columns of all versions of a subject in the registry. Raises InvalidArgument or RegistryUnavailable."""
         assert self._registry is not None
         try:
             return self._columns_of(
-                [(each.to_bytes(PREFIX_BYTES), subject) for each in self._registry.subject_ids(subject)]
+                [(each.to_bytes(PREFIX_BYTES), subject) for each in self._registry.subject_ids(subject)], schema
             )
         except ValueError as error:
             raise InvalidArgument(f"subject {subject!r}: {error}") from None
 
-    def prefix_columns(self, prefixes: Sequence[bytes], topics: pa.Array) -> pa.Schema:
-        """The columns of the Avro values that start with these bytes, ignoring those that name no usable schema."""
-        return self._columns_of(list(zip(prefixes, _subjects(topics, "value"), strict=True)))
+    def prefixes(self, values: pa.Array, headers: pa.Array | None) -> pa.Array:
+        """The bytes that name each value's schema and message type."""
+        cut, found = self._protobuf.frame_of if self._settings.format == PROTOBUF else prefix_of, []
+        starts = pc.binary_slice(framed(values, headers, VALUE_HEADER), 0, _MAX_PREFIX_BYTES)
+        for data in starts.fill_null(b"").to_pylist():
+            try:
+                found.append(cut(data))
+            except ValueError:
+                found.append(b"")
+        return pa.array(found, pa.binary())
 
-    def _columns_of(self, prefixes: Sequence[tuple[bytes, str | None]]) -> pa.Schema:
-        assert self._avro is not None
-        require_fastavro()
-        rows = Rows(NO_COLUMNS, Rules(), self._max_columns, self._converters, self._rescue)
-        self._avro.expect(prefixes)
+    def prefix_columns(self, prefixes: Sequence[bytes], topics: pa.Array, schema: pa.Schema = NO_COLUMNS) -> pa.Schema:
+        """The columns of the values that start with these bytes, ignoring those that name no usable schema."""
+        return self._columns_of(list(zip(prefixes, _subjects(topics, "value"), strict=True)), schema)
+
+    def _columns_of(self, prefixes: Sequence[tuple[bytes, str | None]], schema: pa.Schema) -> pa.Schema:
+        require(self._settings.format)
+        rows, problem = Rows(schema, Rules(), self._max_columns, self._converters, self._rescue), None
+        if self._registry is not None:
+            self._registry.expect(prefixes)
+        declare = rows.declare_first if self._settings.format == PROTOBUF else rows.declare
         for prefix, subject in prefixes:
-            with contextlib.suppress(ValueError):
-                rows.declare(self._avro.columns(prefix, subject, rows.schema))
+            try:
+                declare(self._binary.columns(prefix, subject, rows.schema))
+            except ValueError as error:
+                problem = error
+        if problem and not len(rows.schema):
+            raise InvalidArgument(f"no {self._settings.format} values to infer columns from: {problem}")
         return rows.schema
 
     def _add_deletes(self, rows: Rows, key: list[str], keys: pa.Array, topics: pa.Array) -> None:
@@ -148,8 +193,8 @@ class Decoder:
         from_text = functools.partial(KeyFormat(rows.schema, key).columns_of, schema=rows.schema)
         deletes, order = {}, sorted(rows.deletes)
         given = list(zip(keys.take(order).to_pylist(), _subjects(topics.take(order), "key"), strict=True))
-        if self._avro is not None:
-            self._avro.expect(each for each in given if each[0])
+        if self._registry is not None:
+            self._registry.expect(each for each in given if each[0])
         for index, (data, subject) in zip(order, given, strict=True):
             try:
                 if data is None:
@@ -163,20 +208,27 @@ class Decoder:
             rows.schema = rows.schema.append(pa.field(DELETED, pa.bool_()))
         rows.add_objects(deletes)
 
-    def _key_columns(
-        self, data: bytes, subject: str | None, key: list[str], schema: pa.Schema, from_text: Any
-    ) -> dict[str, Any]:
-        """Reads a key as Avro, as JSON, as Connect's struct, or else as text."""
-        kind, value = schema.field(key[0]).type, None
-        if data[:1] == b"\0" and (self._avro is not None or kind != pa.binary()):
+    def _framed_key(self, data: bytes, subject: str | None, columns: list[pa.Field]) -> Any:
+        """The registry gives the key's format, which may differ from the values'."""
+        if self._registry is not None and self._avro is not None:
             try:
-                value = (
-                    self._avro.key(data, subject, list(map(schema.field, key))) if self._avro else self._json.key(data)
-                )
+                name = schema_name(data, subject)
+                if (kind := name and self._registry.fetched(name).kind) != "JSON":
+                    return (self._protobuf if kind == "PROTOBUF" else self._avro).key(data, subject, columns)
             except ValueError as error:
                 if not self._is_json or isinstance(error, MissingExtra):
                     raise
-                value = self._json.key(data)
+        return self._json.key(data if (end := len(prefix_of(data))) <= PREFIX_BYTES else data[end:])
+
+    def _key_columns(
+        self, data: bytes, subject: str | None, key: list[str], schema: pa.Schema, from_text: Any
+    ) -> dict[str, Any]:
+        """Reads a key by its schema ID, as JSON, as Connect's struct, or else as text."""
+        kind, value = schema.field(key[0]).type, None
+        if data[:1] == b"\0" and (self._avro is not None or kind != pa.binary()):
+            value = self._framed_key(data, subject, list(map(schema.field, key)))
+        elif self._settings.format == PROTOBUF and kind != pa.binary() and b"" < data[:1] < b" ":
+            raise ValueError("it looks like a Protobuf message, which needs a schema ID to be a key")
         elif data[:1] in (b"{", b'"'):
             with contextlib.suppress(ValueError):
                 value = self._json.key(data)
@@ -199,15 +251,6 @@ def _subjects(topics: pa.Array, part: str, given: str | None = None) -> list[str
     """The subject of each record's key or value, as Confluent's serializers name it by default."""
     names = {each: given or (each and f"{each}-{part}") for each in topics.unique().to_pylist()}
     return [*names.values()] * len(topics) if len(names) == 1 else list(map(names.get, topics.to_pylist()))
-
-
-def _only(fields: Iterable[pa.Field], paths: set[Path], parent: Path = ()) -> Iterator[pa.Field]:
-    for field in fields:
-        inner, path = innermost(field.type), (*parent, field.name)
-        if path in paths:
-            yield field
-        elif pa.types.is_struct(inner) and (kept := list(_only(inner, paths, path))):
-            yield field.with_type(with_innermost(field.type, pa.struct(kept)))
 
 
 def _with_keys(decoded: Decoded, key: list[str]) -> Decoded:

@@ -16,7 +16,7 @@ from jjq.columns.json_bulk import parse_objects
 from jjq.columns.json_values import json_number
 from jjq.columns.provisional import can_replace, innermost, is_inferred, leaves
 from jjq.decoding.connect import ConnectSchemas, is_envelope
-from jjq.decoding.registry import PREFIX_BYTES
+from jjq.decoding.framing import PREFIX_BYTES
 from jjq.decoding.rescue import NANOSECONDS
 from jjq.decoding.rows import RECORD_ERRORS, Rows
 from jjq.decoding.values import Converters

@@ -15,14 +15,16 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from jjq.base.backoff import Backoff
+from jjq.decoding.framing import SchemaName, schema_name
 from jjq.errors import RegistryUnavailable
 from jjq.pipe_settings import REGISTRY_TOKEN, REGISTRY_USER_INFO
 
-PREFIX_BYTES = 5  # of a value: a zero and the schema's ID
+ROOT_FILE = "jjq-schema.proto"  # the import name of a schema that nothing refers to
+MAX_FILES, MAX_SCHEMA_BYTES = 200, 2 << 20  # of a Protobuf schema with its imports
 _TIMEOUT_S = 10.0
 _MAX_REPLY_BYTES = 16 << 20
 _NOT_FOUND = (40401, 40402, 40403)  # subject, version, schema
@@ -33,7 +35,13 @@ _TRANSIENT = (408, 429, 500, 502, 503, 504)
 _CERT, _KEY, _KEY_PASSWORD = "JJQ_REGISTRY_CERT", "JJQ_REGISTRY_KEY", "JJQ_REGISTRY_KEY_PASSWORD"
 _STRICT = "JJQ_REGISTRY_STRICT_X509"
 _STRICT_ERRORS = range(80, 95)  # OpenSSL's codes for the checks of X509_V_FLAG_X509_STRICT
-SchemaName = tuple[int, str | None]  # an ID, and the subject that tells in which of the registry's contexts it is
+
+
+class _Fetched(NamedTuple):
+    """A schema's type, and the names and texts of its references followed by its own."""
+
+    kind: str
+    sources: tuple[tuple[str, str], ...]
 
 
 class SchemaPending(RegistryUnavailable):
@@ -61,12 +69,12 @@ class Registry:
 
     def __init__(self, url: str, wait_s: float | None = None, retry_s: float = 0) -> None:
         self.url, self._wait_s, self._retry_s = url.rstrip("/"), wait_s, retry_s
-        self._requests: dict[SchemaName, concurrent.futures.Future[list[Any]]] = {}
+        self._requests: dict[SchemaName, concurrent.futures.Future[_Fetched]] = {}
         self._first_seen: dict[SchemaName, float] = {}
 
-    def expect(self, names: Iterable[SchemaName]) -> None:
-        """Notes the schemas of a batch, so that the unknown ones share one wait for a lagging node."""
-        for name in names:
+    def expect(self, values: Iterable[tuple[bytes, str | None]]) -> None:
+        """Takes a batch's values and subjects, so that their unknown schemas share one wait for a lagging node."""
+        for name in filter(None, (schema_name(*value) for value in values)):
             self._first_seen.setdefault(name, time.monotonic())
 
     def forget_missing(self) -> None:
@@ -76,10 +84,16 @@ class Registry:
         self._requests = {name: each for name, each in self._requests.items() if not (each.done() and each.exception())}
 
     def schemas(self, name: SchemaName) -> list[Any]:
-        """The parsed JSON of the Avro schemas that a schema refers to, followed by its own.
+        """The parsed JSON of the Avro schemas that a schema refers to, followed by its own."""
+        return [json.loads(text) for _, text in self.sources(name, "AVRO")]
 
-        Raises ValueError if the registry keeps saying that it has no such schema, and otherwise RegistryUnavailable.
-        """
+    def sources(self, name: SchemaName, kind: str) -> tuple[tuple[str, str], ...]:
+        if (found := self.fetched(name)).kind != kind:
+            raise ValueError(f"the registry's schema {name[0]} is {found.kind}, not {kind.title()}")
+        return found.sources
+
+    def fetched(self, name: SchemaName) -> _Fetched:
+        """Raises ValueError if the registry keeps saying that it has no such schema, and otherwise RegistryUnavailable."""
         if (request := self._requests.get(name)) is None:
             request = self._requests[name] = concurrent.futures.Future()
             until = self._first_seen.setdefault(name, time.monotonic()) + _LAG_S * bool(name[0])  # no ID is 0
@@ -90,21 +104,21 @@ class Registry:
             del self._requests[name], self._first_seen[name]
         return request.result()
 
-    def _fetch(self, name: SchemaName, until: float, request: concurrent.futures.Future[list[Any]]) -> None:
+    def _fetch(self, name: SchemaName, until: float, request: concurrent.futures.Future[_Fetched]) -> None:
         try:
             request.set_result(self._by_id(*name, until))
-        except Exception as error:  # noqa: BLE001 - raised by `schemas`
+        except Exception as error:  # noqa: BLE001 - raised by `fetched`
             request.set_exception(error)
 
-    def _by_id(self, schema_id: int, subject: str | None, until: float) -> list[Any]:
+    def _by_id(self, schema_id: object, subject: str | None, until: float) -> _Fetched:
         """The last request has no subject, because producers may name subjects after something other than the topic."""
-        path, backoff = f"schemas/ids/{schema_id}", Backoff(0.1, 1.0)
+        path, backoff = f"schemas/{'ids' if isinstance(schema_id, int) else 'guids'}/{schema_id}", Backoff(0.1, 1.0)
         query = first_query = "" if subject is None else f"?subject={quote(subject, safe='')}"
         has_rights = not (schema_id and _authorization())
         while True:
             left = until - time.monotonic()
             try:
-                return self._with_references(path + query, set())
+                return self._with_references(path + query, ROOT_FILE, {})
             except _NotFound as error:
                 if left > 0:
                     time.sleep(min(backoff.next(), left))
@@ -129,21 +143,24 @@ class Registry:
             f"records' subjects. If they already can, register a schema under {which} to have such records rejected"
         )
 
-    def _with_references(self, path: str, seen: set[str]) -> list[Any]:
-        seen.add(path)
-        reply, found = self._get(path), []
+    def _with_references(self, path: str, name: str, seen: dict[str, int]) -> _Fetched:
+        """`seen` has the size of each schema so far."""
+        reply, found = self._get(path), list[tuple[str, str]]()
         try:
-            if (kind := reply.get("schemaType") or "AVRO") != "AVRO":
-                raise ValueError(f"the registry's {path} is {kind}, not Avro")
+            kind, seen[path] = reply.get("schemaType") or "AVRO", len(reply["schema"].encode())
+            if kind != "AVRO" and (len(seen) > MAX_FILES or sum(seen.values()) > MAX_SCHEMA_BYTES):
+                raise ValueError(
+                    f"the schema and its references exceed {MAX_FILES} files or {MAX_SCHEMA_BYTES:,} bytes"
+                )
             context = _CONTEXT.match(reply.get("subject") or "")  # a reference is relative to its parent's context
-            for each in reply.get("references") or ():
+            for each in (kind != "JSON" and reply.get("references")) or ():
                 prefix = context[0] if context and not _CONTEXT.match(each["subject"]) else ""
                 if (other := _version_path(prefix + each["subject"], each["version"])) not in seen:
                     try:
-                        found += self._with_references(other, seen)
+                        found += self._with_references(other, str(each.get("name")), seen).sources
                     except _NotFound as error:
                         raise _MissingReference(str(error)) from None
-            return [*found, json.loads(reply["schema"])]
+            return _Fetched(kind, (*found, (name, reply["schema"])))
         except (AttributeError, KeyError, TypeError):
             raise self._unavailable("its reply has no schema") from None
 

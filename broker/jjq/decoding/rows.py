@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import bisect
 import contextlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -13,13 +14,22 @@ from jjq.columns.buffers import integers
 from jjq.columns.casting import conform, convert
 from jjq.columns.declared_key import DELETED, check_keeps_keys
 from jjq.columns.evolution import merge_schemas
-from jjq.columns.provisional import can_replace, innermost, leaves, replaced, replacements, updated
+from jjq.columns.provisional import (
+    Path,
+    can_replace,
+    innermost,
+    leaves,
+    replaced,
+    replacements,
+    updated,
+    with_innermost,
+)
 from jjq.columns.schema import check_limits
 from jjq.decoding.inference import Choices, grown_fields, width
 from jjq.decoding.names import RESCUED, SOURCE, Rules, column_name
 from jjq.decoding.rescue import Rescuer, admitted
-from jjq.decoding.sizes import SizeLimit
-from jjq.decoding.values import Converters, NewField, Outgrown, reason_of
+from jjq.decoding.sizes import SizeLimit, TooLarge
+from jjq.decoding.values import Converters, NewField, Outgrown, json_text, reason_of
 from jjq.errors import SchemaMismatch
 
 _RESCUE_ADVICE = "; with on_error=rescue, such a record becomes a row"
@@ -33,6 +43,7 @@ class Decoded(NamedTuple):
     columns: list[pa.Array]
     indices: pa.Array
     rejected: dict[int, str]
+    warnings: Sequence[str] = ()
 
     def only(self, keep: pa.Array, reason: str | None) -> Decoded:
         """Leaves out the rows for which a boolean array is false, and with a `reason` rejects their records."""
@@ -41,7 +52,8 @@ class Decoded(NamedTuple):
         rejected = self.rejected
         if reason is not None:
             rejected = rejected | dict.fromkeys(self.indices.filter(pc.invert(keep)).to_pylist(), reason)
-        return Decoded(self.schema, [each.filter(keep) for each in self.columns], self.indices.filter(keep), rejected)
+        columns = [each.filter(keep) for each in self.columns]
+        return self._replace(columns=columns, indices=self.indices.filter(keep), rejected=rejected)
 
 
 class Rows:
@@ -69,6 +81,8 @@ class Rows:
         self._key = [name for name in rules.key if name in schema.names]
         self.rejected: dict[int, str] = {}
         self.deletes: list[int] = []
+        self.warnings: list[str] = []
+        self.set_aside: dict[int, dict[str, Any]] = {}  # by record, the values to rescue that no column could hold
         self._parts: list[tuple[pa.Array, pa.Table]] = []
         self._adopt(pa.schema([each for each in schema if not (rescue and each.name == RESCUED.name)]))
 
@@ -84,14 +98,34 @@ class Rows:
     def reject(self, index: int, error: Exception) -> None:
         self.rejected[index] = reason_of(error)
 
-    def declare(self, given: pa.Schema) -> None:
-        """Adds the columns that a writer's schema declares, if they are within the limit."""
+    def end_before(self, index: int) -> None:
+        """Raises TooLarge, if the caller can decode a shorter batch."""
+        if self._size is not None:
+            raise TooLarge(index)
+
+    def declare(self, given: pa.Schema) -> bool:
+        """Adds the columns that a writer's schema declares. Returns False, and adds none, if they exceed a limit."""
         given = pa.schema([each for each in given if not (self.rescue and each.name.lower() == RESCUED.name)])
         if not len(given) or not self._limit:
-            return
+            return True
         with contextlib.suppress(SchemaMismatch):  # the values that need them do not fit
             self._keep_used_types(given)
             self._adopt(self._checked(merge_schemas(updated(self.schema, given), given), self._limit))
+            return True
+        return False
+
+    def declare_first(self, given: pa.Schema) -> bool:
+        """Like `declare`, but adds as many as fit, starting with the key."""
+        if self.declare(given):
+            return True
+        present, required = leaves(self.schema), {name.lower() for name in self._rules.required}
+        paths = sorted(leaves(given), key=lambda path: (path not in present, path[0].lower() not in required))
+
+        def exceeds(count: int) -> bool:
+            return not self.declare(pa.schema(only_leaves(given, set(paths[:count]))))
+
+        bisect.bisect_left(range(len(paths)), True, key=exceeds)  # the last count that fits stays declared
+        return False
 
     def _keep_used_types(self, wanted: pa.Schema) -> bool:
         """Makes final each provisional type that `wanted` replaces but earlier rows need. Returns whether it did."""
@@ -113,14 +147,15 @@ class Rows:
         table = table if table.schema == self.schema else conform(table, self.schema)
         self._parts.append((indices if isinstance(indices, pa.Array) else integers(indices, pa.int64()), table))
 
-    def add_objects(self, objects: Mapping[int, dict[str, Any]]) -> None:
-        """Adds the objects that fit, if necessary after extending the schema, and rejects the others."""
+    def add_objects(self, objects: Mapping[int, dict[str, Any]], infers: bool = True) -> None:
+        """Adds the objects that fit, and rejects the others. If it `infers`, it extends the schema for them."""
+        infers = infers and bool(self._limit)
         names = set().union(*objects.values())
         if any(column_name(name) != name for name in names):
             objects = self._renamed(objects)
-        rows, errors = self._converted(objects, self.schema, may_grow=bool(self._limit))
+        rows, errors = self._converted(objects, self.schema, may_grow=infers)
         self._add_rows(rows)
-        if self._limit and (outgrown := {i: objects[i] for i in errors if isinstance(errors[i], Outgrown)}):
+        if infers and (outgrown := {i: objects[i] for i in errors if isinstance(errors[i], Outgrown)}):
             errors = {index: error for index, error in errors.items() if index not in outgrown} | self._grow(outgrown)
         for index, error in errors.items():
             self.reject(index, error)
@@ -240,7 +275,13 @@ class Rows:
         if len(self._parts) > 1:
             order = pc.sort_indices(indices)
             indices, columns = indices.take(order), [each.take(order) for each in columns]
-        return Decoded(self._full_schema(), columns, indices, self.rejected)
+        if self.set_aside:
+            texts = columns[-1].to_pylist()
+            for row, index in enumerate(indices.to_pylist()):
+                if more := self.set_aside.get(index):
+                    texts[row] = f"{texts[row][:-1]},{json_text(more)[1:]}" if texts[row] else json_text(more)
+            columns[-1] = pa.array(texts, pa.string())
+        return Decoded(self._full_schema(), columns, indices, self.rejected, list(dict.fromkeys(self.warnings)))
 
     def _column(self, field: pa.Field) -> pa.Array:
         chunks: list[pa.Array] = []
@@ -249,3 +290,12 @@ class Rows:
             chunks += table[field.name].chunks if has_column else [pa.nulls(len(indices))]
         chunks = [convert(each, field.type) for each in chunks]
         return chunks[0] if len(chunks) == 1 else pa.concat_arrays([pa.nulls(0, field.type), *chunks])
+
+
+def only_leaves(fields: Iterable[pa.Field], paths: set[Path], parent: Path = ()) -> Iterator[pa.Field]:
+    for field in fields:
+        inner, path = innermost(field.type), (*parent, field.name)
+        if path in paths:
+            yield field
+        elif pa.types.is_struct(inner) and (kept := list(only_leaves(inner, paths, path))):
+            yield field.with_type(with_innermost(field.type, pa.struct(kept)))

@@ -652,7 +652,10 @@ class Store(AsyncClosing, HidesInternals):
     ) -> PipeInfo:
         """Creates a pipe, which decodes the values of `source` into rows of `target`, exactly once.
 
-        Brokers run pipes; without one, call `run_pipes`. `format` is `json`, or `avro` with the URL of a `registry`.
+        Brokers run pipes; without one, call `run_pipes`. `format` is `json`, or `avro` or `protobuf` with the URL of a
+        `registry`. Bare Protobuf needs `proto` instead: the path of a .proto file, whose imports are beside it or in the
+        folders of `proto_path`, or the path or bytes of a descriptor set. `message` chooses the type.
+
         A missing target is created with the first rows. It gets `key`, `sequence_by`, `history` and `partitions` (by
         default the source's), the columns of `schema`, and inferred ones up to `max_columns` (500).
 

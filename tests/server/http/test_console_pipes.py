@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.console import Console
 from tests.support.console_fixtures import MARKUP, browser, chromium  # noqa: F401
+from tests.support.pipes import piped
+from tests.support.protobuf import order
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -33,3 +35,11 @@ def test_create_table_and_skip_a_stop(front, browser):  # noqa: F811
     store.run_pipes()
     console.open()
     console.expect("#pipes td", ["orders-table", "orders", "0", "3", "1", "0", "running"])
+
+
+def test_protobuf_pipe_shows_its_message_and_warnings(front, browser):  # noqa: F811
+    piped(front.store, b"\x08\1\x10\2", format="protobuf", proto=order("int32 id = 1;").data)
+    console = Console(browser, front.url)
+    console.open("topic/orders/pipes")
+    console.see("#panel", "Protobuf (Order)")
+    console.see("#panel", "#2")

@@ -128,3 +128,16 @@ def test_creator_reads_only_the_dead_letters_of_its_own_pipe(tmp_path, monkeypat
         ):
             with pytest.raises((jjq.Forbidden, jjq.PipeNotFound)):
                 call()
+
+
+def test_protobuf_schema_is_sent_as_content_and_decodes_records_for_display(front: RunningServer, tmp_path) -> None:
+    front.store.create_topic("orders").push_many([b"\x08\1\x10\2", b"\xff"])
+    (path := tmp_path / "a.proto").write_text('syntax = "proto3"; message Order { int32 id = 1; }')
+    body = {"source": "orders", "target": "table", "format": "protobuf"}
+    assert front.code("POST", "/api/pipes", json=body | {"proto": str(path)}) == (400, "invalid_argument")
+    assert front.json("POST", "/api/pipes", json=body | {"proto": path.read_text()}, status=201)["message"] == "Order"
+    front.store.run_pipes()
+    pipe = front.json("GET", "/api/pipes/table")
+    assert (pipe["format"], pipe["rows"], pipe["dead"], len(pipe["warnings"])) == ("protobuf", 1, 1, 1)
+    records = front.json("GET", "/api/topics/orders/records?start=earliest&decode=true")["records"]
+    assert [record.get("decoded") for record in records] == [{"id": 1, "#2": [2]}, None]

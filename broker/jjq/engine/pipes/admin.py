@@ -17,6 +17,7 @@ from jjq.api.topic import Topic
 from jjq.catalog.pipes import BLOCKED, Overtaken, PipeCatalog, PipeRow, Progress
 from jjq.columns.evolution import schema_from_text
 from jjq.config import EMPTIED
+from jjq.decoding.protobuf_settings import with_compiled_proto
 from jjq.engine import topics
 from jjq.engine.channels.dead_letter_topics import used_by_channels
 from jjq.engine.pipes.source import source_offsets, start_positions
@@ -47,6 +48,7 @@ class EnginePipes:
         """`check_dead_letter` gets that topic's name, and whether it is a new one that is named after the target."""
         from jjq.engine.pipes.target import check_settings, declared_columns, find_source, inherited
 
+        settings = with_compiled_proto(settings, declared_columns(settings))
         context, known = self._context, self._catalog.all()
         name = name or default_name(known, settings)
         if same := next((each for each in known if each.name == name), None):
@@ -136,6 +138,11 @@ class EnginePipes:
 
     def all(self) -> list[PipeInfo]:
         return self._describe(self._catalog.all())
+
+    def decoding_of(self, source: str) -> PipeSettings | None:
+        """The settings of a pipe that knows the schemas of a topic's values."""
+        settings = (pipe.settings for pipe in self._catalog.all() if not pipe.rebuild)
+        return next((each for each in settings if each.source == source and (each.registry or each.proto)), None)
 
     def set_paused(self, name: str, paused: bool, skip: bool) -> None:
         self._catalog.set_paused(self._find(name), paused, skip)
@@ -297,6 +304,8 @@ def _info(pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | N
         positions=positions,
         on_error=settings.on_error or settings.on_rejection,
         rescued=rescued,
+        message=settings.message,
+        warnings=tuple(pipe.notes.get("warnings", ())),
         rebuilt=pipe.notes.get("rebuilt"),
         stopped_partition=next((p for p, each in progress.items() if each.blocked == BLOCKED), None),
         created_at=pipe.created_at,

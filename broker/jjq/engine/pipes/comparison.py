@@ -8,7 +8,7 @@ import json
 import re
 from array import array
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -85,7 +85,8 @@ class Comparison:
     """`progress` is that of the pipe that wrote `old`. The `new` output has reached it, and may be ahead.
 
     `was_replaced` is true if a correction replaced the table after an earlier pipe had written to it. `retried` is
-    the offset up to which the dead letters had been retried before such a correction.
+    the offset up to which the dead letters had been retried before such a correction. `described` has the columns
+    with a Protobuf field that the old pipe's schema lacked.
     """
 
     context: Context
@@ -94,6 +95,7 @@ class Comparison:
     progress: Mapping[int, Progress]
     was_replaced: bool
     retried: int
+    described: Collection[str] = ()
 
     def losses(self) -> list[str]:
         """Describes everything that replacing the old output would lose or undo."""
@@ -159,7 +161,7 @@ class Comparison:
         )
         if differing := [index for index, text in enumerate(rescued) if text != new_rescued[index]]:
             pairs = zip(before.take(differing).to_pylist(), after.take(differing).to_pylist(), strict=True)
-            found[RESCUED.name] = sum(not _keeps_rescued(*pair) for pair in pairs)
+            found[RESCUED.name] = sum(not _keeps_rescued(*pair, bool(self.described)) for pair in pairs)
         paths = [list(_by_path(text)) if text else () for text in rescued]
         for name in self.new.columns:
             values = after[name]
@@ -173,7 +175,7 @@ class Comparison:
             kind = earlier.type
             is_retyped = kind != values.type and declared.get(name.lower(), kind) != kind
             requested = _Requested(is_retyped, old.timezone != new.timezone, has_new_unit)
-            were_rescued = (any(_is_in(path, name) for path in each) for each in paths)
+            were_rescued = (name in self.described or any(_is_in(path, name) for path in each) for each in paths)
             rows = zip(earlier.to_pylist(), values.to_pylist(), were_rescued, strict=True)
             found[name] = sum(not _is_kept(*row, requested) for row in rows)
         return found
@@ -229,7 +231,7 @@ def _in_parts(*topics: Topic) -> Iterator[list[pa.Table]]:
         yield list(map(pa.Table.from_batches, part, schemas))
 
 
-def _keeps_rescued(old: dict[str, Any], new: dict[str, Any]) -> bool:
+def _keeps_rescued(old: dict[str, Any], new: dict[str, Any], has_new_fields: bool) -> bool:
     """A rescued value may only move to or from its column. An inexact time may also appear beside its column's value."""
     old, new = ({name.lower(): value for name, value in row.items()} for row in (old, new))
     before, after = (_by_path(row.pop(RESCUED.name, None)) for row in (old, new))
@@ -237,6 +239,7 @@ def _keeps_rescued(old: dict[str, Any], new: dict[str, Any]) -> bool:
     return all(
         before.get(path) == after.get(path)
         or any(_is_in(path, name) for name in moved)
+        or (has_new_fields and path.startswith("#") and path in before)  # an unknown Protobuf field, by its number
         or (path not in before and has_inexact_time(after[path]))
         for path in before | after
     )

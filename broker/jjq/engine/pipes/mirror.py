@@ -26,7 +26,8 @@ from jjq.debezium.placeholder import Placeholder
 from jjq.debezium.positions import Position
 from jjq.debezium.records import OLD_KEY_HEADER, SOFT_DELETE, RecordDecoder
 from jjq.debezium.type_changes import TypeChanges, types_from_json, types_to_json
-from jjq.decoding.avro_format import require_fastavro
+from jjq.decoding.extras import require
+from jjq.decoding.framing import KEY_HEADER, VALUE_HEADER, framed
 from jjq.decoding.inference import width
 from jjq.decoding.names import RESCUED, SOURCE, column_name
 from jjq.decoding.registry import Registry
@@ -154,7 +155,8 @@ class Mirror:
             return gaps.digest(self._decoder[1].letter_key(key, records[SOURCE.names[0]][0].as_py()))
 
         def rejected_keys() -> dict[int, str]:
-            return {index: digest(records["_key"][index].as_py()) for index in sorted(rejected)}
+            keys = framed(records["_key"], records["_headers"] if self._avro else None, KEY_HEADER)
+            return {index: digest(keys[index].as_py()) for index in sorted(rejected)}
 
         if any(each.unchanged or each.is_delete for each in events):
             known = [*skipped.items(), *((digest(key), list(at)) for key, at in letters().items())]
@@ -171,11 +173,14 @@ class Mirror:
         }
 
     def _events(self, decoder: RecordDecoder, records: pa.RecordBatch, rejected: dict[int, str]) -> Iterator[Event]:
-        rows = list(zip(*records.select(["_key", "value", *SOURCE.names]).to_pydict().values(), strict=True))
+        ids = records["_headers"] if self._avro else None
+        columns = [framed(records["_key"], ids, KEY_HEADER), framed(records["value"], ids, VALUE_HEADER)]
+        columns += records.select(SOURCE.names).columns
+        rows = list(zip(*(column.to_pylist() for column in columns), strict=True))
         if self._avro is not None:
-            require_fastavro()
+            require("avro")
             for column, part in enumerate(("key", "value")):
-                self._avro.format.expect((row[column], f"{row[2]}-{part}") for row in rows if row[column])
+                self._avro.registry.expect((row[column], f"{row[2]}-{part}") for row in rows if row[column])
         for index, row in enumerate(rows):
             if index in rejected:
                 continue

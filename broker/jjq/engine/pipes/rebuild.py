@@ -20,7 +20,7 @@ from jjq.catalog.pipes import REBUILD, Overtaken, PipeCatalog, PipeRow, Progress
 from jjq.catalog.rows import PartitionRow, Statements, topic_row
 from jjq.columns import compute as pc
 from jjq.columns.evolution import schema_to_text
-from jjq.decoding.names import SOURCE
+from jjq.decoding.names import SOURCE, column_name
 from jjq.engine import topics
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.comparison import Comparison, Output
@@ -75,6 +75,13 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
     except (DataLoss, InvalidArgument):
         _discard(context, letters.id)
         raise
+
+
+def _newly_described(pipe: PipeRow, hidden: PipeRow) -> set[str]:
+    """The columns with a field that only the rebuild's `proto` has. See `protobuf_columns.Layout` for the tags."""
+    old, new = pipe.notes.get("fields", {}), hidden.notes.get("fields", {})
+    added = new.keys() - old.keys() if old and pipe.settings.proto != hidden.settings.proto else ()
+    return {column_name(new["/".join(tag.split("/")[:2])]) for tag in added}
 
 
 def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> PipeSettings:
@@ -263,7 +270,8 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[Sta
     # A rebuild also leaves inherited positions, but the pipe has then written all of its table.
     was_replaced = "rebuilt" not in pipe.notes and bool(old.table and catalog.inherited(pipe.source_id, old.table.id))
     retries = catalog.inherited(old.letters.id, old.table.id) if old.letters and old.table else {}
-    comparison = Comparison(context, old, new, reached, was_replaced, retries.get(0, Progress()).offset)
+    retried, described = retries.get(0, Progress()).offset, _newly_described(pipe, hidden)
+    comparison = Comparison(context, old, new, reached, was_replaced, retried, described)
     if not rebuild.accepts_loss and (losses := comparison.losses()):
         if list(map(_version, present())) != versions:
             raise Overtaken

@@ -11,6 +11,7 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
+from jjq.decoding.framing import KEY_HEADER, framed
 from jjq.decoding.names import SOURCE
 from jjq.decoding.rows import Decoded
 from jjq.engine.pipes.stored import has_origins, stored_rows
@@ -89,18 +90,23 @@ def _history_start(target: Topic) -> int | None:
 
 
 class LetterKeys:
-    """The record keys in a dead-letter topic, which are read only once."""
+    """The record keys in a dead-letter topic, which are read only once. `with_ids` adds the schema IDs from headers."""
 
-    def __init__(self) -> None:
+    def __init__(self, with_ids: bool = False) -> None:
+        self._with_ids = with_ids
         self._keys: dict[bytes | None, tuple[int, int]] = {}
         self._ends: dict[tuple[str, int], int] = {}
+
+    def _keys_of(self, records: pa.RecordBatch) -> pa.Array:
+        return framed(records["_key"], records["_headers"] if self._with_ids else None, KEY_HEADER)
 
     def latest(self, dead: Topic) -> Mapping[bytes | None, tuple[int, int]]:
         """The source partition and offset of each key's last letter."""
         offsets = dead.offsets()
         start = {p.partition: min(max(p.start, self._ends.get((dead.id, p.partition), 0)), p.end) for p in offsets}
         for batch in dead._fixed().read(start, columns=[], metadata=["_key", "_partition", "_offset", "_headers"]):
-            keys, *positions = with_origins(batch, "").select(["_key", *SOURCE.names[1:]]).to_pydict().values()
+            keys = self._keys_of(batch).to_pylist()
+            positions = with_origins(batch, "").select(SOURCE.names[1:]).to_pydict().values()
             self._keys.update(zip(keys, zip(*positions, strict=True), strict=True))
         self._ends = {(dead.id, each.partition): each.end for each in offsets}
         return self._keys
@@ -112,9 +118,9 @@ class LetterKeys:
 
         An `unused` delete leaves no trace in the table, so retrying an earlier letter of its key would revive the row.
         """
-        kept, earlier, stored = {}, set(), self.latest(dead)
+        kept, earlier, stored, keys = {}, set(), self.latest(dead), self._keys_of(records)
         for index in sorted([*unused, *rejected]):
-            key = records["_key"][index].as_py()
+            key = keys[index].as_py()
             if index in rejected:
                 earlier.add(key)
             elif any(key in each or None in each for each in (earlier, stored)):

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from jjq.base.backoff import Backoff
 from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Overtaken, PipeCatalog, PipeRow
-from jjq.decoding.avro_format import MissingExtra
+from jjq.decoding.extras import MissingExtra
 from jjq.decoding.registry import SchemaPending
 from jjq.decoding.values import reason_of
 from jjq.engine.pipes import rebuild

@@ -22,8 +22,9 @@ from jjq.columns.provisional import innermost, is_inferred, leaves, marked, repl
 from jjq.columns.schema import TIMESTAMP, match_names
 from jjq.config import MAX_RECORD_BYTES, TopicConfig, check_partitions, normalise
 from jjq.debezium.placeholder import Placeholder
-from jjq.decoding.avro_format import require_fastavro
+from jjq.decoding.extras import require
 from jjq.decoding.names import DECLARED, RESCUED, SOURCE, as_declared
+from jjq.decoding.protobuf_settings import with_compiled_proto
 from jjq.decoding.rows import Decoded
 from jjq.decoding.sizes import fixed_bytes
 from jjq.engine import topics
@@ -32,7 +33,7 @@ from jjq.engine.pipes.stored import has_origins
 from jjq.engine.topic_log import find_topic
 from jjq.errors import Hint, InvalidArgument, SchemaMismatch, TopicExists
 from jjq.model import TopicRow
-from jjq.pipe_settings import PipeSettings
+from jjq.pipe_settings import PROTOBUF, PipeSettings
 from jjq.storage.context import Context
 
 _ORIGIN = tuple(PREFIX + each for each in ("topic", "partition", "offset"))
@@ -73,9 +74,9 @@ def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
     if fixed := sorted({"source", "target", "name", "start"} & changes.keys()):
         raise InvalidArgument(f"a pipe's {fixed[0]} cannot change; create another pipe")
     new = PipeSettings.of(asdict(settings) | dict(changes))
-    if changes.get("schema") is None:
-        return new
-    return replace(new, schema=schema_to_text(_overridden(declared_columns(settings), declared_columns(new))))
+    if changes.get("schema") is not None:
+        new = replace(new, schema=schema_to_text(_overridden(declared_columns(settings), declared_columns(new))))
+    return with_compiled_proto(new, declared_columns(new)) if {"proto", "message"} & changes.keys() else new
 
 
 def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeSettings:
@@ -146,7 +147,7 @@ def with_inferred_times(columns: pa.Schema, declared: pa.Schema) -> pa.Schema:
 def check_settings(context: Context, settings: PipeSettings, *, replacing: bool = False) -> TopicRow | None:
     """Returns the target, if it exists. Raises InvalidArgument if a new pipe could not write its topics."""
     if settings.registry is not None:
-        require_fastavro()
+        require(PROTOBUF if settings.format == PROTOBUF else "avro")
     Placeholder(settings.placeholder)
     if settings.partitions is not None:
         check_partitions(settings.partitions)

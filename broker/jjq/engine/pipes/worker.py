@@ -36,6 +36,7 @@ from jjq.engine.topic_log import open_topic
 from jjq.engine.write import staging
 from jjq.errors import InvalidArgument, RecordTooLarge, SchemaMismatch
 from jjq.model import TopicRow
+from jjq.pipe_settings import PROTOBUF
 from jjq.storage.context import Context
 
 log = logging.getLogger("jjq.pipes")
@@ -44,6 +45,7 @@ METADATA = ("_partition", "_offset", "_timestamp", "_key", "_headers")
 _IS_OBJECT = "the record refers to a large object, which a pipe does not decode"
 _KEEPS_DELETED = f"rows with {SOFT_DELETE} stay in the table; to delete them, rebuild the pipe with the format debezium"
 _FIRST_EVENTS = 500  # these are decoded three times: for the key, for the new table, and for its rows
+_MAX_WARNINGS = 50  # further ones are only logged
 _SCHEMA_ATTEMPTS = 3  # other writers may add conflicting columns
 _DECODED_BYTES = 32 << 20  # the size limit of a decoded batch, not counting its text
 
@@ -75,7 +77,11 @@ class Worker:
         self._columns: _Columns | None = None
         self._mirror = Mirror(self._settings, registry_wait_s) if self._settings.mirrors else None
         self._placeholder = Placeholder(self._settings.placeholder)
-        self._letter_keys = LetterKeys()
+        self._letter_keys = LetterKeys(bool(self._mirror and self._settings.registry))
+        if self._settings.format == PROTOBUF:  # a rebuild or retry must choose the same columns as the table's pipe
+            for other in (*PipeCatalog(context.catalog.driver).all(), pipe):
+                if other.settings.target == self._settings.target:
+                    self._decoder.field_names |= other.notes.get("fields", {})
 
     def at(self, partition: int) -> Progress:
         return self.progress.get(partition, Progress())
@@ -288,10 +294,13 @@ class Worker:
         sequence_by = settings.sequence_by if target is None else target.config.sequence_by
         _, declared, own = self._columns_of(target)
         rules, topics = Rules(key, sequence_by, declared), records[SOURCE.names[0]]
-        decode = functools.partial(self._decoder.decode, records["value"], topics=topics, max_bytes=_DECODED_BYTES)
+        decode = functools.partial(
+            self._decoder.decode, records["value"], topics=topics, headers=records["_headers"], max_bytes=_DECODED_BYTES
+        )
         decoded = decode(own, rules, records["_key"])
         if target is None and sequence_by and (numeric := targets.with_numeric_sequence(decoded, sequence_by, own)):
             decoded = decode(numeric, rules, records["_key"])
+        notes, warnings = self._notes(decoded)
         if key:
             decoded = without_placeholders(decoded, self._placeholder)
         origins = _taken(records.select(SOURCE.names), decoded.indices).columns
@@ -304,8 +313,16 @@ class Worker:
             decoded = decoded.only(pc.invert(pc.is_in(decoded.indices, pa.array(rejected, pa.int64()))), None)
             decoded = decoded._replace(rejected={**decoded.rejected, **rejected})
         if key and SOFT_DELETE in decoded.schema.names and "warned" not in self.pipe.notes:
-            return _Result(decoded, {"warned": True}, [_KEEPS_DELETED])
-        return _Result(decoded, {}, [])
+            return _Result(decoded, notes | {"warned": True}, [*warnings, _KEEPS_DELETED])
+        return _Result(decoded, notes, warnings)
+
+    def _notes(self, decoded: Decoded) -> tuple[dict[str, Any], list[str]]:
+        """What the pipe remembers of Protobuf's fields, and the warnings that are new."""
+        if not self._decoder.field_names:
+            return {}, []
+        known = self.pipe.notes.get("warnings", [])
+        new = [warning for warning in decoded.warnings if warning not in known][:_MAX_WARNINGS]
+        return {"fields": dict(self._decoder.field_names), "warnings": [*known, *new][:_MAX_WARNINGS]}, new
 
     def _first_misfit(self, records: pa.RecordBatch, rejected: Mapping[int, str]) -> int | None:
         """The index of the first rejected record that may not be skipped."""

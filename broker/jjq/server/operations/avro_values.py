@@ -1,4 +1,4 @@
-"""Decodes a topic's Avro values for display, with the registry of a pipe that reads the topic."""
+"""Decodes a topic's Avro or Protobuf values for display, with the schemas of a pipe that reads the topic."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from jjq.decoding.avro_format import AvroFormat
-from jjq.decoding.registry import PREFIX_BYTES, Registry
+from jjq.decoding.decoder import Decoder
+from jjq.decoding.framing import VALUE_HEADER, header_prefix, prefix_of
 from jjq.decoding.rows import RECORD_ERRORS
 from jjq.errors import JjqError
 from jjq.model import Record
+from jjq.pipe_settings import PROTOBUF, Decoding
+from jjq.server.operations.internals import internals
 from jjq.server.operations.limits import RESPONSE_BYTES
 from jjq.store import Store
 
@@ -23,26 +25,27 @@ _PAGE_S = 3.0
 
 def decoded_values(store: Store, records: Sequence[Record]) -> dict[int, Any]:
     """The values of one topic's records by their index, without those that cannot be decoded in time or do not fit a page."""
-    framed = {
-        i: value for i, record in enumerate(records) if isinstance(value := record.value, bytes) and value[:1] == b"\0"
-    }
-    pipes = (pipe.to_dict() for pipe in (store.pipes() if framed else ()))
-    url = next((pipe["registry"] for pipe in pipes if pipe["source"] == records[0].topic and pipe["registry"]), None)
-    if url is None:
+    values = {index: record.value for index, record in enumerate(records) if isinstance(record.value, bytes)}
+    if not values or (pipe := internals(store).pipes.decoding_of(records[0].topic)) is None:
         return {}
-    (lock, registry, avro), until = _format_of(url), time.monotonic() + _PAGE_S
+    kind = PROTOBUF if pipe.format == PROTOBUF else "avro"
+    lock, decoder = _decoder(Decoding(format=kind, registry=pipe.registry, proto=pipe.proto, message=pipe.message))
+    until = time.monotonic() + _PAGE_S
     decoded, unavailable, room = {}, set(), RESPONSE_BYTES
     with lock:
-        registry.forget_missing()
-        for index, data in framed.items():
-            if data[:PREFIX_BYTES] in unavailable or time.monotonic() > until:
+        decoder.end_batch()
+        for index, value in values.items():
+            data = (
+                header_prefix(dict(records[index].headers or ()).get(VALUE_HEADER) if pipe.registry else None) + value
+            )
+            if prefix_of(data) in unavailable or time.monotonic() > until:
                 continue
             try:
-                shown = avro.value(data, f"{records[0].topic}-value")
+                shown = decoder.value(data, f"{records[0].topic}-value")
                 if (left := _room_after(shown, room)) >= 0:
                     decoded[index], room = shown, left
             except JjqError:
-                unavailable.add(data[:PREFIX_BYTES])
+                unavailable.add(prefix_of(data))
             except RECORD_ERRORS:
                 continue
     return decoded
@@ -57,7 +60,6 @@ def _room_after(value: Any, room: int) -> int:
 
 
 @functools.lru_cache(16)
-def _format_of(url: str) -> tuple[threading.Lock, Registry, AvroFormat]:
-    """Keeps the schemas between pages. A format is for one thread at a time."""
-    registry = Registry(url, _WAIT_S)
-    return threading.Lock(), registry, AvroFormat(registry, has_epoch_unit=False)
+def _decoder(settings: Decoding) -> tuple[threading.Lock, Decoder]:
+    """Keeps the schemas between pages. A decoder is for one thread at a time."""
+    return threading.Lock(), Decoder(settings, wait_s=_WAIT_S)

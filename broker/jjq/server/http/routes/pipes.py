@@ -38,14 +38,18 @@ _PIPE_INFO = shape(
     rebuilt=dict | None,
     problem=str | None,
     positions=dict,
+    message=str | None,
+    warnings=list,
 )
 
 
 class PipeChanges(Body):
     """Needs read on the source and admin on the target. Null restores a default, and `schema` adds declared columns."""
 
-    format: Literal["json", "avro", "debezium"] | None = None
+    format: Literal["json", "avro", "protobuf", "debezium"] | None = None
     registry: str | None = None
+    proto: Annotated[str, Meta(description="The text of a .proto file, or a descriptor set in base64.")] | None = None
+    message: str | None = None
     key: str | list[str] | None = None
     sequence_by: str | None = None
     history: str | None = None

@@ -27,6 +27,7 @@ function pipeCard(pipe, change) {
   const path = apiPath("pipes", pipe.name);
   const summary = figures();
   const problem = element("p", { class: "attention" });
+  const warnings = element("p", { class: "attention" });
   const record = element("a", {}, "Show the record");
   const rebuild = hint();
   const pause = button("", () => change("POST", `${path}/${["paused", "stopped"].includes(pipe.state) ? "resume" : "pause"}`));
@@ -39,7 +40,7 @@ function pipeCard(pipe, change) {
   controls.hidden = true;
   get(apiPath("session"), { topic: pipe.target }).then(({ can }) => { controls.hidden = !can.includes("admin"); }, () => {});
   const deadLetters = hint("Dead letters are kept in ", topicLink(pipe.dead_letter), ".");
-  const route = hint(`Decodes the ${{ json: "JSON", avro: "Avro", debezium: "Debezium events" }[pipe.format]} in `, topicLink(pipe.source), " into ", topicLink(pipe.target), ".");
+  const route = hint(`Decodes the ${{ json: "JSON", avro: "Avro", protobuf: `Protobuf${pipe.message ? ` (${pipe.message})` : ""}`, debezium: "Debezium events" }[pipe.format]} in `, topicLink(pipe.source), " into ", topicLink(pipe.target), ".");
 
   function update(current) {
     pipe = current;
@@ -48,6 +49,8 @@ function pipeCard(pipe, change) {
       ["Rescued", number(pipe.rescued)], ["Key", pipe.key.join(", ") || "–"], ["State", pipe.state],
     ]);
     setText(problem, pipe.problem ?? "");
+    setText(warnings, pipe.warnings.map((text) => `Warning: ${text}.`).join(" "));
+    warnings.hidden = !pipe.warnings.length;
     const partition = pipe.stopped_partition;
     record.hidden = partition === null;
     record.href = `${topicHash(pipe.source, "records")}?partition=${partition}&start=${pipe.positions[partition]}`;
@@ -58,13 +61,13 @@ function pipeCard(pipe, change) {
     setText(pause, ["paused", "stopped"].includes(pipe.state) ? "Resume" : "Pause");
     [problem.hidden, skip.hidden, deadLetters.hidden] = [!pipe.problem, pipe.state !== "stopped", !pipe.dead];
   }
-  return { node: card(`Pipe ${pipe.name}`, [controls], summary.node, problem, record, rebuild, route, deadLetters), update };
+  return { node: card(`Pipe ${pipe.name}`, [controls], summary.node, problem, record, warnings, rebuild, route, deadLetters), update };
 }
 
 export function pipesTab(topic) {
   const cards = element("div", { class: "stack" });
   const placeholder = element("p", { class: "card hint", hidden: true },
-    "No pipe reads or writes this topic. A pipe decodes a topic of JSON or Avro into a table.");
+    "No pipe reads or writes this topic. A pipe decodes a topic of JSON, Avro or Protobuf into a table.");
   const showCards = keyedList(cards, (each) => `${each.name} ${each.created_at}`, (each) => pipeCard(each, change));
   let generation = 0;
 

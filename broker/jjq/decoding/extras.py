@@ -1,0 +1,21 @@
+"""The optional libraries that formats need."""
+
+from __future__ import annotations
+
+import importlib
+
+from jjq.errors import InvalidArgument
+
+_MODULES = {"avro": ["fastavro"], "protobuf": ["ptars", "google.protobuf", "google.type", "grpc_tools"]}
+
+
+class MissingExtra(InvalidArgument):
+    """This process lacks a format's library."""
+
+
+def require(extra: str) -> None:
+    for module in _MODULES[extra]:
+        try:
+            importlib.import_module(module)
+        except ImportError as error:
+            raise MissingExtra(f"the format {extra} needs {module}; install jjq with the extra `{extra}`") from error

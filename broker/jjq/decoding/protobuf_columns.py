@@ -1,0 +1,334 @@
+"""Turns messages that Google's parser has normalised into columns.
+
+ptars only splits one level of messages into numbers and bytes, with a flat descriptor that is built here. Given the real
+one, it would drop extensions and defaults, alter some dates, and panic on editions. Everything else is done on arrays.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+from collections.abc import Callable, Mapping, Sequence
+from datetime import date, time
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import ptars
+import pyarrow as pa
+from google.protobuf import descriptor_pb2, descriptor_pool, json_format
+from google.protobuf.descriptor import FieldDescriptor as Field
+from google.protobuf.message_factory import GetMessageClass
+
+from jjq.base.clock import EARLIEST_US, LATEST_US
+from jjq.columns import compute as pc
+from jjq.columns.coercion import exact_decimal
+from jjq.columns.evolution import holds
+from jjq.columns.provisional import innermost
+from jjq.columns.schema import MAX_COLUMNS, MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP
+from jjq.decoding.declared import NEW, field_type, unscaled
+from jjq.decoding.names import column_name
+from jjq.decoding.protobuf_schemas import is_entry
+from jjq.decoding.rows import RECORD_ERRORS
+from jjq.decoding.sizes import fixed_bytes
+
+_TAG = b"jjq.protobuf"  # field metadata; see `Layout`
+_MAX_ITEM_BYTES = 256 << 20  # two bytes of a message can stand for a list item with hundreds of nulls
+_MAX_DURATION_S, _NANOS = 315_576_000_000, 999_999_999
+_SCALARS = {
+    Field.CPPTYPE_INT32: pa.int32(),
+    Field.CPPTYPE_INT64: pa.int64(),
+    Field.CPPTYPE_UINT32: pa.int64(),
+    Field.CPPTYPE_UINT64: pa.decimal128(20, 0),
+    Field.CPPTYPE_FLOAT: pa.float32(),
+    Field.CPPTYPE_DOUBLE: pa.float64(),
+    Field.CPPTYPE_BOOL: pa.bool_(),
+    Field.CPPTYPE_STRING: pa.binary(),
+}
+_PLAIN = {Field.TYPE_MESSAGE: Field.TYPE_BYTES, Field.TYPE_STRING: Field.TYPE_BYTES, Field.TYPE_ENUM: Field.TYPE_INT32}
+_FAMILIES = {Field.CPPTYPE_MESSAGE: "m", Field.CPPTYPE_STRING: "s", Field.CPPTYPE_FLOAT: "f", Field.CPPTYPE_DOUBLE: "f"}
+
+
+class Misfits(Exception):
+    """Why some values of an array cannot be converted, by their position."""
+
+    def __init__(self, reasons: Mapping[int, str]) -> None:
+        self.reasons = reasons
+
+
+class TooManyItems(ValueError):
+    """The lists of the messages would take too much memory."""
+
+
+class _Column(NamedTuple):
+    """`convert` takes what ptars has read for a field, without nulls. It raises Misfits."""
+
+    type: pa.DataType
+    convert: Callable[[pa.Array], pa.Array]
+
+
+class Layout:
+    """The columns of a message type in a table. Raises ValueError if the type has no such form.
+
+    A field's *tag*, such as `shop.Order/2m/1s`, has the numbers and kinds of the fields that lead to it. `names` has the
+    column name for each tag that earlier versions had, and gains the new tags. This lets a renamed field keep its column.
+    In each method, `column` is the type that the table has for the value.
+    """
+
+    def __init__(self, message: Any, table: pa.Schema, names: dict[str, str]) -> None:
+        self._names, self._open, self._count, self._item_bytes = dict(names), list[Any](), 0, 0
+        self.warnings: list[str] = []
+        if not _fields(message):
+            raise ValueError(f"the message {message.full_name} has no fields")
+        self.type, self._convert = self._struct(message, pa.struct(table), message.full_name)
+        names.update(self._names)
+
+    def convert(self, messages: pa.Array) -> pa.Array:
+        self._item_bytes = 0
+        return self._convert(messages)
+
+    def _struct(self, message: Any, column: pa.DataType, parent: str) -> _Column:
+        fields, parts, named = _fields(message), [], list[pa.Field]()
+        taken = {field.name.lower() for field in fields}
+        for stored in column if pa.types.is_struct(column) else ():  # another pipe may have created the table
+            if _TAG in (stored.metadata or ()):
+                self._names.setdefault(stored.metadata[_TAG].decode(), stored.name)
+        self._open.append(message)
+        for field in fields:
+            tag = f"{parent}/{field.number}{_FAMILIES.get(field.cpp_type, '')}{'*' * field.is_repeated}"
+            name = wanted = self._name(field, tag, column, taken)
+            while any(name.lower() == other.name.lower() for other in named):
+                name += f"_{field.number}"
+            taken.add(name.lower())
+            parts.append(self._field(field, innermost(field_type(column, name)), tag))
+            named.append(pa.field(name, parts[-1].type, metadata={_TAG: tag} if name == wanted else None))
+        self._open.pop()
+        split = _splitter(fields)
+
+        def convert(messages: pa.Array) -> pa.Array:
+            return pa.StructArray.from_arrays(list(map(_with_nulls, parts, split(messages))), fields=named)
+
+        return _Column(pa.struct(named), convert)
+
+    def _name(self, field: Any, tag: str, column: pa.DataType, taken: set[str]) -> str:
+        """If either name is otherwise in use, the fields were renumbered, as Kafka Connect does. Then the name decides."""
+        name: str = field.name
+        earlier, has_column = self._names.setdefault(tag, name), field_type(column, name) != NEW
+        if earlier.lower() == name.lower() or earlier == column_name(name):
+            return name
+        if has_column and field_type(column, earlier) == NEW:
+            self._names[tag] = name
+        chosen = name if has_column or earlier.lower() in taken else earlier
+        self.warnings.append(f"{field.full_name} has the number that {earlier!r} had; its values are in {chosen!r}")
+        return chosen
+
+    def _field(self, field: Any, column: pa.DataType, tag: str) -> _Column:
+        self._count += 1
+        if self._count > MAX_COLUMNS or len(self._open) > MAX_DEPTH // 2:
+            raise ValueError(
+                f"at {field.full_name}, it exceeds {MAX_COLUMNS:,} fields or {MAX_DEPTH // 2} levels; "
+                "declare a large message's column as string, to get it as JSON"
+            )
+        if field.type == Field.TYPE_GROUP or field.containing_type.GetOptions().message_set_wire_format:
+            raise ValueError(f"the field {field.full_name} is encoded as a group, which is not supported")
+        if not field.is_repeated:
+            return self._value(field, column, tag)
+        if not is_entry(field.message_type):
+            return self._repeated([self._value(field, column, tag)], lambda items: [items])
+        pair = sorted(field.message_type.fields, key=lambda part: part.number)
+        return self._repeated([self._field(part, column, tag) for part in pair], _splitter(pair))
+
+    def _repeated(self, parts: list[_Column], split: Callable[[pa.Array], list[pa.Array]]) -> _Column:
+        """A list of one part, or a map of two. Maps are sorted, because Google's order differs between processes."""
+        kind = (pa.list_ if len(parts) == 1 else pa.map_)(*(part.type for part in parts))
+        item_bytes, _ = fixed_bytes([kind.field(0)])
+
+        def convert(lists: pa.Array) -> pa.Array:
+            owners = pc.list_parent_indices(lists)
+            self._item_bytes += item_bytes * len(owners)
+            if self._item_bytes > _MAX_ITEM_BYTES:
+                raise TooManyItems(f"its lists would take more than {_MAX_ITEM_BYTES >> 20} MiB as columns")
+            items = [_owned(part, values, owners) for part, values in zip(parts, split(lists.values), strict=True)]
+            if len(parts) == 1:
+                return pa.ListArray.from_arrays(lists.offsets, *items, kind)
+            order = pc.sort_indices(pa.table([owners, items[0]], ["a", "b"]), [("a", "ascending"), ("b", "ascending")])
+            return pa.MapArray.from_arrays(lists.offsets, *(values.take(order) for values in items), kind)
+
+        return _Column(kind, convert)
+
+    def _value(self, field: Any, column: pa.DataType, tag: str) -> _Column:
+        if (message := field.message_type) is None:
+            return _scalar(field)
+        if not pa.types.is_struct(column) and (known := _well_known(field, column)):
+            return known
+        is_json = message.file.name == "google/protobuf/struct.proto" or column == pa.string()
+        if is_json or message in self._open or not _fields(message):
+            return _each_message(field, pa.string(), lambda value: _to_json(as_dict(value)))
+        return self._struct(message, column, tag)
+
+
+_to_json = json.JSONEncoder(ensure_ascii=False, sort_keys=True, separators=(",", ":")).encode
+
+
+def as_dict(message: Any) -> Any:
+    """Protobuf's JSON form. Raises ValueError."""
+    pool = message.DESCRIPTOR.file.pool
+    try:
+        return json_format.MessageToDict(message, True, preserving_proto_field_name=True, descriptor_pool=pool)
+    except Exception as error:  # noqa: BLE001 - the content of an Any raises many kinds
+        raise ValueError(str(error)) from None
+
+
+def _fields(message: Any) -> list[Any]:
+    return [*message.fields, *sorted(message.file.pool.FindAllExtensions(message), key=lambda field: field.number)]
+
+
+@functools.lru_cache(1024)
+def _handler(shape: tuple[tuple[int, int, bool], ...]) -> Any:
+    file, pool = descriptor_pb2.FileDescriptorProto(name="flat.proto"), descriptor_pool.DescriptorPool()
+    fields = file.message_type.add(name="Flat").field
+    for number, kind, is_repeated in shape:
+        label = Field.LABEL_REPEATED if is_repeated else Field.LABEL_OPTIONAL
+        fields.add(name=f"f{number}", number=number, type=kind, label=label)
+    pool.Add(file)
+    flat = pool.FindMessageTypeByName("Flat")
+    return ptars.HandlerPool([flat.file]).get_for_message(flat)
+
+
+def _splitter(fields: Sequence[Any]) -> Callable[[pa.Array], list[pa.Array]]:
+    """Builds a function that returns the plain values of each field of some messages."""
+    handler = _handler(tuple((each.number, _PLAIN.get(each.type, each.type), each.is_repeated) for each in fields))
+    defaults = {f"f{field.number}": _default(field) for field in fields}
+
+    def split(messages: pa.Array) -> list[pa.Array]:
+        try:
+            batch = handler.array_to_record_batch(messages)
+        except (KeyboardInterrupt, SystemExit, MemoryError):
+            raise
+        except BaseException as error:  # noqa: BLE001 - a Rust panic is no Exception
+            raise ValueError(f"invalid Protobuf: {error}") from None
+        return [
+            values.fill_null(pa.scalar(default, values.type)) if default is not None and values.null_count else values
+            for values, default in zip(map(batch.column, defaults), defaults.values(), strict=True)
+        ]
+
+    return split
+
+
+def _default(field: Any) -> Any:
+    """An absent field is null if it tracks its presence and declares no default."""
+    if is_entry(field.containing_type):
+        return b"" if field.message_type else field.default_value
+    is_null = field.is_repeated or field.containing_oneof or (field.has_presence and not field.has_default_value)
+    return None if is_null else field.default_value
+
+
+def _owned(column: _Column, values: pa.Array, owners: pa.Array) -> pa.Array:
+    """Converts values, and reports a misfit at its owner's position."""
+    try:
+        return column.convert(values) if len(values) else pa.array([], column.type)
+    except Misfits as error:
+        raise Misfits({owners[at].as_py(): reason for at, reason in error.reasons.items()}) from None
+
+
+def _with_nulls(column: _Column, values: pa.Array) -> pa.Array:
+    if not values.null_count:
+        return column.convert(values)
+    is_valid = values.is_valid()
+    present = _owned(column, values.filter(is_valid), pc.indices_nonzero(is_valid))
+    return present.take(pc.replace_with_mask(pa.nulls(len(values), pa.int64()), is_valid, pc.arange(0, len(present))))
+
+
+def _each(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
+    """Calls a function once for each distinct value."""
+
+    def convert(values: pa.Array) -> pa.Array:
+        distinct, results, reasons = values.dictionary_encode(), [], {}
+        for code, value in enumerate(distinct.dictionary.to_pylist()):
+            try:
+                results.append(function(value))
+            except (*RECORD_ERRORS, AttributeError, TypeError) as error:
+                reasons[code] = f"field {field.full_name} does not fit {kind}: {error}"
+        if reasons:
+            raise Misfits(
+                {at: reasons[code] for at, code in enumerate(distinct.indices.to_pylist()) if code in reasons}
+            )
+        return pa.array(results, kind).take(distinct.indices)
+
+    return _Column(kind, convert)
+
+
+def _each_message(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
+    parse = GetMessageClass(field.message_type).FromString
+    return _each(field, kind, lambda data: function(parse(data)))
+
+
+def _scalar(field: Any) -> _Column:
+    if field.enum_type:
+        names = {value.number: value.name for value in reversed(field.enum_type.values)}
+        return _each(field, pa.string(), lambda number: names.get(number) or str(number))
+    kind = pa.string() if field.type == Field.TYPE_STRING else _SCALARS[field.cpp_type]
+
+    def convert(values: pa.Array) -> pa.Array:
+        try:
+            return values.cast(kind)
+        except pa.ArrowInvalid:  # proto2's parser lets invalid UTF-8 pass
+            return _each(field, kind, bytes.decode).convert(values)
+
+    return _Column(kind, convert)
+
+
+def _well_known(field: Any, column: pa.DataType) -> _Column | None:
+    message = field.message_type
+    match message.full_name if message.full_name == "confluent.type.Decimal" else message.file.name:
+        case "google/protobuf/timestamp.proto":
+            return _time(field, TIMESTAMP, (EARLIEST_US // 10**6, LATEST_US // 10**6), (0, _NANOS))
+        case "google/protobuf/duration.proto":
+            return _time(field, pa.duration("us"), (-_MAX_DURATION_S, _MAX_DURATION_S), (-_NANOS, _NANOS))
+        case "google/protobuf/wrappers.proto":
+            inner, split = _scalar(message.fields[0]), _splitter(message.fields)
+            return _Column(inner.type, lambda messages: inner.convert(*split(messages)))
+        case "google/type/date.proto":
+            return _each_message(field, pa.date32(), lambda day: date(day.year, day.month, day.day))
+        case "google/type/timeofday.proto":
+            return _each_message(field, TIME, lambda at: time(at.hours, at.minutes, at.seconds, at.nanos // 1000))
+        case "google/type/decimal.proto":
+            return _decimal(field, column, lambda number: Decimal(number.value or 0))
+        case "confluent.type.Decimal":
+            return _decimal(field, column, lambda number: unscaled(number.value, number.scale))
+    return None
+
+
+def _time(field: Any, kind: pa.DataType, *ranges: tuple[int, int]) -> _Column:
+    split = _splitter(field.message_type.fields)
+    million, thousand = pa.array([10**6, 1000], pa.int64())
+
+    def convert(messages: pa.Array) -> pa.Array:
+        seconds, nanos = parts = split(messages)
+        for part, limits in zip(parts, ranges, strict=True):
+            low, high = pa.array(limits, part.type)
+            if outside := pc.indices_nonzero(pc.or_(pc.less(part, low), pc.greater(part, high))).to_pylist():
+                raise Misfits(dict.fromkeys(outside, f"field {field.full_name} is outside the range of its type"))
+        return pc.add(pc.multiply(seconds, million), pc.divide(nanos, thousand)).cast(kind)
+
+    return _Column(kind, convert)
+
+
+def _decimal(field: Any, column: pa.DataType, number_of: Callable[[Any], Decimal]) -> _Column:
+    """Each value has its own scale, so the type comes from the table or from Confluent's field option."""
+    kind = _declared_decimal(field)
+    if column == pa.string() or (pa.types.is_decimal(column) and (kind is None or holds(column, kind))):
+        kind = column
+    kind = pa.decimal128(MAX_DIGITS, 18) if kind is None else kind
+    fit: Callable[[Decimal], Any] = str if kind == pa.string() else exact_decimal(kind)
+    return _each_message(field, kind, lambda message: fit(number_of(message)))
+
+
+def _declared_decimal(field: Any) -> pa.DataType | None:
+    try:
+        meta = field.file.pool.FindExtensionByName("confluent.field_meta")
+        options = GetMessageClass(meta.containing_type).FromString(field.GetOptions().SerializeToString())
+        given = dict(options.Extensions[meta].params)
+        digits, scale = int(given.get("precision", MAX_DIGITS)), int(given["scale"])
+        return pa.decimal128(digits, scale) if 0 <= scale <= digits <= MAX_DIGITS else pa.string()
+    except Exception:  # noqa: BLE001 - the option is missing, or has another form than Confluent's
+        return None

@@ -1,0 +1,221 @@
+"""Compiles and loads Protobuf schemas. Functions raise ValueError for an unusable one.
+
+protoc runs in its own process, so that a schema cannot crash or hang the broker. It refuses an import that leaves its
+include folders.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import importlib
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from google.protobuf import descriptor_pb2, descriptor_pool
+from google.protobuf.message import DecodeError
+
+from jjq.base.checks import short_repr
+from jjq.decoding.registry import MAX_FILES, MAX_SCHEMA_BYTES, ROOT_FILE
+from jjq.errors import StoreError
+
+_COMPILE_S = 30
+_SAFE_NAME = re.compile(r"(?=.{1,200}\Z)\w[\w.+@ -]*(/\w[\w.+@ -]*)*", re.ASCII)
+_BUNDLED = re.compile(r"(google/(?:protobuf|type|api|rpc)/[a-z_]+)\.proto")
+# A registry may spell out a map's entry type, which protoc forbids. An option without effect stands in meanwhile.
+_MAP_ENTRY, _STAND_IN = re.compile(r"\boption\s+map_entry\b"), "option no_standard_descriptor_accessor"
+_CONFLUENT = {  # what Confluent's registry lets a schema import without a reference
+    "confluent/type/decimal.proto": "package confluent.type; message Decimal {bytes value=1; uint32 precision=2; int32 scale=3;}",
+    "confluent/types/decimal.proto": 'import public "confluent/type/decimal.proto";',
+    "confluent/type/variant.proto": "package confluent.type; message Variant {bytes metadata=1; bytes value=2;}",
+    "confluent/meta.proto": 'package confluent; import "google/protobuf/descriptor.proto";'
+    "message Rule {string name=1; string doc=2; string expr=3; string sql=4;}"
+    "message Meta {string doc=1; map<string, string> params=2; repeated string tags=3; repeated Rule rules=4;}"
+    + "".join(
+        f"extend google.protobuf.{kind.title().replace('_', '')}Options {{Meta {kind}_meta=1088;}}"
+        for kind in ("file", "message", "field", "enum", "enum_value")
+    ),
+}
+
+
+class Schema:
+    """Linked file descriptors. The last one is the main file. `was_text` says whether the registry sent that as text."""
+
+    def __init__(self, files: Sequence[Any], was_text: bool = False) -> None:
+        if not 0 < len(files) <= MAX_FILES:
+            raise ValueError(f"it has {len(files)} files, and must have 1 to {MAX_FILES}")
+        self._main, self._was_text, self._pool = files[-1].name, was_text, descriptor_pool.DescriptorPool()
+        names = {file.name for file in files}
+        if not all(name in names or _bundled(name) for file in files for name in file.dependency):
+            files = _compile({}, files)
+        self._files = {file.name: file for file in files if file.name == self._main or not _bundled(file.name)}
+        self._added: set[str] = set()
+        for name in self._files:
+            self._add(name)
+
+    def _add(self, name: str) -> None:
+        if name not in self._added:
+            self._added.add(name)
+            file = self._files.get(name) or _bundled(name)
+            for dependency in file.dependency:
+                self._add(dependency)
+            try:
+                self._pool.Add(file)
+            except TypeError as error:
+                raise ValueError(str(error)) from None
+
+    def to_text(self) -> str:
+        """The form that a pipe stores: a descriptor set in base64, without comments and Google's own files."""
+        files = descriptor_pb2.FileDescriptorSet(file=self._files.values())
+        for file in files.file:
+            file.ClearField("source_code_info")
+        return _limited(base64.b64encode(files.SerializeToString(deterministic=True)).decode())
+
+    def named(self, name: str | None) -> Any:
+        """The message type with a full or unique short name, or without a name the main file's only one."""
+        known = list(self._messages(self._files))
+        found = [each for each in known if each.full_name == name] or [each for each in known if each.name == name]
+        if len(found := self._top_level(self._main) if name is None else found) != 1:
+            problem = "choose a message" if name is None else f"it has no single message {short_repr(name)}"
+            listed = [each.full_name for each in found or self._messages(reversed(self._files))]
+            raise ValueError(f"{problem}; set message to one of: {', '.join(listed[:20])}")
+        return found[0]
+
+    def indexed(self, indexes: Sequence[int], preferred: str | None) -> Any:
+        """The message type at Confluent's indexes. Serializers disagree on whether these count the entries of maps."""
+        found = {}
+        for skips_maps in {False, self._was_text}:
+            with contextlib.suppress(IndexError):
+                message = self._top_level(self._main)[indexes[0]]
+                for index in indexes[1:]:
+                    message = [each for each in message.nested_types if not (skips_maps and is_entry(each))][index]
+                if not is_entry(message):
+                    found[message.full_name] = message
+        if not found:
+            raise ValueError(f"it has no message at the indexes {list(indexes)}")
+        chosen = [each for each in found.values() if len(found) == 1 or preferred in (each.full_name, each.name)]
+        if len(chosen) != 1:
+            raise ValueError(f"the record may be {' or '.join(found)}; set message to the right one")
+        return chosen[0]
+
+    def _top_level(self, file: str) -> list[Any]:
+        by_name = self._pool.FindFileByName(file).message_types_by_name
+        return [by_name[message.name] for message in self._files[file].message_type]
+
+    def _messages(self, files: Iterable[str]) -> Iterator[Any]:
+        return (each for file in files for each in _nested(self._top_level(file), "nested_types") if not is_entry(each))
+
+
+def is_entry(message: Any) -> bool:
+    return bool(message and message.GetOptions().map_entry)
+
+
+def from_registry(sources: Sequence[tuple[str, str]]) -> Schema:
+    """Takes files by import name, each as text or as a descriptor in base64."""
+    texts, files = {}, []
+    for name, source in sources:
+        if (file := _parsed(descriptor_pb2.FileDescriptorProto, source)) is None:
+            texts[name] = source
+        else:
+            file.name = name
+            files.append(file)
+    return Schema(_compile(texts, files) if texts else files, ROOT_FILE in texts)
+
+
+def from_text(source: str) -> Schema:
+    """Takes the text of a .proto file, or a descriptor set in base64."""
+    files = _parsed(descriptor_pb2.FileDescriptorSet, _limited(source))
+    return Schema(_compile({ROOT_FILE: source}) if files is None else files.file)
+
+
+def from_file(path: Path, folders: Sequence[Path]) -> Schema:
+    """Compiles a .proto file, whose imports are in `folders` or beside it."""
+    text, folders = path.read_text("utf-8", "replace"), [folder.resolve() for folder in (*folders, path.parent)]
+    return Schema(_compile({ROOT_FILE: _limited(text)}, folders=folders, shown=path.name))
+
+
+def _limited(source: str) -> str:
+    if len(source) > MAX_SCHEMA_BYTES:
+        raise ValueError(f"it exceeds {MAX_SCHEMA_BYTES:,} bytes")
+    return source
+
+
+def _parsed(kind: Any, source: str) -> Any:
+    try:
+        return kind.FromString(base64.b64decode("".join(source.split()), validate=True))
+    except DecodeError:
+        raise ValueError("it is neither a .proto file nor a descriptor") from None
+    except ValueError:
+        return None
+
+
+def _nested(messages: Iterable[Any], attribute: str) -> Iterator[Any]:
+    for message in messages:
+        yield message
+        yield from _nested(getattr(message, attribute), attribute)
+
+
+def _bundled(name: str) -> Any:
+    """One of Google's files from the installed packages, or None."""
+    if match := _BUNDLED.fullmatch(str(name)):
+        with contextlib.suppress(ImportError):
+            module = importlib.import_module(f"{match[1].replace('/', '.')}_pb2")
+            return descriptor_pb2.FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb)
+    return None
+
+
+def _compile(
+    texts: Mapping[str, str], files: Sequence[Any] = (), folders: Sequence[Path] = (), shown: str = "schema"
+) -> list[Any]:
+    """The descriptors of the given files and their imports, with the main file last."""
+    names = sorted([*texts, *(file.name for file in files)], key=lambda name: name == ROOT_FILE)
+    for name in names:
+        if not _SAFE_NAME.fullmatch(str(name)):
+            raise ValueError(f"the import {short_repr(name)} is not a plain relative path")
+    sources = {name: f'syntax = "proto3"; {text}' for name, text in _CONFLUENT.items() if name not in names}
+    sources |= {name: _MAP_ENTRY.sub(_STAND_IN, text) for name, text in texts.items() if not _bundled(name)}
+    sources["+all.proto"] = 'syntax = "proto3";' + "".join(f'import "{name}";' for name in names)
+    google = Path(str(importlib.import_module("google.type.date_pb2").__file__)).parents[1]
+    with tempfile.TemporaryDirectory(prefix="jjq-protoc-") as folder:
+        for name, text in sources.items():
+            try:
+                (path := Path(folder, "src", name)).parent.mkdir(parents=True, exist_ok=True)
+                path.write_text(text, "utf-8")
+            except (FileExistsError, IsADirectoryError, NotADirectoryError):
+                raise ValueError(f"the import {name!r} conflicts with another one's path") from None
+        Path(folder, "in").write_bytes(descriptor_pb2.FileDescriptorSet(file=files).SerializeToString())
+        includes = ["src", *folders, *(f"google/{part}={google / part}" for part in ("type", "api", "rpc"))]
+        if problem := _protoc(folder, [f"-I{include}" for include in includes]):
+            raise ValueError(re.sub(f"(src/)?{ROOT_FILE}", lambda _: shown, problem))
+        *compiled, _ = descriptor_pb2.FileDescriptorSet.FromString(Path(folder, "out").read_bytes()).file
+    for file in (file for file in compiled if _MAP_ENTRY.search(texts.get(file.name, ""))):
+        for message in _nested(file.message_type, "nested_type"):
+            message.options.map_entry |= message.options.no_standard_descriptor_accessor
+    return list(compiled)
+
+
+def _protoc(folder: str, includes: Sequence[str]) -> str | None:
+    """Returns what is wrong with the schema. Raises StoreError if the machine is at fault, so that no record is rejected."""
+    command = [sys.executable, "-P", "-m", "grpc_tools.protoc", *includes]
+    command += ["--descriptor_set_in=in", "--descriptor_set_out=out", "--include_imports", "+all.proto"]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+    try:
+        done = subprocess.run(
+            command, cwd=folder, env=environment, capture_output=True, timeout=_COMPILE_S, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise StoreError(f"protoc did not compile a schema in {_COMPILE_S} s") from None
+    if not done.returncode:
+        return None
+    output = done.stderr.decode(errors="replace")
+    if "+all.proto" not in output and -done.returncode not in (signal.SIGSEGV, signal.SIGABRT):
+        raise StoreError(f"protoc failed with status {done.returncode}: {output[-300:]}")
+    lines = [line for line in output.splitlines() if not re.search(r"^\+all|warning|^W\d", line, re.IGNORECASE)]
+    return " ".join(lines[:3]).rstrip(".") or "protoc cannot compile it"

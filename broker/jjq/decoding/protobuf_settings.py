@@ -1,0 +1,58 @@
+"""Reads and checks the setting `proto`. Only the caller's process reads files; a broker gets their content."""
+
+from __future__ import annotations
+
+import base64
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pyarrow as pa
+
+from jjq.base.checks import short_repr
+from jjq.decoding.extras import require
+from jjq.errors import Hint, InvalidArgument
+from jjq.pipe_settings import Decoding
+
+Settings = TypeVar("Settings", bound=Decoding)
+_IMPORTS = Hint(*(f"give the folders of its imports in {way}" for way in ("proto_path", "--proto-path", "proto_path")))
+
+
+def with_proto_content(settings: dict[str, Any]) -> dict[str, Any]:
+    """Replaces `proto` and `proto_path` with a descriptor set in base64."""
+    settings = dict(settings)
+    proto, folders = settings.get("proto"), settings.pop("proto_path", None) or ()
+    if proto is None and not folders:
+        return settings
+    if not isinstance(proto, str | os.PathLike | bytes):
+        raise InvalidArgument(f"proto must be a path, or the bytes of a descriptor set, not {short_repr(proto)}")
+    if is_source := not isinstance(proto, bytes) and Path(proto).suffix == ".proto":
+        require("protobuf")
+    try:
+        if is_source:
+            from jjq.decoding.protobuf_schemas import from_file
+
+            folders = [folders] if isinstance(folders, str | os.PathLike) else folders
+            return settings | {"proto": from_file(Path(os.fsdecode(proto)), list(map(Path, folders))).to_text()}
+        data = proto if isinstance(proto, bytes) else Path(proto).read_bytes()
+        return settings | {"proto": base64.b64encode(data).decode()}
+    except (OSError, TypeError, ValueError) as error:
+        hint = _IMPORTS if "File not found" in str(error) else None
+        raise InvalidArgument(f"cannot use {short_repr(str(proto))}: {error}", hint=hint) from None
+
+
+def with_compiled_proto(settings: Settings, declared: pa.Schema) -> Settings:
+    """Gives `proto` its stored form and `message` its full name. Raises InvalidArgument if they cannot be decoded."""
+    if settings.proto is None:
+        return settings
+    require("protobuf")
+    from jjq.decoding.protobuf_format import Reader
+    from jjq.decoding.protobuf_schemas import from_text
+
+    try:
+        schema = from_text(settings.proto)
+        reader = Reader(schema.named(settings.message), declared, {})
+        return replace(settings, proto=schema.to_text(), message=reader.name)
+    except ValueError as error:
+        raise InvalidArgument(f"unusable Protobuf schema: {error}") from None

@@ -100,6 +100,8 @@ def _head(stats: Stats) -> list[str]:
         sizes = ", ".join(f"{output.size(cold[f'{name}_bytes'])} {name}" for name in ("local", "cold", "backlog"))
         result.append(f"cold store {cold['url'].partition('?')[0]}: {sizes}")
         result += [f"warning: {cold['warning']}"] if cold["warning"] else []
+    if small := ", ".join(topic["name"] for topic in stats["topics"] if topic.get("small_batches_per_s")):
+        result.append(f"warning: small batches keep a broker busy; raise linger.ms in the Kafka producers of {small}")
     last = stats["maintenance"]
     if last is None:
         result.append("background maintenance has not run yet")

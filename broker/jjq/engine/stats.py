@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+import json
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from typing import Any
 
@@ -10,6 +12,7 @@ from jjq.api.consume.channel import Channel
 from jjq.api.consume.subscriber import Subscriber
 from jjq.api.damage import Damaged, describe_existing
 from jjq.api.topic import Topic
+from jjq.catalog.meta_keys import Meta
 from jjq.catalog.uploads import Tiers
 from jjq.engine.channels.channel import all_channels
 from jjq.engine.consume import groups, subscriber_admin
@@ -18,14 +21,14 @@ from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.swaps import hidden_topics
 from jjq.engine.topic_log import all_topics, log_reader
 from jjq.engine.transactions.held import HeldTransactions
-from jjq.errors import (
-    DamagedSegment,
-)
+from jjq.errors import DamagedSegment, JjqError
 from jjq.model import PartitionLag, PartitionOffsets
 from jjq.storage.bucket.cold import Settings
 from jjq.storage.bucket.reader import estimate_offset
 from jjq.storage.context import Context
 from jjq.storage.statistics import RATE_S, ChannelFigures, Figures, TopicFigures
+
+_NOTICE_US = 30_000_000  # a broker renews its notice every ten seconds
 
 
 def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
@@ -43,8 +46,10 @@ def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
     if figures is None:
         figures = _visit(context, handles.values(), subscribers, channels, damaged)
     cold = context.cold.settings()
+    notice = json.loads(context.catalog.meta(Meta.SMALL_BATCHES.key()) or "{}")
+    small = notice["rates"] if notice and context.now_us() - notice["at"] < _NOTICE_US else {}
     topics = [
-        _topic(each, figures.topics[each.id], archives=cold is not None)
+        _topic(each, figures.topics[each.id], archives=cold is not None) | {"small_batches_per_s": small.get(each.name)}
         for each in handles.values()
         if each.id in figures.topics
     ]
@@ -64,6 +69,13 @@ def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
         "hot": context.hot.stats(),
         "maintenance": last_run(context),
     }
+
+
+def save_small_batches(context: Context, rates: Mapping[str, int]) -> None:
+    """Shows in `stats` for a while that small batches keep a broker busy. `rates` has their number a second, by topic."""
+    with contextlib.suppress(JjqError):
+        notice = json.dumps({"at": context.now_us(), "rates": rates})
+        context.catalog.set_meta(Meta.SMALL_BATCHES.key(), notice, durable=False)
 
 
 def _cold(

@@ -15,6 +15,7 @@ import pytest
 
 import jjq
 from jjq.server.auth.tokens import TokenFile
+from jjq.server.operations.internals import report_small_batches
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings, tokens_in
 from tests.support import cold
@@ -227,6 +228,12 @@ def test_subscriber_seek_empty_and_delete(console: Console, store: jjq.Store) ->
 def test_preview_of_a_dead_letter_begins_with_its_reason(console: Console) -> None:
     console.open("topic/orders.workers.dead/records")
     console.expect("#records td:last-child .preview > div:first-child", ["jjq-dead-reason: requeued"])
+
+
+def test_alert_names_the_topic_with_small_batches(console: Console, store: jjq.Store) -> None:
+    console.open("topic/orders/consumers")
+    report_small_batches(store, {"orders": 900})
+    console.see("#alerts", "linger.ms in the Kafka producers of these topics (1): orders")
 
 
 def test_channel_controls_and_alerts(console: Console, store: jjq.Store) -> None:

@@ -40,6 +40,7 @@ from jjq.server.kafka.records import (
     open_batch,
     sequence_of,
 )
+from jjq.server.kafka.small_batches import SMALL_BYTES
 from jjq.server.kafka.state import Client, Failed, check_partition
 from jjq.server.kafka.transactions import coordinator, holding
 from jjq.server.memory import Hold
@@ -102,6 +103,7 @@ class ProduceGroup:
         self._client, self._memory = client, memory
         self._decoded = self._charged = 0  # bytes of memory
         self.largest = 0  # the size of the largest batch
+        self.small_batches: list[str] = []  # the topic of each
         self._received: list[_Received] = []
         self._undecoded: deque[list[_Received]] = deque()
         self._joint_budget = Budget(0, use_memory=self._use_memory)  # for the headers of batches that are joined
@@ -141,6 +143,7 @@ class ProduceGroup:
         """
         if not self._undecoded:
             self._take(frames)
+            self.small_batches += [got.topic.name for got in self._received if len(got.batch.body) < SMALL_BYTES]
             self._undecoded, self._received = _joinable(self._received), []
         while self._undecoded:
             group = self._undecoded[0]
@@ -304,7 +307,7 @@ class ProduceGroup:
         is_corrected = len({writes[0].topic.name for writes in groups}) < len(groups)  # two rounds would have no order
         if is_corrected or not self._has_begun:
             return False
-        for running in [writer.submit(writes[0].topic, self._requests(writes)) for writes in groups]:
+        for running in [writer.submit(writes[0].topic, self._requests(writes), len(self.replies)) for writes in groups]:
             await running
         for write in itertools.chain(*groups):
             error = write.request.error

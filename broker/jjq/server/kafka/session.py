@@ -31,7 +31,7 @@ _MECHANISM = "PLAIN"
 _HANDSHAKE_BYTES = 64 << 10  # the largest frame before authentication
 _CONTROL_BYTES = 8 << 20  # the largest frame without records
 _INLINE_BYTES = 16 << 10  # larger frames are decoded in a thread
-_LOOP_BYTES = 64 << 10  # of produce requests that the event loop decodes
+_LOOP_BYTES = LARGE_WRITE_BYTES  # of produce requests that the event loop decodes
 
 
 class Input(Protocol):
@@ -197,6 +197,7 @@ class Session:
                 is_small = _read_small(batch, frames)
         limit = await (self._write_small(batch) if is_small else self._read_and_write(batch, frames, source))
         self._last_group = len(batch.replies)
+        state.small_batches.count(batch.small_batches)
         while limit is not None:
             self.is_throttled = True
             await self.throttle.wait(batch, limit)

@@ -21,6 +21,7 @@ from jjq.server.auth.guard import ANY, Caller, Guard
 from jjq.server.counters import Requests
 from jjq.server.kafka.codes import Code, KafkaError, code_of
 from jjq.server.kafka.refusals import Refusals
+from jjq.server.kafka.small_batches import SmallBatches
 from jjq.server.kafka.writer import SharedWriter
 from jjq.server.memory import Hold, RequestMemory
 from jjq.server.operations.internals import (
@@ -96,7 +97,7 @@ class State:
         self._address_lock: Lock | None = None
         self._topics = TopicHandles(store.topic_on_first_use)
         self.forget_topic, self.recent_topic = self._topics.forget, self._topics.get_asked
-        self.writer = SharedWriter(store)
+        self.writer, self.small_batches = SharedWriter(store), SmallBatches(store)
         self.polls = SharedPolls(store)
         self.transactions = transactions_of(store)
 

@@ -6,7 +6,9 @@ Each topic has its own rounds, one at a time, so a locked or slow topic holds up
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 
 from jjq.api.topic import Topic
 from jjq.format.requests import Append, TopicAppend
@@ -17,6 +19,14 @@ from jjq.store import Store
 
 Requests = list[tuple[int, Append]]  # with their partitions
 _Key = tuple[str, str]  # a topic's ID and name; an append under an outdated name fails
+_PAUSE_SHARE, _MAX_PAUSE_S = 1 / 3, 0.01
+
+
+@dataclass
+class _Round:
+    requests: Requests = field(default_factory=list)
+    replies: int = 0  # the number of produce requests that it answers
+    written: asyncio.Future[None] = field(default_factory=asyncio.Future)
 
 
 class SharedWriter:
@@ -24,7 +34,7 @@ class SharedWriter:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._waiting: dict[_Key, Requests] = {}
+        self._waiting: dict[_Key, _Round] = {}
         self._latest: dict[_Key, asyncio.Task[None]] = {}  # the round that is waiting, or else the running one
 
     async def await_turn(self, topics: Iterable[Topic]) -> None:
@@ -33,23 +43,29 @@ class SharedWriter:
         if keys and all(key in self._latest and key not in self._waiting for key in keys):
             await asyncio.wait([self._latest[key] for key in keys], return_when=asyncio.FIRST_COMPLETED)
 
-    def submit(self, topic: Topic, requests: Requests) -> asyncio.Task[None]:
-        """Return the round after which each request has its offset, refusal or error."""
+    def submit(self, topic: Topic, requests: Requests, replies: int) -> asyncio.Future[None]:
+        """The result is done when each request has its offset, refusal or error."""
         note_batches(len(requests))
-        if (key := (topic.id, topic.name)) not in self._waiting:
+        if (waiting := self._waiting.get(key := (topic.id, topic.name))) is None:
+            waiting = self._waiting[key] = _Round()
             self._latest[key] = asyncio.create_task(self._run_round(topic, key, self._latest.get(key)))
-        self._waiting.setdefault(key, []).extend(requests)
-        return self._latest[key]
+        waiting.requests += requests
+        waiting.replies += replies
+        return asyncio.shield(waiting.written)
 
     async def _run_round(self, topic: Topic, key: _Key, previous: asyncio.Task[None] | None) -> None:
         if previous is not None:
-            await asyncio.wait([previous])
+            await previous
         work.set(Work.SHARED_WRITE)
+        current, began = self._waiting.pop(key), time.monotonic()
         try:
-            await asyncio.to_thread(self._append, topic, self._waiting.pop(key))
-        finally:
-            if key not in self._waiting:
-                del self._latest[key]
+            current.written.set_result(await asyncio.to_thread(self._append, topic, current.requests))
+        except Exception as error:  # noqa: BLE001 - each connection reports it
+            current.written.set_exception(error)
+        if current.replies > 1:  # without a pause, the answered producers would miss every other round
+            await asyncio.sleep(min((time.monotonic() - began) * _PAUSE_SHARE, _MAX_PAUSE_S))
+        if key not in self._waiting:
+            del self._latest[key]
 
     def _append(self, topic: Topic, requests: Requests) -> None:
         """An append ends at the first partition that fails, so it is repeated for the others."""

@@ -34,6 +34,7 @@ from jjq.engine.maintenance.scheduler import MaintenanceScheduler
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
 from jjq.engine.redaction_state import RedactionWatch
+from jjq.engine.stats import save_small_batches
 from jjq.engine.swaps.correction_drafts import mark
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.engine.transactions.chunks import Spill
@@ -107,6 +108,7 @@ __all__ = [
     "owner_of",
     "read",
     "read_matching",
+    "report_small_batches",
     "rewound",
     "store_time_us",
     "wait_for_records",
@@ -273,6 +275,10 @@ def physical_schema(topic: Topic, version: int) -> Any:
 def keep_offsets(store: Store, topics: Iterable[Topic]) -> None:
     """`Topic.keep_offsets` for many topics at once."""
     mark(store.context, (topic.row for topic in topics))
+
+
+def report_small_batches(store: Store, rates: Mapping[str, int]) -> None:
+    save_small_batches(store.context, rates)
 
 
 def successor_of(store: Store, file: StagedFile) -> TopicRow | None:

@@ -33,6 +33,10 @@ export function showAlerts({ topics, subscribers, channels, groups, pipes, damag
     alertFor("Damaged topics; stop the broker and run jjq repair", damagedTopics),
     cold?.warning ? element("li", {}, `Cold store: ${cold.warning}`) : [],
     pipes.filter((each) => each.problem).slice(0, MAX_NAMES).map(pipeAlert),
+    alertFor(
+      "Small batches keep a broker busy; raise linger.ms in the Kafka producers of these topics",
+      topics.filter((topic) => topic.small_batches_per_s),
+    ),
     alertFor("Channels with dead letters", channels.filter(hasNewDeadLetters)),
     alertFor("Paused", [...topics, ...channels].filter((each) => each.paused)),
     alertFor("Lost records", [...subscribers, ...groups, ...topics].filter((each) => each.lost || each.segments?.lost)),

@@ -1,0 +1,45 @@
+"""Notices when small batches keep the broker busy, and reports that in its log and in the store's statistics."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import Iterable
+
+from jjq.server.operations.internals import report_small_batches
+from jjq.store import Store
+
+SMALL_BYTES = 2 << 10
+_WINDOW_S = 10.0
+_MIN_LOAD = 0.6  # in cores
+_MIN_PER_S = 400
+_LOG_EVERY_S = 3600.0
+_MAX_TOPICS = 5
+
+
+class SmallBatches:
+    """Used from the event loop."""
+
+    def __init__(self, store: Store) -> None:
+        self._store, self._logged_at = store, -math.inf
+        self._begin_window()
+
+    def _begin_window(self) -> None:
+        self._counts, self._since, self._used = Counter[str](), time.monotonic(), time.process_time()
+
+    def count(self, topics: Iterable[str]) -> None:
+        """`topics` has a name for each small batch."""
+        self._counts.update(topics)
+        if (seconds := time.monotonic() - self._since) < _WINDOW_S:
+            return
+        if self._counts.total() > _MIN_PER_S * seconds and time.process_time() - self._used >= _MIN_LOAD * seconds:
+            rates = {name: math.ceil(count / seconds) for name, count in self._counts.most_common(_MAX_TOPICS)}
+            asyncio.get_running_loop().run_in_executor(None, report_small_batches, self._store, rates)
+            if self._since - self._logged_at >= _LOG_EVERY_S:
+                self._logged_at = self._since
+                message = "small batches keep the broker busy; raise linger.ms in the Kafka producers of these topics"
+                logging.getLogger("jjq.server.kafka").warning(message, extra={"fields": {"small_batches_per_s": rates}})
+        self._begin_window()

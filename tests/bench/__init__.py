@@ -63,6 +63,7 @@ MODULES = (
     "kafka",
     "kafka.rows",
     "kafka.port",
+    "kafka.ingest",
     "kafka.transactions",
     "services",
     "services.delivery",

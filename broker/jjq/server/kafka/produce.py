@@ -311,7 +311,7 @@ class ProduceGroup:
             await running
         for write in itertools.chain(*groups):
             error = write.request.error
-            self._answer(write, _error_of(write.request, error and self._failure(write.topic, error)))
+            self._answer(write, _error_of(write.request, self._failure(write.topic, error) if error else None))
         return True
 
     def _unanswered(self) -> dict[str, list[_Write]]:

@@ -59,7 +59,8 @@ class SharedWriter:
         work.set(Work.SHARED_WRITE)
         current, began = self._waiting.pop(key), time.monotonic()
         try:
-            current.written.set_result(await asyncio.to_thread(self._append, topic, current.requests))
+            await asyncio.to_thread(self._append, topic, current.requests)
+            current.written.set_result(None)
         except Exception as error:  # noqa: BLE001 - each connection reports it
             current.written.set_exception(error)
         if current.replies > 1:  # without a pause, the answered producers would miss every other round
@@ -74,6 +75,7 @@ class SharedWriter:
             write = TopicAppend(topic.id, topic.name, requests, 0)
             with write.keeping_error():
                 internals(self._store).append(topic, requests)
+            if write.error is None:
                 return
             errors = {partition: request.error for partition, request in requests if request.error}
             unwritten = [(p, request) for p, request in requests if request.offset < 0 and request.refusal is None]

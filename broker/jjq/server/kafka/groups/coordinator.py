@@ -135,7 +135,7 @@ class Coordinator:
         assigned = ((topic, number) for topic, numbers in assigned_partitions(assignment).items() for number in numbers)
         gained = {partition: body.member_id for partition in assigned if group.owners.get(partition) != body.member_id}
         began, is_overdue = time.monotonic(), False
-        while gained and await self._call(handover.is_held, self._state, group.name, gained, is_overdue):
+        while len(gained) > 0 and await self._call(handover.is_held, self._state, group.name, gained, is_overdue):
             await asyncio.sleep(handover.POLL_S)
             group.heartbeat(body.member_id, body.group_instance_id, body.generation_id)
             session_s = group.members[body.member_id].application.session_s

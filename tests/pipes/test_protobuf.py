@@ -3,12 +3,15 @@
 import json
 import sys
 
+import pyarrow as pa
 import pytest
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
 
 import jjq
+from jjq.decoding.decoder import Decoder
+from jjq.pipe_settings import Decoding
 from tests.pipes.decoding import decode
 from tests.support import registry as avro
 from tests.support.pipes import column, piped, progress, push, source_of
@@ -211,3 +214,14 @@ def test_schema_ids_in_headers(store, registry, values, keys):
     store.create_pipe("orders", "table", format=values, registry=registry.url, key="id", on_error="dead_letter")
     assert (progress(store), column(store)) == (("running", 0, 4, 3), [0, 1])
     assert column(store, "value", "table.dead") == [b"\1" * 20] * 3
+
+
+@pytest.mark.parametrize("name", ["id", "number"])
+def test_fixed_columns_follow_a_rename_in_the_subject(registry, name):
+    """As in Spark, one decoder reads the versions and another one the records."""
+    values = [serialized(registry.url, order(f"int32 {n} = 1;")["Order"](**{n: 7})) for n in ("id", "number")]
+    settings, schema = {"format": "protobuf", "registry": registry.url}, pa.schema({name: pa.int32()})
+    driver, task = Decoder(Decoding(**settings)), Decoder(Decoding(**settings, max_columns=0), ignore_new=True)
+    driver.subject_columns("orders-value", schema)
+    task.field_names = driver.field_names
+    assert decode(values, schema, decoder=task).rows == [{name: 7}] * 2

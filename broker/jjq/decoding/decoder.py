@@ -173,8 +173,10 @@ class Decoder:
         return self._columns_of(list(zip(prefixes, _subjects(topics, "value"), strict=True)), schema)
 
     def _columns_of(self, prefixes: Sequence[tuple[bytes, str | None]], schema: pa.Schema) -> pa.Schema:
+        """A `schema` with columns stays as it is, and only `field_names` learns which fields belong to them."""
         require(self._settings.format)
-        rows, problem = Rows(schema, Rules(), self._max_columns, self._converters, self._rescue), None
+        limit = 0 if len(schema) else self._max_columns
+        rows, problem = Rows(schema, Rules(), limit, self._converters, self._rescue), None
         if self._registry is not None:
             self._registry.expect(prefixes)
         declare = rows.declare_first if self._settings.format == PROTOBUF else rows.declare

@@ -20,6 +20,7 @@ import jjq
 from tests.compat import (
     continued_fixture,
     corrected_fixture,
+    feed_fixture,
     kept_fixture,
     mirrored_fixture,
     reloaded_fixture,
@@ -145,6 +146,30 @@ def write_feed_checkpoint(directory: Path, release: Release) -> None:
         source.push({"id": 1, "number": 11})
         source.delete(2)
     pack(release, "feed_checkpoint", directory)
+
+
+def write_commits_checkpoint(directory: Path, release: Release) -> None:
+    """A query has copied the versions 2 and 3 of a feed. A push and a delete came after it stopped."""
+    with jjq.open(directory / "store", maintenance=False) as store:
+        source = store.create_topic("source", schema={"number": int}, key="number", partitions=2)
+        source.push_many([{"number": n} for n in range(3)])
+        store.delete_rows("source", "number = 0")
+        source.push({"number": 3})
+        run_python("-m", "tests.compat.probes.query", f"commits={directory}")
+        source.push({"number": 4})
+        store.delete_rows("source", "number = 1")
+    pack(release, "commits_checkpoint", directory)
+
+
+def write_feed_store(directory: Path, release: Release) -> None:
+    feed_fixture.fill(str(directory / "store"), directory)
+    pack(release, "feed_store", directory)
+
+
+def write_feed_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        feed_fixture.fill(url, directory)
+    pack(release, "feed_shared_store", directory)
 
 
 def write_mirrored_store(directory: Path, release: Release) -> None:
@@ -381,7 +406,7 @@ def pack(release: Release, name: str, directory: Path, names_itself: bool = Fals
                 archive.addfile(entry)
             elif not path.name.endswith(("-shm", ".crc")):
                 content = path.read_bytes()
-                private = f"{paths}|{in_columns if path.suffix == '.arrow' else host}"
+                private = f"{paths}|{in_columns if path.suffix in ('.arrow', '.arrows') else host}"
                 assert not re.search(private.encode(), content), path
                 entry.size, entry.mode = len(content), 0o600
                 archive.addfile(entry, io.BytesIO(content))

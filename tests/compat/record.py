@@ -26,6 +26,7 @@ FIXTURES = {
         *("versioned_store", "versioned_shared_store"),
         *("kept_store", "kept_shared_store"),
         *("continued_store", "continued_shared_store", "transaction_store", "transaction_shared_store"),
+        *("feed_store", "feed_shared_store", "commits_checkpoint"),
     )
 }
 # Saved exactly as observed.

@@ -24,6 +24,7 @@ from tests.compat.harness import (
     V0_8,
     V0_9,
     V0_10,
+    V0_11,
     Release,
     broker,
     release_named,
@@ -307,11 +308,20 @@ def since_0_10(store: jjq.Store) -> Steps:
     yield "abort of an unknown transaction", failure(store.abort_transaction, "unknown")
 
 
+def since_0_11(store: jjq.Store) -> Steps:
+    (topic := store.create_topic("committed", schema=TABLE.schema, key="number")).push_table(TABLE)
+    store.delete_rows("committed", "number = 1")
+    yield "versions in a feed", topic.change_feed(metadata=["_commit_version"])
+    yield "times in a feed", topic.change_feed(metadata=["_commit_timestamp"]).schema
+    yield "feed of one version", topic.change_feed(starting_version=2, ending_version=2)
+    yield "feed from a future version", failure(lambda: topic.change_feed(starting_version=9))
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
         groups = [topics, transactions, consumers, administration]
         added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5, V0_6: since_0_6, V0_7: since_0_7}
-        added |= {V0_8: since_0_8, V0_9: since_0_9, V0_10: since_0_10}
+        added |= {V0_8: since_0_8, V0_9: since_0_9, V0_10: since_0_10, V0_11: since_0_11}
         groups += [group for first, group in added.items() if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 

@@ -69,7 +69,14 @@ def with_change_feed(rows: DataFrame, store: str, checkpoint: str) -> None:
     with_sink(reader.load(store, readChangeFeed=True).selectExpr("number", "_change_type AS change"), store, checkpoint)
 
 
+def with_commits(rows: DataFrame, store: str, checkpoint: str) -> None:
+    reader = rows.sparkSession.readStream.format("jjq").options(topic="source", readChangeFeed=True, startingVersion=2)
+    feed = reader.load(store).selectExpr("number", "_change_type AS change", "_commit_version AS version")
+    with_sink(feed, store, checkpoint)
+
+
 JOBS = {
+    "commits": with_commits,
     "feed": with_change_feed,
     "replay": in_order_of_time,
     "interrupted_replay": functools.partial(in_order_of_time, fail_in_batch=2),

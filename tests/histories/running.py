@@ -17,6 +17,7 @@ from typing import Any
 import jjq
 from jjq.engine import redaction_state
 from jjq.engine.maintenance import snapshots
+from jjq.engine.swaps import continuation
 from jjq.server.run import Broker
 from jjq.server.settings import load
 from tests.histories.clients import Client, Site
@@ -30,9 +31,10 @@ WRITERS = 3
 
 
 def scale_down(assign: Callable[[object, str, object], None]) -> None:
-    """Gives small tables snapshots, and shortens the wait of a redaction. Every process of a history must call it."""
+    """Gives small tables snapshots, and shortens the waits of redactions and corrections, in this process."""
     assign(snapshots, "MIN_TAIL_ROWS", 8)
     assign(redaction_state, "RECHECK_S", 0.05)
+    assign(continuation, "WAIT_S", 0.2)
 
 
 @contextlib.contextmanager
@@ -105,7 +107,7 @@ class Mix:
     readers: list[str]
     rounds: int = 2
     steps: int = 10
-    rest: float = 4  # a reader's mean pause, as a multiple of its last call's duration
+    rest: float = 3  # a reader's mean pause, as a multiple of its last call's duration
 
     @classmethod
     def draw(cls, site: Site, seed: object, **settings: Any) -> Mix:
@@ -213,11 +215,16 @@ def _write(writer: Writer, mix: Mix, finished: Path) -> None:
 
 def _repeat(client: Reader | Writer, mix: Mix, finished: Path) -> None:
     """Runs a reader or the maintainer until the writers have finished. The last call sees all their writes."""
-    is_reader = isinstance(client, Reader)
+    is_reader, due = isinstance(client, Reader), 0.0
     while len(list(finished.iterdir())) < WRITERS:
+        if (wait := due - time.monotonic()) > 0:
+            time.sleep(min(wait, 0.1))
+            continue
         if is_reader and client.random.random() < 0.05:
             client.start_again()
         began = time.monotonic()
         client.step()
-        time.sleep(min(client.random.expovariate(1) * (time.monotonic() - began) * (mix.rest if is_reader else 3), 0.5))
+        due = time.monotonic() + client.random.expovariate(1) * (time.monotonic() - began) * (
+            mix.rest if is_reader else 4
+        )
     client.step()

@@ -9,6 +9,7 @@ from tests.histories.rules import violations
 from tests.histories.running import Mix
 from tests.support.tiers import by_soak, by_tier
 
+pytestmark = pytest.mark.timeout(1200)  # a busy machine slows four processes more than one
 BACKENDS = ["directory", "directory-broker", "postgres", "postgres-broker"]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import jjq
-from jjq.server.kafka import offsets
+from jjq.server.kafka.groups import handover
 from tests.support.brokers import serving
 from tests.support.kafka import until
 from tests.support.kafka_connect import WORKER, configure
@@ -94,31 +94,18 @@ def test_streams_counts_each_record_once(pipeline, tmp_path):
 
 
 def test_streams_restores_the_last_transaction_of_a_former_owner(broker, tmp_path, monkeypatch):
-    store, refusals, await_ending = broker.store, [], offsets.await_ending
+    store, checks, is_held = broker.store, [], handover.is_held
     store.create_topic("in").push_many([b"counted", b"new"], keys=[b"k", b"k"])
     store.create_topic("out")
     changelog = store.create_topic("counting-KSTREAM-AGGREGATE-STATE-STORE-0000000001-changelog").name
     former = Transactor.started(broker.wire())
     former.write(changelog, [(1).to_bytes(8)], keys=[b"k"])
     assert former.hold_offset("counting", "in", 1) == 0
-
-    async def noting(client, partitions):
-        refusals.extend(found := await await_ending(client, partitions))
-        return found
-
-    monkeypatch.setattr(offsets, "await_ending", noting)
+    monkeypatch.setattr(handover, "is_held", lambda *given: checks.append(1) or is_held(*given))
     command = [*required(java_command, STREAMS), *QUICK_START, HERE / "CountingStreams.java"]
     command += [f"bootstrap.servers={broker.address}", f"state.dir={tmp_path / 'state'}"]
-    command += [
-        "client.id=own",
-        "admin.client.id=other",
-        "admin.default.api.timeout.ms=5000",
-        "admin.request.timeout.ms=5000",
-    ]
     with running(command, log := tmp_path / "job.log") as job:
-        wait_for(lambda: store.group("counting").state == "stable", job, log)  # the assignor has given up on the end
-        refusals.clear()
-        wait_for(lambda: len(refusals) > 1, job, log)
+        wait_for(lambda: len(checks) > 30, job, log)  # time enough to restore, if it had the partition
         assert former.commit() == 0
         assert until(lambda: broker.values("out")) == [b"2"]
 

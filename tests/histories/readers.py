@@ -6,6 +6,7 @@ To add one, subclass `Reader`, name its row in docs/guarantees.md, and write `re
 from __future__ import annotations
 
 import json
+import re
 import time
 import urllib.error
 import urllib.parse
@@ -139,7 +140,13 @@ class Lookup(Table):
 
 class Sql(Table):
     def read(self):
-        return self.store.sql(f"SELECT * FROM {TOPIC}").to_arrow_table().to_pylist()
+        relation = self.store.sql(f"SELECT * FROM {TOPIC}")
+        try:
+            return relation.to_arrow_table().to_pylist()
+        except Exception as error:  # DuckDB keeps only the text of a scan's error
+            if not (names := re.findall(r"jjq\.errors\.(\w+): (.*)", str(error))):
+                raise
+            raise Refused(getattr(jjq, names[-1][0]).code, names[-1][1]) from error
 
 
 class Slices(Table):

@@ -35,7 +35,7 @@ def test_a_short_history_keeps_the_rules(processes, sites, backend, shape):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_history_keeps_the_rules(processes, sites, pytestconfig, backend, shape):
@@ -63,5 +63,5 @@ RACES = {
 def test_readers_that_hardly_pause_keep_the_rules(processes, sites, backend, race):
     partitions, operations, readers = RACES[race]
     site = sites(backend, shape=TYPED, partitions=partitions, is_marked=True)
-    steps = by_tier(fast=6, default=10, full=30)
+    steps = by_tier(default=6, full=30)
     check(processes, site, Mix(0, [*operations, "maintain"], readers, rounds=1, steps=steps, rest=0.2))

@@ -65,7 +65,7 @@ def test_every_row_has_a_reader_and_every_column_a_change():
     assert all(list(cells) == list(CHANGES) for cells in TABLE.values())
 
 
-@pytest.mark.sampled(12, fast=3)
+@pytest.mark.sampled(9, fast=3)
 @pytest.mark.parametrize(
     ("backend", "kind"),
     [

@@ -32,7 +32,7 @@ from tests.histories.clients import (
     values_of,
 )
 from tests.histories.history import Effect, Kind, Read, Row, State, View, Write, ids_of
-from tests.support.kafka import Wire
+from tests.support.kafka import Wire, until
 
 # Who runs an operation: any writer, the owner of the table, the maintainer, or that while the store is closed.
 WRITER, OWNER, MAINTAINER, OFFLINE = "writer", "owner", "maintainer", "offline"
@@ -151,7 +151,8 @@ class Writer(Client):
         self.store.create_topic(TOPIC, partitions=self.site.partitions, segment_rows=8, **settings)
         if self.site.is_marked:
             with contextlib.closing(Wire(self.site.kafka_port)) as wire:
-                assert wire.fetch(TOPIC, 0).error_code == 0
+                # The broker may still have a deleted topic of this name, until a client asks for metadata.
+                until(lambda: wire.call("Metadata", topics=[{"name": TOPIC}]) and not wire.fetch(TOPIC, 0).error_code)
 
 
 # Appends
@@ -172,7 +173,7 @@ def push_many(w: Writer) -> None:
         call.effects = [w.adding(row for row in rows if partitions[row] == p) for p in set(partitions.values())]
 
 
-@operation(WRITER, 0.5)
+@operation(WRITER, 0.5, (KEYED, TYPED))  # a pipe would make the record a dead letter
 def push_file(w: Writer) -> None:
     (row,) = w.new_rows(1)
     with w.appending(Kind.PUSH, w.adding([row])):

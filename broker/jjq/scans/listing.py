@@ -17,6 +17,8 @@ def list_versions(topic: TableSource, count: int | None, *, record: bool) -> tup
     count = None if count is None else check_int(count, "limit", 1)
     topic_id, ends = _current_ends(topic)
     found = topic._log.versions(count, None if record else ANY_VERSION)
+    if not found:
+        _current_ends(topic)  # raises if the table was deleted meanwhile
     if found and found[0].topic_id == topic_id:
         recorded = {partition: end for partition, (end, _) in enumerate(found[0].places)}
         return found, sum(max(0, end - recorded.get(partition, 0)) for partition, end in enumerate(ends))

@@ -233,14 +233,18 @@ def test_a_plan_that_depends_on_the_time_gets_its_later_columns(own, store):
     def time():
         return datetime.now(UTC)
 
-    switch, name = time() + timedelta(seconds=8), f"q{uuid.uuid4().hex}"
-    chosen = f"if(current_timestamp() < timestamp '{switch.isoformat()}', id, k) AS n"
-    query = source(own, store).selectExpr("at", chosen).writeStream.format("memory").queryName(name).start()
-    query.processAllAvailable()
-    wait_until(lambda: time() > switch)
+    for seconds in (4, 16, 64):  # until the first micro-batches end before the switch
+        switch, name = time() + timedelta(seconds=seconds), f"q{uuid.uuid4().hex}"
+        chosen = f"if(current_timestamp() < timestamp '{switch.isoformat()}', id, k) AS n"
+        query = source(own, store).selectExpr("at", chosen).writeStream.format("memory").queryName(name).start()
+        query.processAllAvailable()
+        if time() < switch:
+            break
+        query.stop()
+    wait_until(lambda: time() > switch, 120)
     push(store.topic("t"), [101])
     query.processAllAvailable()
-    assert own.table(name).orderBy("at").collect()[-1].n == 1
+    assert [row.n for row in own.table(name).orderBy("at").collect()] == [*range(40), 1]
 
 
 def test_a_wrong_setting_is_refused(own, store):

@@ -1,4 +1,4 @@
-"""The notebooks run from top to bottom, in any directory, and leave nothing behind.
+"""The notebooks run from top to bottom, each in a new kernel, and leave nothing behind.
 
 With JJQ_SAVE_NOTEBOOKS=1, each notebook that passes is saved with its new outputs.
 """
@@ -6,46 +6,35 @@ With JJQ_SAVE_NOTEBOOKS=1, each notebook that passes is saved with its new outpu
 import json
 import os
 import re
-import tempfile
-from collections.abc import Iterator
+import shutil
 from pathlib import Path
-from typing import Any
 
 import pytest
-from pyspark.sql import SparkSession
 
-from tests.support.notebooks import NOTEBOOKS, execute, load, save
+from tests.support import notebooks
+from tests.support.newcomers import Newcomer
+from tests.support.notebooks import NOTEBOOKS, load
+from tests.support.programs import cached
+from tests.support.service_fixtures import required
 
 ROOT = Path(__file__).resolve().parents[2]
-
-
-@pytest.fixture
-def errors_only(spark: SparkSession) -> Iterator[SparkSession]:
-    """The session, restored afterwards because a notebook may change its log level."""
-    yield spark
-    spark.sparkContext.setLogLevel("ERROR")
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
 @pytest.mark.exhaustive
-def test_a_notebook_runs_from_top_to_bottom_and_ends_clean(
-    path: Path, errors_only: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("MPLBACKEND", "agg")
-    temporary = Path(tempfile.gettempdir())
-    before = set(temporary.glob("jjq-*"))
-    earlier_queries = {query.runId for query in errors_only.streams.active}  # the session is shared
-    names: dict[str, Any] = {"__name__": "__main__"}
-    executed = execute(path, names)
-    assert "spark" in names
-    assert {query.runId for query in errors_only.streams.active} <= earlier_queries
-    assert not names["directory"].exists()
-    assert set(temporary.glob("jjq-*")) == before
-    assert not list(tmp_path.iterdir())
+def test_a_notebook_runs_in_a_new_kernel_with_only_its_installs(path: Path, tmp_path: Path) -> None:
+    user, introduction, executed = Newcomer(tmp_path), tmp_path / "introduction.md", tmp_path / path.name
+    introduction.write_text("".join(load(path)["cells"][0]["source"]))
+    user.install_for(introduction)
+    for package in ("ipykernel", "nbclient"):
+        user.install_directory(required(cached, package).parent)
+    # Ignore the developer's own kernels and startup files.
+    user.variables |= dict.fromkeys(("JUPYTER_DATA_DIR", "IPYTHONDIR"), str(tmp_path / "jupyter"))
+    user.run("python", "-P", notebooks.__file__, path, executed)
+    assert not list(user.folder.iterdir())
     if os.environ.get("JJQ_SAVE_NOTEBOOKS") == "1":
-        save(path, executed)
+        shutil.copyfile(executed, path)
 
 
 def test_notebooks_match_the_documented_list() -> None:

@@ -1,65 +1,44 @@
-"""Runs a notebook without Jupyter, and collects its outputs."""
+"""Run a notebook in a new Jupyter kernel: `python -P notebooks.py SOURCE TARGET`. It needs ipykernel and nbclient."""
 
-import ast
-import base64
-import contextlib
-import io
 import json
+import re
 import sys
 from pathlib import Path
 from typing import Any
 
 NOTEBOOKS = sorted((Path(__file__).resolve().parents[2] / "notebooks").glob("*.ipynb"))
-DPI = 72
+CHECKS = """
+assert not spark.streams.active
+assert not directory.exists()
+with tempfile.TemporaryDirectory() as folder, jjq.open(folder) as probe:
+    probe.create_topic("numbers", schema={"n": int}).push({"n": 1})
+    frame = spark.read.format("jjq").load(folder, topic="numbers").where("n = 1")
+    assert "PushedFilters: [n" in frame._jdf.queryExecution().toString(), "the session lacks the adapter"
+spark.stop()
+"""
 
 
 def load(path: Path) -> dict[str, Any]:
     return json.loads(path.read_text(encoding="utf-8"))
 
 
-def execute(path: Path, names: dict[str, Any]) -> dict[str, Any]:
-    """Run the code cells in the namespace `names`, and return the notebook with their outputs."""
-    notebook = load(path)
-    cells = [cell for cell in notebook["cells"] if cell["cell_type"] == "code"]
-    for count, cell in enumerate(cells, 1):
-        with contextlib.redirect_stdout(io.StringIO()) as printed:
-            value = run_cell(f"{path.name} cell {cell['id']}", "".join(cell["source"]), names)
-        outputs = []
-        if printed.getvalue():
-            outputs.append({"name": "stdout", "output_type": "stream", "text": lines(printed.getvalue(), names)})
-        if value is not None:
-            data = {"text/html": lines(value._repr_html_(), names)} if hasattr(value, "_repr_html_") else {}
-            data["text/plain"] = lines(repr(value), names)
-            outputs.append({"data": data, "execution_count": count, "metadata": {}, "output_type": "execute_result"})
-        cell.update(execution_count=count, outputs=outputs + figures())
-    return notebook
+def execute(source: Path, target: Path) -> None:
+    """Run all cells and then `CHECKS`. Save the outputs, without logs and temporary paths."""
+    import nbformat
+    from nbclient import NotebookClient
+
+    notebook = nbformat.read(source, as_version=4)
+    metadata = dict(notebook.metadata)
+    notebook.cells.append(nbformat.v4.new_code_cell(CHECKS))
+    NotebookClient(notebook, record_timing=False, coalesce_streams=True, startup_timeout=300).execute()
+    notebook.cells.pop()
+    notebook.metadata = metadata
+    for cell in notebook.cells:
+        if cell.cell_type == "code":
+            cell.outputs = [output for output in cell.outputs if output.get("name") != "stderr"]
+    text = re.sub(rf"(?<![\w+/])/[\w./-]*/jjq-{source.stem}-\w+", "...", nbformat.writes(notebook))
+    target.write_text(text + "\n", encoding="utf-8")
 
 
-def run_cell(where: str, source: str, names: dict[str, Any]) -> Any:
-    """Return the value that a kernel would show: that of a final expression without a semicolon."""
-    body = ast.parse(source, where).body
-    last = body.pop() if body and isinstance(body[-1], ast.Expr) and not source.endswith(";") else None
-    exec(compile(ast.Module(body, []), where, "exec"), names)
-    return last and eval(compile(ast.Expression(last.value), where, "eval"), names)
-
-
-def lines(text: str, names: dict[str, Any]) -> list[str]:
-    """Split text as Jupyter stores it, without the path of the notebook's temporary directory."""
-    return text.replace(str(names["directory"]), "...").splitlines(keepends=True)
-
-
-def figures() -> list[dict[str, Any]]:
-    """Close the open Matplotlib figures and return them as outputs."""
-    outputs = []
-    pyplot = sys.modules.get("matplotlib.pyplot")
-    for number in pyplot.get_fignums() if pyplot else ():
-        figure, image = pyplot.figure(number), io.BytesIO()
-        figure.savefig(image, format="png", dpi=DPI, bbox_inches="tight", metadata={"Software": None})
-        data = {"image/png": base64.b64encode(image.getvalue()).decode(), "text/plain": [repr(figure)]}
-        outputs.append({"data": data, "metadata": {}, "output_type": "display_data"})
-        pyplot.close(figure)
-    return outputs
-
-
-def save(path: Path, notebook: dict[str, Any]) -> None:
-    path.write_text(json.dumps(notebook, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
+if __name__ == "__main__":
+    execute(*map(Path, sys.argv[1:]))

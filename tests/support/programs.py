@@ -68,6 +68,8 @@ _SOURCES: dict[str, tuple[Callable[[str, Path], None], str, str, str]] = {
     "kafkajs": (_from_npm, "kafkajs@2.2.4", "node_modules", "apt-get install npm"),
     "aiokafka": (_from_pypi, "aiokafka==0.15.0", "", "python -m ensurepip"),
     "gevent": (_from_pypi, "gevent==26.9.0", "", "python -m ensurepip"),
+    "ipykernel": (_from_pypi, "ipykernel==7.4.0", "", "python -m ensurepip"),
+    "nbclient": (_from_pypi, "nbclient==0.11.0", "", "python -m ensurepip"),
     "nginx": (_from_debian, "nginx", "usr/sbin", "apt-get install nginx"),
     "azurite-blob": (_from_npm, "azurite", "node_modules/.bin", "npm install --global azurite"),
 }

@@ -222,7 +222,10 @@ class VersionFeed(PointFeed):
 
     def read(self, end="latest"):
         start = None if self.position is None else self.number(self.position + 1)
-        changes = self.topic().change_feed(end=end, starting_version=start, metadata=["_commit_version"]).read_all()
+        metadata = ["_commit_version", "_commit_timestamp"]
+        changes = self.topic().change_feed(end=end, starting_version=start, metadata=metadata).read_all()
+        if len(changes):  # the rows that a revert brings back keep their versions, so the position may predate it
+            self.since = time.monotonic() - time.time() + max(changes["_commit_timestamp"].to_pylist()).timestamp()
         self.position = max(changes["_commit_version"].to_pylist(), default=self.position)
         return self.apply(changes.to_pylist())
 

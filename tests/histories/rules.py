@@ -112,7 +112,7 @@ class _Judge:
         waived: set[Row] = set()
         for read in run:
             held = {View.PAST: first, View.REPLICA: last or run[0], View.RECORDS: last or run[0]}.get(read.view) or read
-            passed = self.between(held.began if read.since is None else read.since, read.ended)
+            passed = self.between(held.began if read.since is None else min(held.began, read.since), read.ended)
             if read.view is View.RECORDS:
                 yield from self.check_delivered(read, passed, seen)
             if read.error:
@@ -156,7 +156,9 @@ class _Judge:
         for write in redactions:
             shown = write.redacted.intersection(read.rows) - read.erased
             is_undone = write.error or self.between(write.ended, read.ended, [Kind.ROLL_BACK])
-            if shown and write.ended < read.began and not is_undone:
+            is_restored = any(later.restores for later in self.between(write.ended, read.ended))
+            may_be_replaced = (read.view is View.PAST or is_restored) and self.between(0, write.ended, SWAPS)
+            if shown and write.ended < read.began and not (is_undone or may_be_replaced):
                 is_copy = first.began <= write.ended and "stale" in self.words(read, [write])
                 yield Finding(3 if read.view is View.REPLICA else 1, "stale", read, is_copy, f"values of {set(shown)}")
 

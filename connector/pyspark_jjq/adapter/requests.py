@@ -71,7 +71,7 @@ def answer(text: str) -> Answer:
     if request["operation"] == "real_time_sink":
         return Answer(None, real_time.sink(request))
     if (read := _READS.get(request["operation"])) is None:
-        return Answer(_STATEMENTS.get(request["operation"], _refuse)(request))
+        return Answer(_STATEMENTS.get(request["operation"], _STATEMENTS["refuse"])(request))
     try:
         return read(request)
     except TopicDeleted:  # the name may have passed to another topic during the request

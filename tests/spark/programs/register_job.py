@@ -58,4 +58,5 @@ if jar:  # the same names with other contents
     assert len(other.read.format("jjq").load(path, topic="late").collect()) == 2
     [host] = hosts(os.getpid()) - before
     assert Path(f"/proc/{host}/cwd/rules.py").read_text() == "LIMIT = 16\n"
+    other.client.close()  # stop() would end the server
 spark.stop()

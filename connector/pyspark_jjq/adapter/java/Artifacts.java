@@ -9,7 +9,6 @@ import java.nio.file.StandardCopyOption;
 import java.util.LinkedHashMap;
 import java.util.Map;
 import org.apache.commons.codec.digest.DigestUtils;
-import org.apache.spark.JobArtifactState;
 import org.apache.spark.SparkFiles;
 
 /**
@@ -28,10 +27,9 @@ final class Artifacts {
     return new File(SparkFiles.getRootDirectory()).getAbsoluteFile();
   }
 
-  /** The running session's own files and unpacked archives, without its jars and unfinished downloads. */
-  static File[] ofSession() {
-    scala.Option<JobArtifactState> session = org.apache.spark.JobArtifactSet$.MODULE$.getCurrentJobArtifactState();
-    return session.isEmpty() ? new File[0] : list(new File(root(), ((JobArtifactState) session.get()).uuid()), ".*\\.jar|fetchFileTemp.*|__pycache__");
+  /** A session's own files and unpacked archives, without its jars and unfinished downloads. */
+  static File[] of(String session) {
+    return list(new File(root(), session), ".*\\.jar|fetchFileTemp.*|__pycache__");
   }
 
   private static File[] list(File folder, String skipped) {

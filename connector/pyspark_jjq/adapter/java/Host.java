@@ -54,7 +54,7 @@ final class Host {
   /** Returns the host at once. One that could not start is replaced only with `retry`. */
   static Host of(Interpreter interpreter, boolean retry) {
     checkRunning(SparkEnv.get());
-    File[] files = Artifacts.ofSession();
+    File[] files = Artifacts.of(interpreter.session);
     String key = "jjq.host." + interpreter.digest(files);
     synchronized (STARTING) {
       Host host = (Host) RUNNING.get(key);

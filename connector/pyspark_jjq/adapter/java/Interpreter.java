@@ -33,12 +33,22 @@ public final class Interpreter implements Serializable {
   private final TreeMap<String, String> environment;
   private final ArrayList<String> includes;
   private final transient PythonFunction source;
+  final String session; // whose artifacts the host gets
 
   private Interpreter(PythonFunction source) {
     this.source = source;
     python = source.pythonExec();
     environment = new TreeMap<String, String>(source.envVars());
     includes = new ArrayList<String>(source.pythonIncludes());
+    session = null;
+  }
+
+  private Interpreter(Interpreter driver, String session) {
+    this.session = session;
+    source = driver.source;
+    python = driver.python;
+    environment = driver.environment;
+    includes = driver.includes;
   }
 
   /** registration.py calls this with the pickled AdapterSource. It starts the host without waiting for it. */
@@ -53,7 +63,7 @@ public final class Interpreter implements Serializable {
     }
     REGISTERED.set(index, given); // the earlier source may belong to a stopped context
     SparkSession.active().conf().set(SETTING, Integer.toString(index));
-    Host.of(given, true);
+    Host.of(given.inSession(), true);
   }
 
   /** Returns null if the source is Spark's to find, as on Spark Connect. A new session has the latest interpreter. */
@@ -65,7 +75,7 @@ public final class Interpreter implements Serializable {
   static Interpreter ofSession() {
     Host.checkRunning(SparkEnv.get());
     Interpreter given = registered();
-    return given != null ? given : new Interpreter(((PythonDataSourceV2) plainSource()).source().dataSourceCls());
+    return (given != null ? given : new Interpreter(((PythonDataSourceV2) plainSource()).source().dataSourceCls())).inSession();
   }
 
   /** The Python data source as Spark itself runs it. Spark has no public way to create one. */
@@ -79,6 +89,11 @@ public final class Interpreter implements Serializable {
     PythonDataSourceV2 plain = new PythonDataSourceV2();
     plain.setShortName(isRenamed ? PLAIN_NAME : "jjq");
     return plain;
+  }
+
+  /** Adds the active session, which a task cannot find out. An executor has only the artifacts of its job's session. */
+  Interpreter inSession() {
+    return new Interpreter(this, SparkSession.active().sessionUUID());
   }
 
   private List<Object> key() {

@@ -17,7 +17,7 @@ final class RealTimeRole implements Serializable {
   private final byte[] pickled;
 
   RealTimeRole(Call created) {
-    interpreter = created.interpreter;
+    interpreter = created.interpreter.inSession();
     pickled = created.attachment();
   }
 

@@ -32,7 +32,7 @@ final class TaskReads implements PartitionReaderFactory {
 
   /** `answer` describes the rows that the pickled reader sends, of which Spark gets the `wanted` columns. */
   TaskReads(Interpreter interpreter, byte[] reader, JsonNode answer, StructType wanted) {
-    this.interpreter = interpreter;
+    this.interpreter = interpreter.inSession();
     this.reader = reader;
     this.wanted = wanted;
     sent = Call.schema(answer.get("schema"));

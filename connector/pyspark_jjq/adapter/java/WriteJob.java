@@ -31,7 +31,7 @@ final class WriteJob implements BatchWrite, StreamingWrite {
 
   @Override
   public DataWriterFactory createBatchWriterFactory(PhysicalWriteInfo info) {
-    return new TaskWriter.Factory(writer.interpreter, writer.attachment(), schema);
+    return new TaskWriter.Factory(writer.interpreter.inSession(), writer.attachment(), schema);
   }
 
   @Override

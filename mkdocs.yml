@@ -29,6 +29,7 @@ nav:
       - Tasks: README.md
       - Overview: project/README.md
       - quickstart.md
+      - guarantees.md
       - glossary.md
   - Guides:
       - Spark:

@@ -453,7 +453,7 @@ class Topic(HidesInternals, TableSource):
         chosen, skip = check_selection(columns, metadata, partitions, where), skips_loss(on_data_loss)
         self._check_offsets(start, end, partitions=chosen[2])
         scan = Scan(self, start, end, *chosen, with_base=True, skip=skip, changes=True)
-        return open_feed(scan, starting_version, ending_version)
+        return self._with_all_partitions(lambda: open_feed(scan, starting_version, ending_version))
 
     def table(self, end: Any = "latest", **options: Any) -> pa.Table:
         """The current rows, or those as of `end`, in memory. It takes the options of a latest-by-key `read`.
@@ -512,7 +512,10 @@ class Topic(HidesInternals, TableSource):
         fails = check_on_data_loss(on_data_loss) == "error"
         plan = plan_or_raise if fails else plan_skipping_loss
         resolve = self.resolve if fails else functools.partial(resolve_skipping_loss, self)
-        self.catch_up()
+        # Without names or numbers to check first, one check after taking the ends finds any new partition.
+        is_whole = columns is None and partitions is None and (start, end) == ("earliest", "latest")
+        if not is_whole:
+            self.catch_up()
         columns = self._with_deleted(columns)
         self.select(columns)  # reports unknown columns before any planning error
         added = self._metadata_of(metadata)
@@ -521,6 +524,10 @@ class Topic(HidesInternals, TableSource):
             chosen = self.check_partitions(partitions)
         check_order(start, end, self.partitions, chosen)
         first, last = resolve(start, partitions=chosen), resolve(end, end=True, partitions=chosen)
+        if is_whole or (partitions is None and not self.key and end == "latest"):
+            self.catch_up()
+            if self.partitions != len(chosen):  # the ends may have a part of a commit to the new ones
+                return self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
         ranges = {p: (first[p], max(first[p], last[p])) for p in chosen}
         intact = self._log.plan_intact(ranges)
         slices = [each for p in chosen for each in intact.get(p) or plan(self, p, *ranges[p])]

@@ -37,7 +37,7 @@ def open_scan(given: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
     log = LogAccess(scan.topic, scan.skip)
 
     def attempt() -> tuple[list[Part], pa.RecordBatchReader]:
-        parts = planning.plan(scan, log)
+        parts = scan.topic._with_all_partitions(lambda: planning.plan(scan, log))
         if scan.version is not None:
             if not scan.current:
                 planning.refuse_omitted_base(scan.topic, scan.start, scan.partitions)

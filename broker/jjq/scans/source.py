@@ -145,6 +145,13 @@ class TableSource(TopicState):
                 if self._log is log:
                     return result
 
+    def _with_all_partitions(self, plan: Callable[[], Result]) -> Result:
+        """Plans a read again if that finds new partitions, since it may have only a part of a commit to those."""
+        while True:
+            count, result = self.partitions, plan()
+            if self.partitions == count:
+                return result
+
     def _has_kept_offsets(self) -> bool:
         return (row := self.successor_row()) is not None and row.keeps_offsets_of(self.id)
 

@@ -196,3 +196,16 @@ def test_a_group_keeps_its_offset_topic_id_and_epoch_through_corrections(cluster
     store.delete_group("g")
     store.delete_rows("t", "_offset = 2")
     assert ids(wire) == identity[0]  # the fetches have marked the topic
+
+
+def test_open_connection_goes_on_after_an_overwrite_of_all_rows(broker):
+    broker.store.create_topic("t").push_many([b"a", b"b"])
+    wire = broker.wire()
+    assert wire.fetch("t", 0).high_watermark == 2
+    broker.store.overwrite_topic("t", [b"c"])
+    wire.epoch("t")  # a request for metadata makes the broker notice at once
+    reply = wire.fetch("t", 2, max_wait_ms=60_000, min_bytes=1)
+    assert (reply.error_code, [(record.offset, record.value) for record in records_in(reply.records)]) == (
+        0,
+        [(2, b"c")],
+    )

@@ -73,12 +73,16 @@ class Runner:
 
     def catch_up(self) -> None:
         """Runs until each pipe has reached its source's present end, or has stopped or failed once."""
-        self._refresh()
-        ends = {each.source.id: [p.end for p in each.source.offsets()] for each in self._active.values()}
+        ends = None
+        while ends is None:
+            self._refresh()
+            with contextlib.suppress(TopicDeleted):  # a correction gives a source another ID, but keeps its offsets
+                ends = {each.source.row.numbered_by: each.source.offsets() for each in self._active.values()}
 
         def is_behind(each: _Active) -> bool:
             is_live = not each.failed and each.worker.pipe.state == "running"
-            is_before_end = any(each.worker.at(p).offset < end for p, end in enumerate(ends.get(each.source.id, ())))
+            own_ends = ends.get(each.source.row.numbered_by, ())
+            is_before_end = any(each.worker.at(at.partition).offset < at.end for at in own_ends)
             return is_live and (is_before_end or each.worker.pipe.rebuild is not None)
 
         behind = list(self._active.values())  # all at first, since a position beyond the end is a loss
@@ -131,8 +135,11 @@ class Runner:
                 try:
                     each = _Active(self._context, worker)
                 except TopicDeleted:
-                    with contextlib.suppress(Overtaken):
+                    try:
                         worker.move({}, f"the source {pipe.settings.source!r} was deleted")
+                    except Overtaken:  # a correction has moved the pipe to another topic
+                        self._refresh()
+                        return
                     continue
             partitions = list(range(pipe.partitions or 1))
             self._is_stale |= each.partitions != partitions

@@ -184,8 +184,15 @@ class _Fetch:
 
     def _switch_to_successor(self, cursor: _Cursor, topic: Topic) -> None:
         served = self._served(cursor)
-        if served is not None and (served.topic_id == topic.id or not topic.row.keeps_offsets_of(served.topic_id)):
+        if served is not None and served.topic_id == topic.id:
             return
+        if served is not None and not topic.row.keeps_offsets_of(served.topic_id):
+            found = topic.row.swap.continuation
+            if not (found and cursor.partition < len(found.starts) and cursor.offset <= found.starts[cursor.partition]):
+                return
+            # The rows of a replacement follow the old end, so going on at their start skips nothing.
+            self._client.served.pop((cursor.name, cursor.partition))
+            served = None
         offset = resume_at(topic.row, served.topic_id if served else None, cursor.partition, cursor.offset)
         if served is not None:
             self._client.served[cursor.name, cursor.partition] = served._replace(topic_id=topic.id, offset=offset)

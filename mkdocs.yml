@@ -62,6 +62,7 @@ nav:
       - Command line:
           - guides/cli.md
           - guides/files.md
+          - guides/delta.md
       - Broker:
           - guides/broker.md
           - guides/console.md

@@ -48,6 +48,7 @@ GUIDES = (
     "keyed-topics",
     "pipes",
     "redaction",
+    "delta",
     "broker",
     "kafka",
 )

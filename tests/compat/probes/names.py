@@ -219,6 +219,8 @@ def examples() -> dict[str, Any]:
         jjq.ReadPoint(topic_id, "log", places, 4, removed=5, redacted_at=6),
         jjq.Version(1, 2, "delete", 3, 4, "writer", True, topic_id, places),
     ]
+    if hasattr(jjq, "DeltaExport"):  # earlier releases run this too
+        values.append(jjq.DeltaExport("log", "s3://lake/log", 1, "append", 2, 0.5, 3, 1.5))
     return {f"jjq:{type(value).__name__}": value for value in values}
 
 

@@ -84,7 +84,7 @@ def test_console_shows_newest_matches_with_decoded_values_and_hex_keys(console, 
         console.type("contains", "4BF92F", "Enter")
         console.see("#records-note", "3 records found")
         console.expect_column("Key", ["é", "hex ff10", "hex 0000002a"])
-        console.see("#records", 'Avro {"title":"<b>Hat</b>","price":"9.50"}')
+        console.see("#records", 'Decoded {"title":"<b>Hat</b>","price":"9.50"}')
 
 
 def test_decoded_values_stay_within_the_size_of_a_page(front, monkeypatch):

@@ -42,7 +42,7 @@ _STARTS = (
     "offsets by partition such as `0:17,1:4`, or `next` from a response."
 )
 START = query("start", _STARTS, default="earliest")
-DECODE = query("decode", "JSON only: add `decoded` to Avro records, if a pipe on the topic names their registry.", bool)
+DECODE = query("decode", "JSON only: add `decoded` to Avro and Protobuf records whose schema a pipe knows.", bool)
 
 
 @table.operation(

@@ -29,7 +29,7 @@ function displayKey(key) {
   return [marker("hex "), shorten(Array.from(bytes.slice(0, PREVIEW_CHARACTERS), (byte) => byte.toString(16).padStart(2, "0")).join(""))];
 }
 
-const displayRaw = (record) => ("decoded" in record ? [marker("Avro "), shorten(jsonText(record.decoded))] : display(record.value));
+const displayRaw = (record) => ("decoded" in record ? [marker("Decoded "), shorten(jsonText(record.decoded))] : display(record.value));
 
 // A preview has only four lines, so a dead letter's reason comes first.
 function headers(record) {

@@ -93,6 +93,7 @@ nav:
           - reference/duckdb.md
           - reference/producers.md
           - reference/consumers.md
+          - reference/exactly-once.md
           - reference/errors.md
       - Kafka:
           - reference/kafka.md

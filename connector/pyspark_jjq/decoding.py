@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import uuid
+import warnings
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -115,6 +116,12 @@ def _columns(frame: DataFrame, call: _Call, declared: pa.Schema, rules: Rules) -
     has_versions = decoding.format == "protobuf" and decoding.registry is not None
     if subject is not None and not has_versions and (call.has_schema or decoding.format != "avro"):
         raise InvalidArgument("subject names schemas in a registry; use it with protobuf, or with avro and no schema")
+    if subject is None and has_versions and call.has_schema:
+        warnings.warn(
+            "without subject, a column of schema can be null in records whose Protobuf field has an earlier or later "
+            "name; pass subject, usually 'TOPIC-value', to follow renamed fields",
+            stacklevel=3,
+        )
     if subject is not None:
         found = reader.subject_columns(subject, declared)
     elif call.has_schema and (frame.isStreaming or not has_versions):

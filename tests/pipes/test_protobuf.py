@@ -2,6 +2,7 @@
 
 import json
 import sys
+from types import SimpleNamespace
 
 import pyarrow as pa
 import pytest
@@ -11,7 +12,9 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 
 import jjq
 from jjq.decoding.decoder import Decoder
+from jjq.decoding.names import Rules
 from jjq.pipe_settings import Decoding
+from pyspark_jjq import decoding as spark_decoding
 from tests.pipes.decoding import decode
 from tests.support import registry as avro
 from tests.support.pipes import column, piped, progress, push, source_of
@@ -225,3 +228,35 @@ def test_fixed_columns_follow_a_rename_in_the_subject(registry, name):
     driver.subject_columns("orders-value", schema)
     task.field_names = driver.field_names
     assert decode(values, schema, decoder=task).rows == [{name: 7}] * 2
+
+
+def test_stream_warns_without_a_subject_and_with_one_follows_a_rename_in_any_type(registry):
+    text = PROTO3 + "message Empty {} message Order { int32 %s = 1; }"
+    values = [serialized(registry.url, Compiled(text % name)["Order"](**{name: 7})) for name in "abc"]
+    settings, schema = Decoding(format="protobuf", registry=registry.url), pa.schema({"b": pa.int32()})
+
+    def read(subject):
+        call = spark_decoding._Call(settings, "fail", True, subject)
+        columns = spark_decoding._columns(SimpleNamespace(isStreaming=True), call, schema, Rules())
+        [batch] = spark_decoding._decode_batches(call, columns, Rules(), [], [pa.record_batch({"value": values})])
+        return batch.to_pydict()
+
+    assert read("orders-value") == {"b": [7, 7, 7]}
+    with pytest.warns(UserWarning, match="subject"):
+        read(None)
+
+
+def test_bytes_in_a_string_column_do_not_depend_on_their_batch(registry):
+    values = [serialized(registry.url, order("bytes a = 1;")["Order"](a=data)) for data in (b"abc", b"\xff")]
+    text, binary = framed(registry, values, schema={"a": pa.string()}).rows
+    assert (text["a"], json.loads(binary["a"])) == ("abc", {"base64": "/w=="})
+
+
+@embedded
+def test_message_in_another_package_is_reported(store):
+    old, new = (Compiled(f"{PROTO3} package {name}; message M {{ int32 {name} = 1; }}").data for name in "ab")
+    source = piped(store, b"\x08\1", format="protobuf", proto=old)
+    store.alter_pipe("table", proto=new, message="b.M")
+    push(source, b"\x08\2")
+    [warning] = store.run_pipes()[0].warnings
+    assert ("a.M" in warning, column(store, "a"), column(store, "b")) == (True, [1, None], [None, 2])

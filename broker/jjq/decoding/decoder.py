@@ -182,6 +182,8 @@ class Decoder:
         declare = rows.declare_first if self._settings.format == PROTOBUF else rows.declare
         for prefix, subject in prefixes:
             try:
+                if len(schema) and self._settings.format == PROTOBUF and self._registry is not None:
+                    self._protobuf.learn_names(prefix, subject, schema)
                 declare(self._binary.columns(prefix, subject, rows.schema))
             except ValueError as error:
                 problem = error

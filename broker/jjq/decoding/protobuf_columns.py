@@ -30,6 +30,7 @@ from jjq.decoding.names import column_name
 from jjq.decoding.protobuf_schemas import is_entry
 from jjq.decoding.rows import RECORD_ERRORS
 from jjq.decoding.sizes import fixed_bytes
+from jjq.decoding.values import json_text
 
 _TAG = b"jjq.protobuf"  # field metadata; see `Layout`
 _MAX_ITEM_BYTES = 256 << 20  # two bytes of a message can stand for a list item with hundreds of nulls
@@ -81,6 +82,10 @@ class Layout:
             raise ValueError(f"the message {message.full_name} has no fields")
         self.type, self._convert = self._struct(message, pa.struct(table), message.full_name)
         names.update(self._names)
+        for other in sorted({tag.partition("/")[0] for tag in names} - {message.full_name}):
+            if other.rpartition(".")[2] == message.name:
+                both = " and ".join(sorted([other, message.full_name]))
+                self.warnings.append(f"{both} are different types, so a renamed field may have two columns")
 
     def convert(self, messages: pa.Array) -> pa.Array:
         self._item_bytes = 0
@@ -156,6 +161,8 @@ class Layout:
         return _Column(kind, convert)
 
     def _value(self, field: Any, column: pa.DataType, tag: str) -> _Column:
+        if field.type == Field.TYPE_BYTES and column == pa.string():
+            return _each(field, column, _bytes_text)
         if (message := field.message_type) is None:
             return _scalar(field)
         if not pa.types.is_struct(column) and (known := _well_known(field, column)):
@@ -260,6 +267,13 @@ def _each(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Col
 def _each_message(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
     parse = GetMessageClass(field.message_type).FromString
     return _each(field, kind, lambda data: function(parse(data)))
+
+
+def _bytes_text(data: bytes) -> str:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return json_text(data)
 
 
 def _scalar(field: Any) -> _Column:

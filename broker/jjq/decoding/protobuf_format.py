@@ -70,15 +70,27 @@ class ProtobufFormat:
         wanted = self._settings.message
         if self._registry is None:
             return _stored(str(self._settings.proto), wanted)
+        schema = self._schema(frame, subject)
+        with _unusable():
+            if frame == prefix_of(frame):
+                return schema.named(wanted) if wanted else schema.indexed([0], None)
+            return schema.indexed(_indexes(frame)[0], wanted)
+
+    def _schema(self, frame: bytes, subject: str | None) -> schemas.Schema:
+        assert self._registry is not None
         if (name := schema_name(frame, subject)) is None:
             raise ValueError(_NO_ID)
         schema = _registered(self._registry.sources(name, "PROTOBUF"))
         with _unusable():
             if isinstance(schema, str):
                 raise ValueError(schema)  # noqa: TRY004 - a cached failure
-            if frame == prefix_of(frame):
-                return schema.named(wanted) if wanted else schema.indexed([0], None)
-            return schema.indexed(_indexes(frame)[0], wanted)
+        return schema
+
+    def learn_names(self, frame: bytes, subject: str | None, table: pa.Schema) -> None:
+        """Notes the field names of all types in a schema, since records may have any of them. Raises ValueError."""
+        for message in self._schema(frame, subject).main_messages():
+            with contextlib.suppress(ValueError):  # a record of this type is rejected when it is read
+                Layout(message, table, self._names)
 
     def _reader(self, frame: bytes, subject: str | None, table: pa.Schema, is_key: bool = False) -> Reader:
         message = self._message(frame, subject)

@@ -105,6 +105,10 @@ class Schema:
             raise ValueError(f"the record may be {' or '.join(found)}; set message to the right one")
         return chosen[0]
 
+    def main_messages(self) -> Iterator[Any]:
+        """The types that message indexes can name."""
+        return self._messages([self._main])
+
     def _top_level(self, file: str) -> list[Any]:
         by_name = self._pool.FindFileByName(file).message_types_by_name
         return [by_name[message.name] for message in self._files[file].message_type]

@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 import sys
 import uuid
 
@@ -178,13 +179,29 @@ def test_redacted_value_leaves_every_file(store, topic, lake, partition_by):
     assert opened(lake).version() == store.export_delta("t", lake).version
 
 
-def test_partition_value_leaves_the_log_after_a_foreign_vacuum(store, topic, lake):
+@pytest.mark.parametrize("is_removal_forgotten", [False, True])
+def test_partition_value_is_erased_after_a_foreign_vacuum(store, topic, lake, is_removal_forgotten):
     exported(store, lake, partition_by="text")
     store.delete_rows("t", "id = 1")
     exported(store, lake)
     opened(lake).vacuum(0, dry_run=False, enforce_retention_duration=False)
-    exported(store, lake, grace_hours=0)
-    assert files_with(lake / "_delta_log", "secret") == []
+    version = opened(lake).version()
+    assert store.export_delta("t", lake).version == version
+    if is_removal_forgotten:  # a checkpoint omits the removals from before the grace period
+        for path in lake.glob("_delta_log/*.json"):
+            path.write_text(re.sub(r'(imestamp":)\d+', r"\g<1>1000", path.read_text()))
+        opened(lake).create_checkpoint()
+    exported(store, lake, grace_hours=1 if is_removal_forgotten else 0)
+    assert files_with(lake, "secret") == []
+    assert opened(lake).version() == store.export_delta("t", lake).version
+
+
+def test_partition_column_with_hidden_folders_is_refused(store, lake):
+    store.create_topic("t", schema={"_day": int, ".day": int})
+    for name in ("_day", ".day"):
+        with pytest.raises(jjq.InvalidArgument):
+            store.export_delta("t", lake, partition_by=name)
+    assert not lake.exists()
 
 
 @pytest.mark.slow

@@ -98,6 +98,14 @@ class Location:
                 with contextlib.suppress(OSError):  # it has other files
                     parent.rmdir()
 
+    def remove_empty_partitions(self, before: float) -> None:
+        """Removes those last changed before a time. Another engine's vacuum leaves them, with a value in their name."""
+        if self.folder:
+            for path in self.folder.glob("*=*"):
+                with contextlib.suppress(OSError):  # it has files
+                    if path.stat().st_mtime < before:
+                        path.rmdir()
+
     def unfinished(self, before: float) -> Iterator[str]:
         """Temporary files on a disk from before a time. `deltalake` never lists them, so its vacuum would leave them."""
         if self.folder:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import re
 import time
 from collections import Counter
@@ -50,11 +51,13 @@ def vacuum(table: Table) -> None:
     orphans.update(table.location.unfinished(time.time() - 3600 * max(grace, _ORPHAN_HOURS)))
     orphans = set(filter(_DATA_FILE.fullmatch, orphans))
     obsolete = sorted(replaced & unused | orphans)
-    if _ends_a_partition(table, replaced | orphans):
+    erases = _ends_a_partition(table, replaced | orphans) or _was_vacuumed_while_idle(table)
+    if erases:
         _erase_log(table)
     elif orphans:
         table.configure(settings(grace), always=True)  # a slow run can then no longer commit these files
     table.location.delete(obsolete)
+    table.location.remove_empty_partitions(math.inf if erases else time.time() - 3600 * _ORPHAN_HOURS)
     if table.saved_at == delta.version():  # otherwise the commit with the position could go
         delta.cleanup_metadata()
 
@@ -62,6 +65,21 @@ def vacuum(table: Table) -> None:
 def _ends_a_partition(table: Table, obsolete: set[str]) -> bool:
     folders = {path.partition("/")[0] for path in obsolete if "=" in path.partition("/")[0]}
     return bool(folders and folders - {path.partition("/")[0] for path, _, _ in table.files()})
+
+
+def _was_vacuumed_while_idle(table: Table) -> bool:
+    """Whether another engine's vacuum follows the export's last commit, and that commit is past the grace period.
+
+    After a checkpoint, neither a file nor a removal then shows that a partition has ended.
+    """
+    later = table.delta.version() - table.saved_at
+    if not (table.partition_by and later):
+        return False
+    commits = list(table.delta.history(later + 1))
+    return (
+        any(commit.get("operation") == "VACUUM END" for commit in commits)
+        and commits[-1].get("timestamp", math.inf) / 1000 <= time.time() - 3600 * table.grace_hours
+    )
 
 
 def _erase_log(table: Table) -> None:

@@ -85,6 +85,11 @@ class Source:
                 f"cannot partition by {partition_by!r}, which is not a date, integer or text column of topic "
                 f"{topic.name!r} (available: {', '.join(usable) or 'none'})"
             )
+        if partition_by and partition_by.startswith(("_", ".")):
+            raise InvalidArgument(
+                f"cannot partition by {partition_by!r}, because a vacuum can skip folders that start with "
+                f"{partition_by[0]!r} and so keep erased values; choose another column or none"
+            )
 
     def rows(
         self, at: Position, *, values: Collection[Any] | None = None, columns: Sequence[str] | None = None

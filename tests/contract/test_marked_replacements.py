@@ -1,6 +1,7 @@
 """The rows that replace all of a marked topic's follow its old end, so no saved offset skips a record."""
 
 import json
+import time
 from datetime import UTC, datetime
 
 import pytest
@@ -103,3 +104,24 @@ def test_a_rebuilt_table_follows_the_old_end(store, key):
         store.run_pipes()
         assert stored(store) == [(start, 0), (start + 1, 1)]
         assert store.topic("dead").read().read_all()["_offset"].to_pylist() == [start // 2]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("deletes", [False, True])
+def test_a_revert_needs_force_to_forget_the_sequence_of_a_delete(store, monkeypatch, caplog, deletes):
+    topic = store.create_topic("t", schema={"n": int, "v": int}, key="n", sequence_by="v", history="1h", partitions=2)
+    topic.keep_offsets()
+    topic.push_many([{"n": 1, "v": 5}, {"n": 2, "v": 5}])
+    (topic.delete if deletes else topic.push)({"n": 2, "v": 9})
+    for _ in range(3):
+        monkeypatch.setattr(time, "time_ns", lambda clock=time.time_ns: clock() + 3 * 3600 * 10**9)
+        store.maintain()
+    assert sum(each.start for each in topic.offsets()) == 3
+    swap(store, key="n", history="1h")
+    if deletes:
+        with pytest.raises(jjq.CommitConflict) as raised:
+            store.revert_topic("t")
+        assert (raised.value.details["forgotten_deletes"], numbers(store)) == (1, [7, 8])
+    caplog.clear()
+    assert sorted(store.revert_topic("t", force=deletes).table()["n"].to_pylist()) == ([1] if deletes else [1, 2])
+    assert [each.levelname for each in caplog.records].count("WARNING") == deletes

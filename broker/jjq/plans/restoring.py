@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import math
 from collections.abc import Iterator, Mapping
@@ -12,7 +13,7 @@ import pyarrow as pa
 
 from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
-from jjq.base.checks import check_version, short_repr
+from jjq.base.checks import check_version, counted, short_repr
 from jjq.base.clock import format_duration, iso
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
@@ -68,10 +69,26 @@ class Restore:
         """With `sequence_by`, appended older values would lose to the current ones."""
         return self.source is not self._topic or not self._topic.key or bool(self._topic.config.sequence_by)
 
+    @functools.cached_property
+    def forgotten_deletes(self) -> int:
+        """The deletes that a base keeps for their sequence. Their keys are erased, so they cannot be copied."""
+        if not self.source.config.sequence_by or not (bases := self.source._bases()):
+            return 0
+        ends = {p: (bases[p].end if p in bases else 0, lineage) for p, (_, lineage) in self._places.items()}
+        return sum(base.rows for base in bases.values()) - sum(map(len, Records(self.source, ends).read(())))
+
+    def describe_forgotten(self) -> str:
+        return (
+            f"a {self._operation} of topic {self._topic.name!r} forgets {counted(self.forgotten_deletes, 'delete')} "
+            "from before its history, so a late change with a lower sequence can bring such a key back"
+        )
+
     def run(self, progress: Progress = no_progress) -> None:
         if self.changes_nothing:
             return
         check_may_change(self._topic)
+        if self.forgotten_deletes:
+            _log.warning("%s", self.describe_forgotten())
         store, files = self._store, list[StagedFile]()
         plan = self._begin_swap() if self.replaces_topic else ChangeRows(self._point)
         with plan.aborting(store, files):

@@ -303,7 +303,10 @@ def revert(
             raise Precondition.SAME_TOPIC.failed(name)
         if not force and sum(correction.point.ends.values()) > row.swap.written:
             raise _gained_records(name)
-        Restore(correction, ReadPoint.of(correction.topic.pinned(earlier.id)), is_revert=True).run()
+        copy = Restore(correction, ReadPoint.of(correction.topic.pinned(earlier.id)), is_revert=True)
+        if not force and (count := copy.forgotten_deletes):
+            raise _needs_force(copy.describe_forgotten(), topic=name, forgotten_deletes=count)
+        copy.run()
         return topics.find(context, name)
 
     def plan(tx: Statements, found: Mapping[str, TopicRow], offsets: _Offsets) -> dict[str, str]:
@@ -321,14 +324,21 @@ def revert(
 
 
 def _gained_records(name: str) -> CommitConflict:
-    return CommitConflict(
+    return _needs_force(
         f"topic {name!r} has gained records since it was overwritten or swapped in, and the earlier topic lacks them",
+        topic=name,
+    )
+
+
+def _needs_force(message: str, **details: Any) -> CommitConflict:
+    return CommitConflict(
+        message,
         hint=Hint(
             "pass force=True to revert anyway",
             cli="add --force to revert anyway",
             http="add force=true to revert anyway",
         ),
-        topic=name,
+        **details,
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -516,8 +517,8 @@ class Topic(HidesInternals, TableSource):
         is_whole = columns is None and partitions is None and (start, end) == ("earliest", "latest")
         if not is_whole:
             self.catch_up()
-        columns = self._with_deleted(columns)
-        self.select(columns)  # reports unknown columns before any planning error
+            columns = self._with_deleted(columns)
+            self.select(columns)  # reports unknown columns before any planning error
         added = self._metadata_of(metadata)
         chosen: Sequence[int] = range(self.partitions)
         if partitions is not None:
@@ -525,7 +526,9 @@ class Topic(HidesInternals, TableSource):
         check_order(start, end, self.partitions, chosen)
         first, last = resolve(start, partitions=chosen), resolve(end, end=True, partitions=chosen)
         if is_whole or (partitions is None and not self.key and end == "latest"):
-            self.catch_up()
+            # After its first check, a read finishes despite a swap.
+            with contextlib.nullcontext() if is_whole else contextlib.suppress(TopicDeleted):
+                self.catch_up()
             if self.partitions != len(chosen):  # the ends may have a part of a commit to the new ones
                 return self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
         ranges = {p: (first[p], max(first[p], last[p])) for p in chosen}

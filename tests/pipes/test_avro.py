@@ -238,3 +238,20 @@ def test_conflicting_and_excess_fields_are_rescued(registry):
         {"e": "a", "n": 2, "_rescued": '{"E":1}'},
         {"e": None, "n": None, "_rescued": '{"n":"x","more":3}'},
     ]
+
+
+@pytest.mark.parametrize("rescue", [False, True])
+def test_bytes_in_a_string_column_do_not_depend_on_their_batch(registry, rescue):
+    schema = record("R", a="bytes", b={"type": "array", "items": "bytes"})
+    values = [framed(registry, schema, body) for body in (b"\6abc\2\2x\0", b"\2\xff\0")]
+    columns = {"a": pa.string(), "b": pa.list_(pa.string())}
+    rows = decode(registry, values, columns, rescue=rescue).rows
+    assert rows == [decode(registry, [value], columns, rescue=rescue).rows[0] for value in values]
+    assert (rows[0]["a"], rows[0]["b"]) == ("abc", ["x"])
+
+
+@pytest.mark.parametrize("key_schema", ["bytes", record("Key", a="bytes")])
+def test_bytes_key_deletes_its_row_from_a_string_column(registry, key_schema):
+    value, key = (framed(registry, schema, b"\6abc") for schema in (record("R", a="bytes"), key_schema))
+    found = decode(registry, [value, None], {"a": pa.string()}, ["a"], [key, key])
+    assert [row["a"] for row in found.rows] == ["abc", "abc"]

@@ -260,3 +260,36 @@ def test_message_in_another_package_is_reported(store):
     push(source, b"\x08\2")
     [warning] = store.run_pipes()[0].warnings
     assert ("a.M" in warning, column(store, "a"), column(store, "b")) == (True, [1, None], [None, 2])
+
+
+@embedded
+@pytest.mark.parametrize(("message", "label", "value"), [("Order", "repeated", [2]), ("Sale", "", 2)])
+def test_rename_that_starts_a_column_is_reported(store, message, label, value):
+    source = piped(store, b"\x08\1", format="protobuf", proto=order("int32 a = 1;").data)
+    new = Compiled(f"{PROTO3} message {message} {{ {label} int32 b = 1; }}")
+    store.alter_pipe("table", proto=new.data, message=message)
+    for _ in range(2):
+        push(source, b"\x08\2")
+        [warning] = store.run_pipes()[0].warnings
+    assert f"{message}.b" in warning
+    assert "'a'" in warning
+    assert (column(store, "a"), column(store, "b")) == ([1, None, None], [None, value, value])
+
+
+@embedded
+def test_types_of_one_schema_are_not_taken_for_renamed_ones(store, registry):
+    types = Compiled(f"{PROTO3} message A {{ int32 a = 1; }} message B {{ int32 b = 1; }}")
+    values = [serialized(registry.url, each) for each in (types["A"](a=1), types["B"](b=2))]
+    piped(store, *values, format="protobuf", registry=registry.url)
+    assert (store.pipe("table").warnings, column(store, "b")) == ((), [None, 2])
+
+
+def test_wrapped_bytes_in_a_string_column_are_text_in_rows_and_keys(registry):
+    types = Compiled(
+        f"""{PROTO3} import "google/protobuf/wrappers.proto";
+        message M {{ google.protobuf.BytesValue a = 1; }} message Key {{ bytes value = 1; }}"""
+    )
+    values = [serialized(registry.url, types["M"](a={"value": data})) for data in (b"abc", b"\xff")]
+    key = serialized(registry.url, types["Key"](value=b"abc"), MessageField.KEY)
+    row, _, delete = framed(registry, [*values, None], schema={"a": pa.string()}, key=["a"], keys=[key] * 3).rows
+    assert (row["a"], delete["a"]) == ("abc", "abc")

@@ -15,7 +15,7 @@ from jjq.decoding.avro_schemas import translate
 from jjq.decoding.declared import AS_IS, top_level
 from jjq.decoding.extras import MissingExtra, require
 from jjq.decoding.framing import SchemaName, prefix_of, schema_name
-from jjq.decoding.names import NO_COLUMNS
+from jjq.decoding.names import NO_COLUMNS, column_name
 from jjq.decoding.registry import Registry
 from jjq.decoding.rows import RECORD_ERRORS, Rows
 
@@ -59,14 +59,21 @@ class _Reader:
         return array
 
     def for_column(self, value: Any, kind: pa.DataType, column: pa.DataType | None) -> Any:
-        """Replaces a union with its branch's value where the table has a plain type, as from an older version."""
+        """Replaces a union with its branch's value where the table has a plain type, as from an older version.
+
+        Bytes for a string column become text, as they do when a whole batch is cast.
+        """
         is_ = pa.types
         if value is None or column is None or kind == column:
             return value
+        if is_.is_binary(kind) and is_.is_string(column):
+            with contextlib.suppress(UnicodeDecodeError):
+                return value.decode()
         if kind in self.unions and not is_.is_struct(column):
             return next((self.for_column(v, kind[k].type, column) for k, v in value.items() if v is not None), None)
         if is_.is_struct(kind) and is_.is_struct(column):
             types = {each.name.lower(): each.type for each in column}
+            types |= {k.lower(): types.get(column_name(k).lower()) for k in value if k.lower() not in types}
             return {k: self.for_column(v, kind[k].type, types.get(k.lower())) for k, v in value.items()}
         if is_.is_list(kind) and is_.is_list(column):
             return [self.for_column(each, kind.value_type, column.value_type) for each in value]
@@ -104,7 +111,7 @@ class AvroFormat:
     def key(self, data: bytes, subject: str | None, columns: Sequence[pa.Field]) -> Any:
         """The value of a key that has this format. Raises ValueError."""
         reader = self._reader(schema_name(data, subject), pa.schema([*columns, columns[0].with_name("value")]))
-        value = reader.typed([reader.read(data)])[0].as_py()
+        value = reader.for_column(reader.typed([reader.read(data)])[0].as_py(), reader.type, pa.struct(reader.table))
         return value["value"] if list(value) == ["value"] else value
 
     def read(self, values: pa.Array, indices: pa.Array, rows: Rows, subjects: Sequence[str | None]) -> None:
@@ -139,7 +146,7 @@ def _read_version(reader: _Reader, records: dict[int, bytes], rows: Rows) -> Non
         rows.add_table(list(found), table)
         return
     objects = {}  # some values are invalid, or the table has other types
-    table_type = pa.struct(rows.schema) if reader.unions else None
+    table_type = pa.struct(rows.schema)
     for index, value in found.items():
         try:
             objects[index] = reader.for_column(reader.typed([value])[0].as_py(), reader.type, table_type)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import date, time
 from decimal import Decimal
@@ -78,14 +79,32 @@ class Layout:
     def __init__(self, message: Any, table: pa.Schema, names: dict[str, str]) -> None:
         self._names, self._open, self._count, self._item_bytes = dict(names), list[Any](), 0, 0
         self.warnings: list[str] = []
+        self._absent: dict[str, list[str]] = {}  # by `_numbers`, the tags of the columns that this type does not fill
+        self._placed: list[tuple[str, str, str]] = []  # each field's tag, full name and column
         if not _fields(message):
             raise ValueError(f"the message {message.full_name} has no fields")
         self.type, self._convert = self._struct(message, pa.struct(table), message.full_name)
         names.update(self._names)
-        for other in sorted({tag.partition("/")[0] for tag in names} - {message.full_name}):
+        self._report_splits(message)
+
+    def _report_splits(self, message: Any) -> None:
+        """Warns of fields that may have been renamed along with a change of their kind or of the message's name.
+
+        The latter gets one warning, since a topic may mix many unrelated types.
+        """
+        of_type: list[str] = []
+        for other in sorted({tag.partition("/")[0] for tag in self._names} - {message.full_name}):
             if other.rpartition(".")[2] == message.name:
                 both = " and ".join(sorted([other, message.full_name]))
-                self.warnings.append(f"{both} are different types, so a renamed field may have two columns")
+                of_type.append(f"{both} are different types, so a renamed field may have two columns")
+        for tag, field, name in self._placed:
+            for old in self._absent.get(_numbers(tag), ()):
+                other, start = old.partition("/")[0], f"{field} has the number that {self._names[old]!r} had"
+                if other == message.full_name and old != tag:
+                    self.warnings.append(f"{start} with another type; its values are in {name!r}")
+                elif not of_type and not _has_type(message.file.pool, other):
+                    of_type.append(f"{start} in {other}; if that type was renamed, each renamed field has two columns")
+        self.warnings += of_type
 
     def convert(self, messages: pa.Array) -> pa.Array:
         self._item_bytes = 0
@@ -104,15 +123,24 @@ class Layout:
             while any(name.lower() == other.name.lower() for other in named):
                 name += f"_{field.number}"
             taken.add(name.lower())
+            self._placed.append((tag, field.full_name, name))
             parts.append(self._field(field, innermost(field_type(column, name)), tag))
             named.append(pa.field(name, parts[-1].type, metadata={_TAG: tag} if name == wanted else None))
         self._open.pop()
+        self._note_absent(column, parent, taken)
         split = _splitter(fields)
 
         def convert(messages: pa.Array) -> pa.Array:
             return pa.StructArray.from_arrays(list(map(_with_nulls, parts, split(messages))), fields=named)
 
         return _Column(pa.struct(named), convert)
+
+    def _note_absent(self, column: pa.DataType, parent: str, taken: set[str]) -> None:
+        stored = {each.name.lower() for each in column} if pa.types.is_struct(column) else set()
+        absent = stored - taken - {column_name(name).lower() for name in taken}
+        for tag, name in self._names.items() if absent else ():
+            if name.lower() in absent and _numbers(tag.rpartition("/")[0]) == _numbers(parent):
+                self._absent.setdefault(_numbers(tag), []).append(tag)
 
     def _name(self, field: Any, tag: str, column: pa.DataType, taken: set[str]) -> str:
         """If either name is otherwise in use, the fields were renumbered, as Kafka Connect does. Then the name decides."""
@@ -161,10 +189,8 @@ class Layout:
         return _Column(kind, convert)
 
     def _value(self, field: Any, column: pa.DataType, tag: str) -> _Column:
-        if field.type == Field.TYPE_BYTES and column == pa.string():
-            return _each(field, column, _bytes_text)
         if (message := field.message_type) is None:
-            return _scalar(field)
+            return _scalar(field, column)
         if not pa.types.is_struct(column) and (known := _well_known(field, column)):
             return known
         is_json = message.file.name == "google/protobuf/struct.proto" or column == pa.string()
@@ -183,6 +209,19 @@ def as_dict(message: Any) -> Any:
         return json_format.MessageToDict(message, True, preserving_proto_field_name=True, descriptor_pool=pool)
     except Exception as error:  # noqa: BLE001 - the content of an Any raises many kinds
         raise ValueError(str(error)) from None
+
+
+def _numbers(tag: str) -> str:
+    """A tag without its message type and kinds, such as `/2/1`."""
+    return "".join(re.findall(r"/\d+", tag))
+
+
+def _has_type(pool: Any, name: str) -> bool:
+    try:
+        pool.FindMessageTypeByName(name)
+    except KeyError:
+        return False
+    return True
 
 
 def _fields(message: Any) -> list[Any]:
@@ -269,14 +308,16 @@ def _each_message(field: Any, kind: pa.DataType, function: Callable[[Any], Any])
     return _each(field, kind, lambda data: function(parse(data)))
 
 
-def _bytes_text(data: bytes) -> str:
+def bytes_text(data: bytes) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError:
         return json_text(data)
 
 
-def _scalar(field: Any) -> _Column:
+def _scalar(field: Any, column: pa.DataType) -> _Column:
+    if field.type == Field.TYPE_BYTES and column == pa.string():
+        return _each(field, column, bytes_text)
     if field.enum_type:
         names = {value.number: value.name for value in reversed(field.enum_type.values)}
         return _each(field, pa.string(), lambda number: names.get(number) or str(number))
@@ -299,7 +340,7 @@ def _well_known(field: Any, column: pa.DataType) -> _Column | None:
         case "google/protobuf/duration.proto":
             return _time(field, pa.duration("us"), (-_MAX_DURATION_S, _MAX_DURATION_S), (-_NANOS, _NANOS))
         case "google/protobuf/wrappers.proto":
-            inner, split = _scalar(message.fields[0]), _splitter(message.fields)
+            inner, split = _scalar(message.fields[0], column), _splitter(message.fields)
             return _Column(inner.type, lambda messages: inner.convert(*split(messages)))
         case "google/type/date.proto":
             return _each_message(field, pa.date32(), lambda day: date(day.year, day.month, day.day))

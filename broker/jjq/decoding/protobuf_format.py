@@ -22,7 +22,7 @@ from jjq.columns.schema import check_schema
 from jjq.decoding import protobuf_schemas as schemas
 from jjq.decoding.declared import top_level
 from jjq.decoding.framing import PREFIX_BYTES, prefix_of, schema_name
-from jjq.decoding.protobuf_columns import Layout, Misfits, TooManyItems, as_dict
+from jjq.decoding.protobuf_columns import Layout, Misfits, TooManyItems, as_dict, bytes_text
 from jjq.decoding.registry import Registry
 from jjq.decoding.rows import Rows
 from jjq.decoding.values import json_text
@@ -128,7 +128,8 @@ class ProtobufFormat:
             value = reader.layout.convert(pa.array([valid[0]], pa.binary()))[0].as_py()
         except Misfits as error:
             raise ValueError(error.reasons[0]) from None
-        return value["value"] if list(value) == ["value"] else value
+        value = value["value"] if list(value) == ["value"] else value
+        return bytes_text(value) if type(value) is bytes and columns[0].type == pa.string() else value
 
     def read(self, values: pa.Array, indices: pa.Array, rows: Rows, subjects: Sequence[str | None]) -> None:
         by_type: dict[tuple[bytes, str | None], dict[int, bytes]] = {}

@@ -293,3 +293,13 @@ def test_wrapped_bytes_in_a_string_column_are_text_in_rows_and_keys(registry):
     key = serialized(registry.url, types["Key"](value=b"abc"), MessageField.KEY)
     row, _, delete = framed(registry, [*values, None], schema={"a": pa.string()}, key=["a"], keys=[key] * 3).rows
     assert (row["a"], delete["a"]) == ("abc", "abc")
+
+
+@embedded
+def test_renamed_field_keeps_its_column_after_a_later_version_repeats_it(store, registry):
+    versions = {"string a": {"a": "x"}, "string b": {"b": "y"}, "repeated string b": {"b": ["z"]}}
+    values = [serialized(registry.url, order(f"{field} = 1;")["Order"](**sent)) for field, sent in versions.items()]
+    push(piped(store, *values, format="protobuf", registry=registry.url), values[1])
+    assert progress(store) == ("running", 0, 4, 0)
+    store.rebuild_pipe("table")
+    assert (column(store, "a"), column(store, "b")) == (["x", "y", None, "y"], [None, None, ["z"], None])

@@ -150,6 +150,8 @@ class Layout:
             return name
         if has_column and field_type(column, earlier) == NEW:
             self._names[tag] = name
+        elif self._names.get(tag[:-1] if field.is_repeated else f"{tag}*") == name:
+            has_column = False  # that column is for the versions that differ in `repeated`
         chosen = name if has_column or earlier.lower() in taken else earlier
         self.warnings.append(f"{field.full_name} has the number that {earlier!r} had; its values are in {chosen!r}")
         return chosen

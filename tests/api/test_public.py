@@ -4,7 +4,7 @@ import jjq
 
 NAMES = [
     "BrokerInfo", "BrokerUnavailable", "Channel", "ChannelCounts", "ChannelNotFound", "Commit", "CommitConflict", "ConsumerInfo", "DamagedSegment",
-    "DataLoss", "Delivery", "DeltaExport", "DeliveryExpired", "Forbidden", "GroupBusy", "GroupInfo", "GroupMember", "GroupNotFound", "GroupPartition",
+    "DataLoss", "Delivery", "DeliveryExpired", "DeltaExport", "Forbidden", "GroupBusy", "GroupInfo", "GroupMember", "GroupNotFound", "GroupPartition",
     "InvalidArgument", "InvalidName", "JjqError", "KeyMoved",
     "LostRange", "MaintenanceReport", "ObjectInfo", "ObjectStoreUnavailable", "OffsetOutOfRange", "PartitionLag", "PartitionOffsets",
     "PipeExists", "PipeInfo", "PipeNotFound", "Position",

@@ -36,7 +36,13 @@ IMAGE_SETTINGS = dict(each.split("=") for each in instruction("ENV").split() if 
 
 def test_the_image_has_every_extra_of_a_broker():
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["optional-dependencies"]
-    assert set(re.search(r"'\.\[(.+)\]'", IMAGE)[1].split(",")) == extras.keys() - {"spark", "sql", "demo", "dev"}
+    assert set(re.search(r"'\.\[(.+)\]'", IMAGE)[1].split(",")) == extras.keys() - {
+        "spark",
+        "sql",
+        "delta",
+        "demo",
+        "dev",
+    }
 
 
 def test_the_constraints_of_the_image_pin_one_version_of_each_package():

@@ -6,6 +6,7 @@ import re
 import sys
 import uuid
 
+import polars as pl
 import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, write_deltalake
@@ -179,8 +180,8 @@ def test_redacted_value_leaves_every_file(store, topic, lake, partition_by):
     assert opened(lake).version() == store.export_delta("t", lake).version
 
 
-@pytest.mark.parametrize("is_removal_forgotten", [False, True])
-def test_partition_value_is_erased_after_a_foreign_vacuum(store, topic, lake, is_removal_forgotten):
+@pytest.mark.parametrize(("is_removal_forgotten", "appends"), [(False, False), (True, False), (True, True)])
+def test_partition_value_is_erased_after_a_foreign_vacuum(store, topic, lake, is_removal_forgotten, appends):
     exported(store, lake, partition_by="text")
     store.delete_rows("t", "id = 1")
     exported(store, lake)
@@ -189,11 +190,36 @@ def test_partition_value_is_erased_after_a_foreign_vacuum(store, topic, lake, is
     assert store.export_delta("t", lake).version == version
     if is_removal_forgotten:  # a checkpoint omits the removals from before the grace period
         for path in lake.glob("_delta_log/*.json"):
-            path.write_text(re.sub(r'(imestamp":)\d+', r"\g<1>1000", path.read_text()))
+            path.write_text(re.sub(r'(imestamp":|ended_at\\": \[)\d+', r"\g<1>1000", path.read_text()))
         opened(lake).create_checkpoint()
+    if appends:
+        topic.push({"id": 3, "text": "public"})
     exported(store, lake, grace_hours=1 if is_removal_forgotten else 0)
     assert files_with(lake, "secret") == []
     assert opened(lake).version() == store.export_delta("t", lake).version
+
+
+@pytest.mark.slow
+def test_long_partition_values_are_copied_compacted_and_erased(store, topic, lake):
+    values = ["東" * 30, "東" * 30 + " /%41secret", None, "public"]
+    for number in range(10):
+        if number == 5:
+            store.alter_topic("t", add_columns={"more": int})
+        more = {"more": number} if number >= 5 else {}
+        store.topic("t").push_many([{"id": number, "text": value} | more for value in values])
+        store.export_delta("t", lake, partition_by="text")
+    assert_equal(store, lake)
+    assert len(opened(lake).file_uris()) == 5
+    assert set(pl.read_delta(str(lake))["text"]) == {*values, "secret"}
+    store.delete_rows("t", "contains(text, 'secret')")
+    exported(store, lake, grace_hours=0)
+    assert files_with(lake, "secret") == []
+    assert len(list(lake.glob("text=*"))) == 3
+    store.topic("t").push({"id": 99, "text": "東" * 84})
+    with pytest.raises(jjq.InvalidArgument):
+        store.export_delta("t", lake)
+    store.delete_rows("t", "id = 99")
+    exported(store, lake)
 
 
 def test_partition_column_with_hidden_folders_is_refused(store, lake):

@@ -86,6 +86,10 @@ class Location:
         """The names at the top level."""
         return set(self._client.list(self._client.connect()))
 
+    def read(self, path: str) -> pa.Buffer:
+        size, fetch = self._client.open(f"{self._client.connect()}/{path}")
+        return fetch(0, size)
+
     def write(self, path: str, data: pa.Buffer) -> None:
         self._client.write(f"{self._client.connect()}/{path}", [data])
 

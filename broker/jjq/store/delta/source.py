@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from jjq.access.read_point import last_emptied, last_redacted
 from jjq.api.topic import Topic
+from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
 from jjq.config import has_bases
@@ -17,7 +18,7 @@ from jjq.scans.change_feed import CHANGE_TYPE, INSERT
 from jjq.scans.latest import table_columns
 from jjq.scans.reading import open_scan
 from jjq.scans.scan import Scan
-from jjq.store.delta.partition_files import NULL_FOLDER
+from jjq.store.delta.partition_files import NAME_BYTES, NULL_FOLDER, folder_of
 from jjq.store.delta.position import Position
 
 Batches = Iterator[pa.RecordBatch]
@@ -159,6 +160,11 @@ class Source:
             raise self._unusable("a date outside the years 1 to 9999") from None
         if refused := [value for value in _READ_AS_NULL if value in values]:
             raise self._unusable(f"the value {refused[0]!r}, which Delta Lake would read as null")
+        for value in values:
+            if isinstance(value, str) and len(folder_of(self.partition_by or "", value).encode()) > NAME_BYTES:
+                raise self._unusable(
+                    f"the value {short_repr(value)}, whose folder's name would exceed {NAME_BYTES} bytes"
+                )
         return values
 
     def _unusable(self, what: str) -> InvalidArgument:

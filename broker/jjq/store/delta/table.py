@@ -36,7 +36,7 @@ from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import CommitConflict, InvalidArgument
 from jjq.loading.delta import GRACE_PROPERTY
 from jjq.store.delta.location import Location
-from jjq.store.delta.partition_files import write_files
+from jjq.store.delta.partition_files import merge_files, write_files
 from jjq.store.delta.position import Position
 
 PARQUET = WriterProperties(
@@ -48,6 +48,7 @@ PARQUET = WriterProperties(
 KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
 _POSITION = "jjq.position"
 _QUEUED_BATCHES = 2
+_MAX_ENDINGS = 100  # beyond these, only the latest is kept
 _KEEP_ROWS = ("OPTIMIZE", "VACUUM START", "VACUUM END", "SET TBLPROPERTIES", "UNSET TBLPROPERTIES", "COMPUTE STATS")
 
 
@@ -61,8 +62,8 @@ def settings(grace_hours: int) -> dict[str, str]:
     }
 
 
-def _committing(position: Position, version: int) -> dict[str, Any]:
-    saved = {_POSITION: json.dumps({"version": version, **position._asdict()})}
+def _committing(position: Position, version: int, ended_at: Collection[float] = ()) -> dict[str, Any]:
+    saved = {_POSITION: json.dumps({"version": version, "ended_at": list(ended_at), **position._asdict()})}
     return {"commit_properties": CommitProperties(saved, max_commit_retries=0), "post_commithook_properties": KEEP_LOG}
 
 
@@ -70,17 +71,20 @@ class Table:
     """Discard it after an error, because the commit may have happened.
 
     `position` is that of version `saved_at`. If another engine has changed the table, `foreign_change` says how.
+    `ended_at` has the times at which partition values that the log may still name lost their last rows. Each commit
+    carries them, because neither a file nor a removal shows that after another engine's checkpoint and vacuum.
     """
 
     def __init__(self, location: Location, delta: DeltaTable) -> None:
         self.location, self.delta = location, delta
         self.position, self.saved_at = Position(""), -1
+        self.ended_at: list[float] = []
         self.foreign_change: str | None = "the log has lost the export's last commit"
         for version, commit in zip(itertools.count(delta.version(), -1), delta.history(), strict=False):
             if _POSITION in commit:
                 saved = json.loads(commit[_POSITION])
                 self.position = Position(**{name: saved[name] for name in Position._fields if name in saved})
-                self.saved_at = saved["version"]
+                self.saved_at, self.ended_at = saved["version"], saved.get("ended_at", [])
                 # The history omits commits without a description.
                 self.foreign_change = None if self.saved_at == version else "a commit has no description"
                 break
@@ -92,6 +96,8 @@ class Table:
             delta.update_incremental()
             if delta.version() != loaded:
                 raise CommitConflict(f"another writer is committing to {location.name}; run again")
+            if self.partition_by:
+                self._note_ending()
 
     @classmethod
     def open(cls, location: Location) -> Table | None:
@@ -161,6 +167,8 @@ class Table:
 
         The caller's thread reads the rows while another writes them, so that signals and read errors reach the caller.
         """
+        if self.partition_by:  # this write replaces its partition column
+            self._note_ending()
         queued: queue.SimpleQueue[Any] = queue.SimpleQueue()
         room, count = threading.Semaphore(_QUEUED_BATCHES), 0
 
@@ -199,6 +207,10 @@ class Table:
         """Like `write`. The rows replace those with the partition values `replaced`, or all rows and columns if that is None."""
         added, count = write_files(self.location, column, batches)
         delta, columns, removed = self.delta, self.delta.schema(), []
+        old = self.files() if replaced is None or replaced else []
+        old = [file for file in old if replaced is None or file[2] in replaced]
+        if {_text(value) for _, _, value in old} - {file.partition_values[column] for file in added}:
+            self._note_ending()
         if replaced is None:
             columns, features = Schema.from_arrow(schema), delta.protocol().reader_features or ()
             if column != self.partition_by:  # a commit of files cannot change that
@@ -213,21 +225,16 @@ class Table:
             elif '"timestamp_ntz"' in columns.to_json() and "timestampNtz" not in features:
                 self._commit(self.position, delta.alter.add_feature, TableFeatures.TimestampWithoutTimezone, True)
         elif replaced:
-            now_ms = int(time.time() * 1000)
-            removed = [
-                RemoveAction(
-                    path=path,
-                    data_change=True,
-                    deletion_timestamp=now_ms,
-                    size=size,
-                    partition_values={column: None if value is None else str(value)},
-                )
-                for path, size, value in self.files()
-                if value in replaced
-            ]
+            removed = _removals(column, old, data_change=True)
         mode = "overwrite" if replaced is None else "append"
         self._commit(position, delta.create_write_transaction, [*added, *removed], mode, columns, column)
         return count
+
+    def merge(self, column: str, files: list[tuple[str, int, Any]]) -> None:
+        """Replaces files of one partition value with a single file."""
+        added = merge_files(self.location, column, files[0][2], [path for path, _, _ in files])
+        actions = [added, *_removals(column, files, data_change=False)]
+        self._commit(self.position, self.delta.create_write_transaction, actions, "append", self.delta.schema(), column)
 
     def files(self) -> list[tuple[str, int, Any]]:
         """The path, size and partition value of each current file."""
@@ -237,12 +244,33 @@ class Table:
         values = files[f"partition.{column}"].to_pylist() if column else [None] * len(files)
         return list(zip(map(unquote, files["path"].to_pylist()), files["size_bytes"].to_pylist(), values, strict=True))
 
+    def _note_ending(self) -> None:
+        self.ended_at = [*self.ended_at[:_MAX_ENDINGS], time.time()]
+
     def _commit(self, position: Position, operation: Any, *arguments: Any, **options: Any) -> None:
         version = self.delta.version() + 1
-        operation(*arguments, **options, **_committing(position, version))
+        operation(*arguments, **options, **_committing(position, version, self.ended_at))
         if self.delta.version() != version:  # a commit of files does not advance it
             self.delta.load_as_version(version)
         self.position, self.saved_at = position, version
+
+
+def _text(value: object) -> str | None:
+    return None if value is None else str(value)
+
+
+def _removals(column: str, files: Iterable[tuple[str, int, Any]], *, data_change: bool) -> list[RemoveAction]:
+    now_ms = int(time.time() * 1000)
+    return [
+        RemoveAction(
+            path=path,
+            data_change=data_change,
+            deletion_timestamp=now_ms,
+            size=size,
+            partition_values={column: _text(value)},
+        )
+        for path, size, value in files
+    ]
 
 
 def _with_statistics(wanted: Mapping[str, str], names: Iterable[str]) -> dict[str, str]:

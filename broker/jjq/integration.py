@@ -9,7 +9,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from jjq.access.erased_times import erased_times
-from jjq.access.kept_offsets import resume_at
+from jjq.access.kept_offsets import resume_at, translate
 from jjq.access.read_point import last_emptied, last_redacted
 from jjq.access.row_keys import record_keys
 from jjq.api import table_names
@@ -248,6 +248,7 @@ __all__ = [
     "tail",
     "to_us",
     "topic_to_read_at",
+    "translate",
     "unique",
     "version_of",
     "versions_after",

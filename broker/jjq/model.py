@@ -25,7 +25,6 @@ from jjq.base.names import visible_name as visible_name
 from jjq.base.pickling import loads_older_pickles
 from jjq.classes.instances import to_instance
 from jjq.errors import InvalidArgument
-from jjq.history.continuation import Moved
 from jjq.history.swap_record import SwapRecord
 
 EPHEMERAL = "#ephemeral"
@@ -531,18 +530,6 @@ class TopicRow:
     def keeps_offsets_of(self, topic_id: str) -> bool:
         """Whether this is the topic with that ID, or continues it with its offsets."""
         return topic_id == self.id or bool((found := self.swap.continuation) and found.keeps_offsets_of(topic_id))
-
-    def translate(self, old: TopicRow | str | None, partition: int, offset: int) -> Moved:
-        """Finds a position of a topic that this one continues, given as its row or ID.
-
-        None stands for any topic whose offsets this one keeps, including itself.
-        """
-        old_id, found = old.id if isinstance(old, TopicRow) else old, self.swap.continuation
-        if found is None or old_id == self.id:
-            return Moved(offset, True, True, offset)
-        return found.translate(
-            old_id, partition, offset, old.swap.continuation if isinstance(old, TopicRow) else "unknown"
-        )
 
     @property
     def last_visible_as(self) -> str | None:

@@ -1,18 +1,30 @@
-"""Where a reader goes on in a corrected topic that has kept its offsets; see `history/continuation.py`."""
+"""Where a reader goes on in a corrected topic; see `history/continuation.py`."""
 
 from __future__ import annotations
 
 import functools
 import logging
 
+from jjq.history.continuation import Moved
 from jjq.model import TopicRow
 
 _log = logging.getLogger("jjq.topic")
 
 
+def translate(row: TopicRow, old: TopicRow | str | None, partition: int, offset: int) -> Moved:
+    """Finds a position of a topic that `row` continues, given as its row or ID.
+
+    None stands for any topic whose offsets `row` keeps, including itrow.
+    """
+    old_id, found = old.id if isinstance(old, TopicRow) else old, row.swap.continuation
+    if found is None or old_id == row.id:
+        return Moved(offset, True, True, offset)
+    return found.translate(old_id, partition, offset, old.swap.continuation if isinstance(old, TopicRow) else "unknown")
+
+
 def resume_at(row: TopicRow, topic_id: TopicRow | str | None, partition: int, offset: int) -> int:
-    """Returns the offset of `TopicRow.translate`, and warns if records may repeat."""
-    moved, is_exact, *_ = row.translate(topic_id, partition, offset)
+    """Returns the offset of `translate`, and warns if records may repeat."""
+    moved, is_exact, *_ = translate(row, topic_id, partition, offset)
     if not is_exact and topic_id is None:
         _warn_once(row.id, row.name, partition)
     elif not is_exact:

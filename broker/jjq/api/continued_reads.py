@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 
-from jjq.access.kept_offsets import resume_at
+from jjq.access.kept_offsets import resume_at, translate
 from jjq.api.backend import Backend
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted
@@ -38,7 +38,7 @@ def in_successor(
         moved = {}
         for partition in range(len(found.floors)) if new_partitions else offsets:
             offset = offsets.get(partition, 0)
-            if not (row.keeps_offsets_of(topic.id) or row.translate(topic.row, partition, offset).is_past_removals):
+            if not (row.keeps_offsets_of(topic.id) or translate(row, topic.row, partition, offset).is_past_removals):
                 return None
             moved[partition] = resume_at(row, topic.row, partition, offset)
         successor = Topic(topic._log.for_topic(row), row).stay()

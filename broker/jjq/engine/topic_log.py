@@ -9,6 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.access.kept_offsets import translate
 from jjq.access.objects import ObjectRecord, Source, opened, read_source
 from jjq.access.read_point import table_redacted_at
 from jjq.access.stage import CommitRequest, Stage
@@ -184,7 +185,7 @@ class EngineTopicLog(TopicLog):
         def offset_in(bounds: PartitionOffsets) -> int:
             one = parsed.get(bounds.partition, Edge.LATEST if end else Edge.EARLIEST)
             if isinstance(one, int) and one < bounds.start and not end:
-                one = topic.row.translate(None, bounds.partition, one).offset
+                one = translate(topic.row, None, bounds.partition, one).offset
             return offset_of(one, bounds, topic.name, lambda _: sought[bounds.partition], closed)
 
         return {bounds.partition: offset_in(bounds) for bounds in offsets}

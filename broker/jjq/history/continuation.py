@@ -124,7 +124,7 @@ class Continuation(NamedTuple):
         offset: int,
         old: Continuation | Literal["unknown"] | None = "unknown",
     ) -> Moved:
-        """Implements `TopicRow.translate`. `old` is the earlier topic's own continuation."""
+        """Implements `translate` in `access/kept_offsets.py`. `old` is the earlier topic's own continuation."""
         is_previous, floor = topic_id in self.earlier[-1:], _entry(self.floors, partition)
         if topic_id is None or self.keeps_offsets_of(topic_id) or partition >= len(self.floors):
             moved, is_exact = self._with_kept_offsets(topic_id, partition, offset)

@@ -12,7 +12,7 @@ from typing import Any, Self, TypeVar
 import pyarrow as pa
 
 from jjq.access.data_loss import plan_or_raise, plan_skipping_loss, read_skipping_loss
-from jjq.access.kept_offsets import resume_at
+from jjq.access.kept_offsets import resume_at, translate
 from jjq.access.topic_log import TopicLog, TopicReader
 from jjq.access.topic_state import TopicState
 from jjq.config import has_bases, has_snapshots
@@ -98,7 +98,7 @@ class TableSource(TopicState):
             for partition in range(len(found.floors)):
                 offset = position.get(partition, 0) if isinstance(position, Mapping) else position
                 is_used = isinstance(offset, int) and offset > 0 and (partitions is None or partition in partitions)
-                moved = self._row.translate(first, partition, offset) if is_used else None
+                moved = translate(self._row, first, partition, offset) if is_used else None
                 if moved and not (moved.is_past_removals and moved.offset == offset):
                     raise TopicDeleted(
                         f"topic {self.name!r} was corrected after this handle was opened, which changed the record at "

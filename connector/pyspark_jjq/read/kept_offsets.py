@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from jjq import Topic, TopicDeleted
-from jjq.integration import resume_at
+from jjq.integration import resume_at, translate
 from pyspark_jjq.read.offsets import Offsets, TopicPositions
 from pyspark_jjq.stores import TopicView, pinned_topic
 
@@ -32,7 +32,7 @@ def moved(at: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
     """Return positions in a topic that keeps their offsets, and whether they are exact. If not, records may repeat."""
     if at.id == topic.id or topic.row.swap.continuation is None:
         return at, True
-    resumed = {p: topic.row.translate(at.id, p, place.offset) for p, place in at.partitions.items()}
+    resumed = {p: translate(topic.row, at.id, p, place.offset) for p, place in at.partitions.items()}
     places = {p: replace(at.partitions[p], offset=found.offset) for p, found in resumed.items()}
     return replace(at, id=topic.id, partitions=places), all(found.is_exact for found in resumed.values())
 
@@ -40,7 +40,7 @@ def moved(at: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
 def moved_end(at: TopicPositions, topic: Topic) -> TopicPositions:
     """Like `moved`, for the end of a planned micro-batch. The next one may start at the exact positions."""
     places = {
-        p: replace(place, offset=topic.row.translate(at.id, p, place.offset).end) for p, place in at.partitions.items()
+        p: replace(place, offset=translate(topic.row, at.id, p, place.offset).end) for p, place in at.partitions.items()
     }
     return replace(at, id=topic.id, partitions=places)
 

@@ -83,6 +83,8 @@ OF_A_HANDLE = {
         "producer",
         "run_pipes",
         "sql",  # DuckDB runs in the caller's process, never in the broker
+        "export_delta",  # and so does a Delta export
+        "follow_delta",
         "reader",
         "topic_by_id",
         "set_cold_store",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from jjq.access.kept_offsets import translate
 from jjq.catalog.base import Catalog
 from jjq.catalog.continuations import REVIVAL_GUARD
 from jjq.catalog.pipes import PipeRow
@@ -69,7 +70,7 @@ class _Topics:
 
 
 def _resume(topic: TopicRow, old_id: str, partition: int, offset: int) -> int:
-    return offset if offset < 0 else topic.translate(old_id, partition, offset).offset
+    return offset if offset < 0 else translate(topic, old_id, partition, offset).offset
 
 
 def _move_to_successor(tx: Statements, old_id: str, topic: TopicRow, pipes: Sequence[PipeRow]) -> None:
@@ -82,7 +83,7 @@ def _move_to_successor(tx: Statements, old_id: str, topic: TopicRow, pipes: Sequ
         return
     for channel_id, partition, fetched, leased in tx.rows("channel_positions_in_topic", topic_id=old_id):
         first = fetched if leased is None else min(fetched, leased)
-        if (position := topic.translate(old_id, partition, first)).offset != first or not position.is_exact:
+        if (position := translate(topic, old_id, partition, first)).offset != first or not position.is_exact:
             place = {"channel_id": channel_id, "partition": partition}
             tx.run("drop_partition_leases", **place)
             tx.run("rewind_channel", **place, offset=_resume(topic, old_id, partition, first))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from jjq.access.kept_offsets import translate
 from jjq.api.topic import Topic
 from jjq.engine.channels.dead_letter_topics import origin_of
 from jjq.model import ChannelRow, Record
@@ -47,7 +48,7 @@ def remaining(topic: Topic, given: Sequence[Origin]) -> list[Origin]:
     found, moved = list[Origin](), dict[tuple[int, int], list[Origin]]()
     for origin in (origin for origin in given if origin.partition in bounds):
         _, topic_id, partition, offset, timestamp = origin
-        if not topic.row.translate(topic_id, partition, offset).is_past_removals:
+        if not translate(topic.row, topic_id, partition, offset).is_past_removals:
             moved.setdefault((partition, timestamp), []).append(origin)
         elif offset >= bounds[partition].start:
             found.append(origin)

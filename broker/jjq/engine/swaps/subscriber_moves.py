@@ -6,6 +6,7 @@ import dataclasses
 import uuid
 from collections.abc import Sequence
 
+from jjq.access.kept_offsets import translate
 from jjq.catalog.base import Catalog, drop_subscriber
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.rows import Statements
@@ -31,7 +32,7 @@ def move(tx: Statements, name: str, before: TopicRow, topic: TopicRow, offsets: 
     places = {at.partition: (at.end, at.lineage) for at in offsets}
     if topic.keeps_offsets_of(before.id):
         for partition, offset, lineage in tx.rows("cursors", subscriber_id=old.id):
-            places[partition] = topic.translate(before.id, partition, offset).offset, lineage
+            places[partition] = translate(topic, before.id, partition, offset).offset, lineage
     drop_subscriber(tx, old.id)
     tx.run("add_subscriber", **dataclasses.asdict(new))
     tx.run("set_meta", key=Meta.FOLLOWS.key(new.id), value="1")

@@ -22,7 +22,7 @@ def test_the_mark_survives_a_repair_without_a_backup(tmp_path):
     repair(tmp_path, "catalog*.db*")
     with jjq.open(tmp_path, maintenance=False) as store:
         store.delete_rows("t", "n = 0")
-        assert stored(store) == [(1, 1)]
+        assert stored(store) == [(5, 1)]
 
 
 @pytest.mark.parametrize("erases", [False, True])

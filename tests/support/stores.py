@@ -43,6 +43,7 @@ def roll(store: Store, name: str, partition: int = 0) -> None:
 def roll_log(log: PartitionLog) -> bool:
     """Roll a directory's active file if it has records, and return whether it had any."""
     with log.exclusive():
+        log._path_checked_at = log._unchecked_until = 0
         if log._row().active is None or not (active := run(log.ready_steps(now_us()))).rows:
             return False
         active.close_locked("rolled")

@@ -33,14 +33,47 @@ PROTOCOLS = {
 SETTINGS = {jjq.Producer: "store.producer", jjq.PubSub: "store.pubsub"}  # calls that pass `**settings` to a class
 LINKS = {
     "`jjq.start`": "[positions](topics.md#positions)",
-    "`jjq.TopicConfig`": "[`jjq.TopicConfig`](topics.md#settings)",
     "`docs/reference/storage.md`": "the [storage reference](storage.md#statistics)",
 }
-# Another page repeats the middle paragraphs of these docstrings, so a link takes their place.
+# Another page has the details of these docstrings. A link takes the place of all but the summary and the errors.
 ELSEWHERE = {
+    jjq.Store.delete_rows: "See the [guide](../guides/correcting-data.md) and [conditions](corrections.md#conditions).",
+    jjq.Store.overwrite_topic: "`key` names a column of record keys. See the "
+    "[guide](../guides/correcting-data.md#fix-some-rows) and [rules](corrections.md#overwrites).",
+    jjq.Store.restore_topic: "`time` is a [time or end offsets](topics.md#positions), or an earlier `ReadPoint`. "
+    "Returns a new handle. See the [rules](corrections.md#restores).",
+    jjq.Store.create_topic: "See the [settings](topics.md#settings), and the "
+    "[forms of a schema](types.md#schemas-in-python). With `exist_ok`, an existing topic is returned if it has the "
+    "given partitions, settings and columns.",
+    jjq.Topic.push_many: "`atomic=True` covers all partitions, so the push cannot "
+    "[fail in part](errors.md#failed-pushes). `delay` is as in `push`.",
+    jjq.Topic.push_table: "`key` and `timestamp` name columns. See the [rules](producers.md#rows-and-tables), "
+    "[`writer_id` and `batch_id`](../guides/exactly-once.md), and [`merge_schema`](types.md#schema-changes).",
+    jjq.Topic.read: "Only `columns` are read. `metadata` adds [metadata columns](topics.md#metadata-columns): by default "
+    "none with a schema, and otherwise `_partition`, `_offset`, `_timestamp` and `_key`. `on_data_loss` applies to "
+    "[missing or damaged records](consumers.md#missing-or-damaged-records).\n\n"
+    "A keyed topic's rows have the column `_deleted`. With `latest_by_key`, the result is instead the "
+    "[table](tables.md) as of `end`. `where` [filters](consumers.md#filters) that result. "
+    "A [`version`](../guides/time-travel.md) takes the place of `end`.",
+    jjq.Channel.run: "`retry_delay`, `time_limit` and `grace` are seconds, and the delay doubles with each attempt up to "
+    "ten minutes. See the [guide](../guides/services.md#bill-them-in-a-worker) and [rules](consumers.md#workers).",
+    jjq.Store.erase_replaced: "See [leftover drafts](topics.md#leftover-drafts).",
+    jjq.Store.export_delta: "`progress` gets the rows done, an estimate of their total and the step. The table remembers "
+    "`partition_by` and `grace_hours`. See the [guide](../guides/delta.md).",
+    jjq.Topic.trim: "See [positions](topics.md#positions) and the [guide](../guides/operations.md#trim-a-topic).",
+    jjq.Store.redact: "See the [guide](../guides/redaction.md) and [rules](redaction.md).",
+    jjq.Store.alter_pipe: "See the [settings](pipes.md#settings). `schema` declares further columns.",
+    jjq.Store.sql: "`params` is a list for the placeholders `?`, or a dict for `$name`. See the [rules](duckdb.md).",
+    jjq.Topic.versions: "Without `up_to`, it first [records one](corrections.md#versions) for the latest pushes.",
     jjq.Store.create_pipe: "The other arguments are the [pipe's settings](pipes.md#settings).",
-    jjq.Topic.change_feed: "See the [rows](../guides/change-feed.md#read-the-feed) and [rules](tables.md#change-feeds).",
+    jjq.Topic.change_feed: "See the [guide](../guides/change-feed.md) and [rules](tables.md#change-feeds).",
 }
+# The page's section on arguments says these once. The page does not show `clock`.
+OMITTED = (
+    "`timeout` is in seconds: 0 checks once and None waits forever.",
+    '(a number, a size such as `"16MB"`, or None for no limit)',
+    "`clock` returns microseconds and is for tests.",
+)
 WIDTH = 120
 HEADING_WIDTH = 64  # a signature up to this length is its own heading
 
@@ -72,8 +105,10 @@ def signature(name: str, function: Any, returns: str | None = None) -> str:
 def description(member: Any) -> str:
     text = inspect.getdoc(member) or ""
     if member in ELSEWHERE:
-        first, *_, last = text.split("\n\n")
-        text = "\n\n".join([first, ELSEWHERE[member], last])
+        summary, _, details = text.partition("\n\n")
+        text = "\n\n".join([summary, ELSEWHERE[member], *re.findall(r"Raises\s[^.]*\.", details)])
+    for phrase in OMITTED:
+        text = re.sub("".join(rf"\s{re.escape(word)}" for word in phrase.split()), "", text)
     for old, new in LINKS.items():
         text = text.replace(old, new)
     return "\n\n".join(
@@ -97,6 +132,9 @@ def section(kind: type, variable: str) -> list[str]:
     parts = [f"## {kind.__name__}", description(kind)]
     if kind in SETTINGS:
         parts.append(signature(SETTINGS[kind], kind.__init__, kind.__name__))
+    awaitables = [name for name, each in members(kind) if description(each).startswith("The awaitable form")]
+    if awaitables:
+        parts.append(f"Awaitable forms: {', '.join(f'`{name}`' for name in awaitables)}.")
     rows = []
     for name, each in members(kind):
         if isinstance(each, property):
@@ -106,7 +144,7 @@ def section(kind: type, variable: str) -> list[str]:
     if rows:
         parts.append("\n".join(["| Property | Type | Description |", "|---|---|---|", *rows]))
     for name, each in members(kind):
-        if not isinstance(each, property):
+        if not isinstance(each, property) and description(each) != f"The awaitable form of `{name[1:]}`.":
             parts += call(f"{variable}.{name}", each)
     return parts
 

@@ -35,6 +35,23 @@ Every [broker setting](broker-settings.md) is also an option, with hyphens for u
 setting has two, such as `--http` and `--no-http`."""
 TOPIC_SETTINGS = "The [topic settings](topics.md#settings) are options too, and `none` removes a limit"
 PIPE_SETTINGS = "The [pipe's settings](pipes.md#settings) are options"
+# Another page explains what the help of these commands says after its first line.
+DETAILS = {
+    "jjq topic delete-rows": "guides/correcting-data.md",
+    "jjq topic overwrite": "guides/correcting-data.md",
+    "jjq topic revert": "guides/time-travel.md#roll-back-to-undo-a-write",
+    "jjq topic erase-replaced": "reference/topics.md#leftover-drafts",
+    "jjq topic versions": "guides/time-travel.md",
+    "jjq pipe create": "guides/pipes.md",
+    "jjq backup": "guides/backup.md#back-up-a-directory",
+    "jjq migrate": "guides/cluster.md#migrate-a-directory",
+    "jjq cold grace": "guides/cold-store.md#grace-period",
+    "jjq cold adopt": "guides/cold-store.md#copy-move-or-restore-a-store",
+    "jjq cold restore": "guides/cold-store.md#after-losing-the-disk",
+    "jjq serve": "guides/broker.md#configure",
+    "jjq spark-jar": "guides/sql.md#use-spark-sql-spark-submit-or-spark-connect",
+    "jjq completion": "guides/cli.md#tab-completion",
+}
 REPEATED_CHARACTERS = 70  # descriptions up to this length are easier to read again than to look up
 
 
@@ -96,11 +113,21 @@ def heading(context: click.Context) -> str:
     return f"`{' '.join([synopsis(context), *(f'[{each}]' for each in flags)])}`"
 
 
-def is_long_run(rows: list[Row], described: dict[Row, str]) -> bool:
-    """Whether many options are listed one after another in an earlier command."""
-    order = [flags for flags, _ in dict.fromkeys(each[:2] for each in described)]
-    wanted = [each.flags for each in rows]
-    return len(rows) > 8 and any(order[at : at + len(rows)] == wanted for at in range(len(order)))
+def reading_options(own: list[click.Option]) -> list[click.Option]:
+    """The options for reading files, from `--format` to `--drop`, if a command has them."""
+    flags = [long_flag(each) for each in own]
+    return own[flags.index("--format") : flags.index("--drop") + 1] if "--drop" in flags else []
+
+
+def setting_flags(context: click.Context, introduction: str, settings: set[str]) -> str:
+    """List the settings that a `create` command takes. For the others of its group, list only those that they lack."""
+    own, of_create = (
+        [f"`{long_flag(each)}`" for each in command.params if long_flag(each) in settings]
+        for command in (context.command, context.parent.command.commands["create"])
+    )
+    if set(own) < set(of_create):
+        return f"It takes the settings of `create`, except {', '.join(flag for flag in of_create if flag not in own)}."
+    return f"{introduction}: {', '.join(own)}."
 
 
 def options(context: click.Context, described: dict[Row, str]) -> list[str]:
@@ -117,19 +144,20 @@ def options(context: click.Context, described: dict[Row, str]) -> list[str]:
         links.append(SETTINGS)
     if context.command_path in ELSEWHERE:
         introduction, settings = ELSEWHERE[context.command_path]
-        flags = ", ".join(f"`{long_flag(each)}`" for each in own if long_flag(each) in settings)
-        links.append(f"{introduction}: {flags}.")
+        links.append(setting_flags(context, introduction, settings))
         own = [each for each in own if long_flag(each) not in settings]
+    if reading := reading_options(own):
+        flags = ", ".join(row(each, context).flags for each in reading)
+        is_push = context.command_path == "jjq push"
+        links.append(f"For [reading files](files.md): {flags if is_push else 'the options of `jjq push`'}.")
+        own = [each for each in own if each not in reading]
     rows = {row(each, context): f"`{long_flag(each)}`" for each in own}
     by_command: dict[str, list[Row]] = {}
     for each in rows:
         by_command.setdefault(described.get(each, command), []).append(each)
     for first, shared in by_command.items():
         if first != command and sum(len(each.meaning + each.default) for each in shared) > REPEATED_CHARACTERS:
-            names = [rows.pop(each) for each in shared]
-            flags = (
-                f"the options from {names[0]} to {names[-1]}" if is_long_run(shared, described) else ", ".join(names)
-            )
+            flags = ", ".join(rows.pop(each) for each in shared)
             name = re.match(r"`([a-z -]+)\b", first)[1].strip()
             anchor = re.sub(r"[^\w -]", "", first.lower()).replace(" ", "-")
             links.append(f"As in [`{name}`](#{anchor}): {flags}.")
@@ -146,6 +174,8 @@ def render() -> str:
         parts.append(f"## {title}")
         for context in (leaf for each in commands for leaf in leaves(click.Context(each, ROOT, each.name))):
             text = markdown(inspect.cleandoc(context.command.help).replace("\n\n", "\n"))
+            if context.command_path in DETAILS:
+                text = f"{text.splitlines()[0]} See the [details](../{DETAILS[context.command_path]})."
             parts += [f"### {heading(context)}", text, *options(context, described)]
     return "\n\n".join(filter(None, parts)) + "\n"
 

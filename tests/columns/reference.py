@@ -1,4 +1,4 @@
-"""Generates the table of JSON values in docs/reference/types.md: `python -m tests.columns.reference`."""
+"""Generates the tables of JSON values in docs/reference/types.md: `python -m tests.columns.reference`."""
 
 import contextlib
 import io
@@ -75,22 +75,34 @@ def stored(write, kind: str, value: str) -> str:
     return f"`{encode_json(jsonable(column[0].as_py())).decode()}`{widens}"
 
 
+def table(head: list[str], rows: list[list[str]]) -> str:
+    first, *others = (f"| {' | '.join(cells)} |" for cells in (head, *rows))
+    return "\n".join([first, "|---" * len(head) + "|", *others])
+
+
 def render() -> str:
-    lines = ["| Column | JSON value | " + " | ".join(WRITERS) + " |", "|---" * (2 + len(WRITERS)) + "|"]
+    """The page with two tables: the values on which the writers agree, and the others."""
+    agreed, different = [], []
     for kind, values in CASES.items():
+        accepted, refused = [], []
         for value in values:
-            push, *others = (stored(write, kind, value) for write in WRITERS.values())
-            cells = [
-                f"`{kind}`",
-                f"`{value}`",
-                push,
-                *("Same" if cell == push != "Refused" else cell for cell in others),
-            ]
-            lines.append(f"| {' | '.join(cells)} |")
-    table = "\n".join(lines)
-    return re.sub(
-        rf"{re.escape(MARK)}\n\n(\|.*\n)*", lambda _: f"{MARK}\n\n{table}\n", PAGE.read_text(encoding="utf-8")
-    )
+            shown = f"`{value}`"
+            cells = [stored(write, kind, value) for write in WRITERS.values()]
+            if len(set(cells)) > 1:
+                different.append([f"`{kind}`", shown, *cells])
+            elif cells[0] == "Refused":
+                refused.append(shown)
+            else:
+                accepted.append(shown if cells[0] == shown else f"{shown} as {cells[0]}")
+        if accepted or refused:
+            agreed.append([f"`{kind}`", "; ".join(accepted), "; ".join(refused)])
+    parts = [
+        MARK,
+        table(["Column", "All three store", "All three refuse"], agreed),
+        table(["Column", "JSON value", *WRITERS], different),
+    ]
+    page = PAGE.read_text(encoding="utf-8")
+    return re.sub(rf"{re.escape(MARK)}.*?(?=\n\n## )", lambda _: "\n\n".join(parts), page, flags=re.DOTALL)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import inspect
+import itertools
 import json
 import os
 import re
@@ -244,15 +245,34 @@ def test_first_path_runs_in_one_folder_with_only_its_installs(tmp_path: Path) ->
     assert user.run("python", "-c", "import importlib.util; print(importlib.util.find_spec('pytest'))") == "None\n"
 
 
-def test_no_other_page_creates_a_topic_of_the_first_path() -> None:
-    def created(path: Path) -> set[tuple[str, str]]:
-        code = "\n".join(block.code for block in python_blocks(path))
-        topics = re.findall(r'(?:create_topic\("|CREATE TABLE jjq\.)([\w.-]+)', code)
-        return {(store, topic) for store in re.findall(r'jjq\.open\("(.*?)"', code) for topic in topics}
+@pytest.mark.exhaustive
+@pytest.mark.timeout(600)
+def test_other_guides_run_in_one_folder_after_the_quick_start(tmp_path: Path) -> None:
+    guides = ("time-travel", "redaction", "change-feed", "pipes", "delta", "replaying", "files", "cli", "kafka")
+    user = Newcomer(tmp_path)
+    user.install_for(ROOT / "docs/guides/consuming.md")
+    for name in ("quickstart", *(f"guides/{guide}" for guide in guides), "reference/types"):
+        user.follow(ROOT / f"docs/{name}.md", with_spark=False)
+    assert user.run("jjq", "tail", "flights", "-n", "1", "--columns", "delay").replace(" ", "") == '{"delay":7}\n'
 
-    topics = {path: created(path) for path in PAGES}
-    assert ("data/jjq", "flights") in topics[FIRST_PATH[0]]
-    assert [(a.name, b.name) for a in FIRST_PATH for b in PAGES if a != b and topics[a] & topics[b]] == []
+
+def created_by(path: Path) -> set[tuple[str, str]]:
+    """The topics and checkpoints of a page's examples, each with its folder. `JJQ_STORE` is that of the quick start."""
+    python, shell = ("\n".join(block.code for block in blocks(path, language)) for language in ("python", "sh"))
+    stores = re.findall(r'(?:jjq\.open|abspath)\("(.*?)"', python) or ["data/jjq"] * ("JJQ_STORE" in python)
+    in_python = re.findall(r'(?:create_topic\("|CREATE TABLE jjq\.)([\w.-]+)', python)
+    in_shell = re.findall(r'(?:topic create |jjq push (?=.*--create)|\{"name": ")([\w.-]+)', shell)
+    return {
+        *itertools.product(stores, in_python),
+        *(("data/jjq", topic) for topic in in_shell),
+        *re.findall(r"(data/checkpoints)/([\w-]+)", python + shell),
+    }
+
+
+def test_no_two_pages_create_the_same_topic_or_checkpoint() -> None:
+    created = {path: created_by(path) for path in PAGES}
+    assert ("data/jjq", "flights") in created[FIRST_PATH[0]]
+    assert [(a.name, b.name) for a, b in itertools.combinations(PAGES, 2) if created[a] & created[b]] == []
 
 
 def test_no_example_creates_the_events_topic() -> None:

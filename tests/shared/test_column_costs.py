@@ -8,7 +8,7 @@ import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from jjq.format.fields import narrowed
-from jjq.storage import batch_size
+from jjq.storage import batch_size, probing
 from tests.support import readers
 from tests.support.layouts import fetches
 from tests.support.shared import local_shared
@@ -72,10 +72,14 @@ def test_rare_match_fetches_one_field_and_one_batch(read, rows):
     assert sum(lengths) < 1.1 * FIELD + 21 * FIELD / BATCHES + OPENING
 
 
-def test_probing_stops_after_a_sample_if_most_batches_match(read, rows):
+def test_probing_stops_after_a_sample_if_most_batches_match(read, rows, monkeypatch):
+    searches, read_ahead = [], probing.read_ahead
+    monkeypatch.setattr(probing, "read_ahead", lambda *search: searches.append(search) or read_ahead(*search))
     found, lengths = read(narrowed(rows.schema, zip(["c0", "c1", "c2"])), where="c0 != 4611686018427387904")
     assert found == rows.select(["c0", "c1", "c2"])
     assert sum(lengths) < 3.7 * FIELD + OPENING
+    # A file that the background opens only after the search has ended gets no requests either.
+    assert {columns_ahead(mock.sentinel.file) for *_, columns_ahead in searches} == {()}
 
 
 def test_statistics_of_a_field_skip_batches(read, rows):

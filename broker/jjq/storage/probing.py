@@ -46,7 +46,8 @@ class _Search:
         return tested if tested and 2 * cost <= total else ()
 
     def columns_ahead(self, file: SealedReader) -> layout.Columns:
-        return self._columns_in(file) if self._tried >= _SAMPLE_BATCHES else ()
+        """Runs in the background, perhaps after the search has ended."""
+        return self._columns_in(file) if self._tried >= _SAMPLE_BATCHES and not self.is_futile else ()
 
     def spans(self, piece: Slice, file: SealedReader) -> list[tuple[int, int]]:
         found: list[tuple[int, int]] = []

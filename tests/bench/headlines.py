@@ -17,13 +17,14 @@ class Headline(NamedTuple):
     baseline: str = ""
 
 
-def _single_records(label: str, side: str) -> Headline:
-    return Headline(label, "delivery", f"{side}, 100 records/s: median", "Kafka$")
-
-
 HEADLINES = {
+    "From Kafka's producers to a table, against Kafka and Delta Lake": (
+        Headline("Delay at 20,000 events a second, with a pipe", "ingest-path", "pipe: .* 20,000"),
+        Headline("The same with a Spark stream", "ingest-path", "Spark stream: .* 20,000"),
+    ),
     "A new Spark job, against the same job on Parquet": (
         Headline("Stream 1,000 rows, from the session's start", "spark-start", "a job of", "Parquet"),
+        Headline("The same in a new container", "spark-first-run", "the first job"),
     ),
     "Spark, against its connector for Kafka": (
         Headline("Read 100-byte values", "kafka-source", "Spark batch read, 100 B"),
@@ -33,13 +34,8 @@ HEADLINES = {
         Headline("GROUP BY on 4 million rows", "delta-queries", "group by"),
         Headline("UPDATE of all 10 million rows", "delta-update", "UPDATE"),
     ),
-    "Median delivery of 100 single records a second, against Kafka": (
-        _single_records("Subscribers", "subscribers"),
-        _single_records("Channels", "channels"),
-        _single_records("Kafka's clients", "Kafka's clients"),
-    ),
     "CPU time for a job, against Redis Streams": (
-        Headline("32 workers on PostgreSQL, without a broker", "workers", ".*on a shared store, 32 workers$"),
+        Headline("32 worker processes on a directory", "workers", ".*embedded, 32 workers$"),
     ),
 }
 Ratios = dict[str, dict[str, float]]

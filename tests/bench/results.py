@@ -19,9 +19,10 @@ from tests.bench.table import Row
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = Path(__file__).with_name("results.json")
 PAGE = ROOT / "docs" / "benchmarks.md"
-PAGES = (PAGE, ROOT / "README.md", ROOT / "docs" / "guides" / "capacity.md")
+PAGES = (PAGE, ROOT / "README.md")
 CHART = ROOT / "docs" / "headline-ratios.svg"
-# A comment that names benchmarks, and the table and source line after it. `matching "TEXT"` selects workloads by name.
+# A comment that names benchmarks, and the table and source line after it.
+# `matching "PATTERN"` selects rows by "workload; baseline".
 TABLE = re.compile(
     r'^(<!-- results: (.+?)(?: matching "(.+)")? -->\n)(?:\n(?:\|.*\n)+)?(?:\nSource: .*\n)?', re.MULTILINE
 )
@@ -84,7 +85,7 @@ class Results:
             cores = entry["machine"]["cores"]
             processor = next(iter(re.findall("EPYC|Xeon", cores)), cores)
             sources.append((f"{entry['version']}, {processor}", f"`{name.partition('@')[0]}`"))
-            rows += [row for row in entry["rows"] if matching in row[0]]
+            rows += [row for row in entry["rows"] if re.search(matching, f"{row[0]}; {row[2]}")]
         if not rows:
             return ""
         lines = LAYOUTS.get(" ".join(names), comparisons)(rows)

@@ -106,6 +106,13 @@ def test_saturation_ends_before_the_first_rate_whose_typical_run_is_twice_as_slo
     assert saturation_rate(runs(5), iter(runs(11, 11, 11))) == 100
 
 
+def test_a_table_that_catches_up_only_after_the_load_does_not_sustain_it():
+    from tests.bench.kafka.ingest_path import keeps_up
+
+    assert keeps_up([15 - tick / 10 % 10 for tick in range(600)])
+    assert not keeps_up([min(tick / 10, 30) for tick in range(600)])
+
+
 def test_each_quantity_has_a_column():
     assert comparisons([["read", "2/s", "peer", "4/s", "0.50 (0.40–0.60)"]]) == [
         ["Workload", "jjq", "peer", "Ratio", "Range"],

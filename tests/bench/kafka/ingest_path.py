@@ -100,12 +100,22 @@ def _freshness(run: Run, table: Table, rounds: int = 2) -> dict[int, list[float]
     return {rate: [fmean(_delays(table, rate, seconds)) for _ in range(run.amount(rounds, 1))] for rate in rates}
 
 
+def keeps_up(delays: list[float]) -> bool:
+    """Whether the table's backlog stops growing while producers send for a minute.
+
+    The delays of the last events do not tell, because a table catches up faster once the producers have stopped.
+    """
+    arrivals = [tick + 10 * delay for tick, delay in enumerate(delays)]
+    backlog_s = [(tick - bisect.bisect(arrivals, tick)) / 10 for tick in range(600)]
+    return len(delays) == 600 and fmean(backlog_s[400:]) < fmean(backlog_s[200:400]) + 2
+
+
 def _highest_rate(run: Run, table: Table) -> int:
-    """The first rate at which acknowledgements lag by under 3 s, and the table's delay stops growing within a minute."""
+    """The first rate at which acknowledgements lag by under 3 s, and the table keeps up."""
     for rate in LADDER[run.amount(0, -1) :]:
         delays = _delays(table, rate, run.amount(60, 1), max_backlog_s=3)
         print(f"{rate:,}/s: {len(delays) / 10:.0f} s sent, mean delay {fmean(delays):.1f} s", file=sys.stderr)
-        if run.quick or (len(delays) == 600 and fmean(delays[400:]) < fmean(delays[200:400]) + 2):
+        if run.quick or keeps_up(delays):
             return rate
     raise AssertionError("no rate was sustained")
 

@@ -8,6 +8,7 @@ import pytest
 
 import jjq
 from jjq import recovery
+from jjq.engine.swaps import swap as swapping
 from tests.support.continued_topics import create, numbers, rows, stored
 from tests.support.stores import assert_intact
 
@@ -104,6 +105,109 @@ def test_a_rebuilt_table_follows_the_old_end(store, key):
         store.run_pipes()
         assert stored(store) == [(start, 0), (start + 1, 1)]
         assert store.topic("dead").read().read_all()["_offset"].to_pylist() == [start // 2]
+
+
+def piped(store, **settings):
+    """Returns a function that gives the pipe's source a row and a dead letter."""
+    raw = store.create_topic("raw")
+    store.create_pipe("raw", "t", name="p", dead_letter="dead", on_error="dead_letter", **settings)
+    return lambda n: raw.push_many([json.dumps({"n": n}), f"no JSON {n}"])
+
+
+@pytest.fixture
+def before_swaps(monkeypatch):
+    """Each function in this list runs before one attempt to swap."""
+    pending, run = [], swapping.swap
+
+    def run_later(*arguments, **options):
+        if pending:
+            pending.pop(0)()
+        run(*arguments, **options)
+
+    monkeypatch.setattr(swapping, "swap", run_later)
+    return pending
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("key", [None, "n"])
+@pytest.mark.parametrize("is_marked_late", [False, True])
+def test_a_rebuilt_table_follows_rows_and_marks_that_came_during_the_rebuild(store, before_swaps, key, is_marked_late):
+    def mark():
+        store.topic("t").keep_offsets()
+        store.topic("dead").keep_offsets()
+
+    (push := piped(store, key=key))(0)
+    store.run_pipes()
+    before_swaps.append(mark) if is_marked_late else mark()
+    store.rebuild_pipe("p", wait=False)
+    for n in (1, 2):
+        push(n)
+        store.run_pipes()
+    assert store.pipe("p").rebuilt
+    for name, column, expected in ("t", "n", [0, 1, 2]), ("dead", "value", [b"no JSON %d" % n for n in range(3)]):
+        old_end = store.topic(name).describe()["replaced"]["records"]
+        assert store.topic(name).read(old_end).read_all()[column].to_pylist() == expected
+    assert [found["kind"] for found in store.stats()["hidden"]] == ["replaced"] * 2
+    store.rebuild_pipe("p")
+    assert numbers(store) == [0, 1, 2]
+
+
+@pytest.mark.embedded
+def test_a_rebuild_finishes_beside_another_writer_of_its_marked_table(store, before_swaps):
+    piped(store)(0)
+    store.run_pipes()
+    (old := store.topic("t")).keep_offsets()
+    pushed = []
+    before_swaps += [lambda: pushed.append(old.push({"n": 9}))] * 10
+    store.rebuild_pipe("p", accept_loss=True)
+    assert store.topic("t").read(pushed[-1].offset + 1).read_all()["n"].to_pylist() == [0]
+
+
+@pytest.mark.parametrize("is_revert", [False, True])
+def test_a_partition_that_a_replacement_brings_back_follows_its_old_end(store, is_revert):
+    (topic := create(store, partitions=2)).keep_offsets()
+    topic.push_many(rows(4, 5), partition=1)
+    swap(store, partitions=1)
+    if not is_revert:
+        store.delete_rows("t", "n = 7")
+    topic = store.revert_topic("t") if is_revert else swap(store, partitions=2)
+    assert topic.offsets()[1].start == 2
+
+
+@pytest.mark.embedded
+def test_adding_a_removed_partition_warns_that_its_offsets_start_again(store, caplog):
+    (topic := create(store, partitions=3)).keep_offsets()
+    topic.push_many(rows(4), partition=2)
+    swap(store, partitions=1)
+    for count in (2, 3, 4):
+        store.alter_topic("t", partitions=count)
+    assert [record.args for record in caplog.records if record.levelname == "WARNING"] == [("t", [2])]
+
+
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_a_revert_brings_back_settings_but_keeps_a_raised_retention(store, is_marked):
+    topic = store.create_topic("t", retention="1h")
+    if is_marked:
+        topic.keep_offsets()
+    topic.push(b"x" * 5000)
+    store.overwrite_topic("t", [b"a"])
+    store.alter_topic("t", max_record_bytes=1024, retention="2h")
+    reverted = store.revert_topic("t")
+    assert reverted.config == topic.config.changed({"retention": "2h"})
+    assert reverted.read().read_all()["value"].to_pylist() == [b"x" * 5000]
+
+
+def test_a_revert_needs_force_to_forget_that_keys_are_missing(store):
+    (topic := create(store, key="n", segment_rows=1, retention_segments=1)).keep_offsets()
+    for n in (4, 5, 6):
+        topic.push({"n": n})
+    store.maintain()
+    remaining = topic.table(on_data_loss="skip")
+    assert 0 < len(remaining) < 7
+    swap(store, key="n")
+    with pytest.raises(jjq.CommitConflict):
+        store.revert_topic("t")
+    assert store.revert_topic("t", force=True).table() == remaining
 
 
 @pytest.mark.embedded

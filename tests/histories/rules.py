@@ -95,10 +95,17 @@ class _Judge:
     def between(self, began: float, ended: float, kinds: Iterable[Kind] = Kind) -> list[Write]:
         return [write for write in self.writes if write.overlaps(began, ended) and write.kind in kinds]
 
-    def words(self, read: Read, writes: Iterable[Write]) -> set[str]:
+    def words(self, read: Read, writes: list[Write]) -> set[str]:
         kinds = {write.kind for write in writes}
         words = set().union(*(allowed(read.guarantee, kind, self.is_marked) for kind in kinds))
+        if "wrong" in allowed(read.guarantee, Kind.RECREATE, True) and read.view is View.RECORDS:
+            for restore in (write for write in writes if write.restores):
+                if self.adds_partition(restore.since, restore.ended):  # which the restore may have removed
+                    words.add("wrong" if self.adds_partition(restore.began, read.ended) else "error")
         return words | {"error", "repeats"} if "wrong" in words else words
+
+    def adds_partition(self, began: float, ended: float) -> bool:
+        return any(write.name == "add_partition" for write in self.between(began, ended))
 
     def kept_until(self, row: Row, origin: Write) -> float:
         """The first moment at which a record may be gone. A later record with its key does not remove it."""

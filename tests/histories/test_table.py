@@ -105,6 +105,16 @@ def test_a_mark_outlasts(sites, change):
     assert list(map(str, findings(run_script(site, [READERS["Kafka"](0, from_end=False)], steps)))) == []
 
 
+@pytest.mark.parametrize(("then", "word"), [("", "error"), ("add_partition", "wrong")])
+def test_only_plain_positions_can_miss_that_a_restore_removed_their_partition(sites, then, word):
+    site = sites("directory", shape=TYPED, partitions=1, is_marked=True)
+    names = [name for name in [*TOGETHER, "Kafka"] if TYPED in READERS[name].shapes]
+    steps = f"{TWO_DAYS} bookmark swap add_partition {TWO_DAYS} read restore {then} {'push_atomically ' * 4} read read"
+    found = findings(run_script(site, [READERS[name](0, False) for name in names], steps))
+    assert [str(finding) for finding in found if not finding.is_excused] == []
+    assert {finding.word for finding in found if finding.call.guarantee == "Plain offsets"} == {word}
+
+
 def test_a_slow_load_commits_beside_other_loads_and_maintenance(sites, monkeypatch):
     site, slow, other = sites("directory", shape=TYPED, partitions=2), Writer(0, 0), Writer(1, 0)
     slow.days, other.days, reader = [0], [2], READERS["Table"](0)

@@ -14,7 +14,7 @@ _log = logging.getLogger("jjq.topic")
 def translate(row: TopicRow, old: TopicRow | str | None, partition: int, offset: int) -> Moved:
     """Finds a position of a topic that `row` continues, given as its row or ID.
 
-    None stands for any topic whose offsets `row` keeps, including itrow.
+    None stands for any topic whose offsets `row` keeps, including itself.
     """
     old_id, found = old.id if isinstance(old, TopicRow) else old, row.swap.continuation
     if found is None or old_id == row.id:

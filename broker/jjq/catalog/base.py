@@ -28,6 +28,7 @@ from jjq.catalog.rows import (
     Positions,
     Statements,
     add_garbage,
+    check_current,
     deleted,
     insert_schema,
     insert_topic,
@@ -52,7 +53,6 @@ from jjq.model import (
     SubscriberRow,
     TopicRow,
     WriterInfo,
-    check_named,
     is_hidden,
 )
 
@@ -142,14 +142,7 @@ class Catalog:
 
     def check_current(self, topic_id: str, name: str | None = None) -> int:
         """Like `partition_count`, but also raises TopicDeleted if the topic was replaced or no longer has this name."""
-        return self._check_current(self.driver, topic_id, name)
-
-    def _check_current(self, reads: Statements | Driver, topic_id: str, name: str | None) -> int:
-        row = reads.row("partition_count", topic_id=topic_id)
-        if row is None:
-            raise deleted(topic_id, name or self.name_of(topic_id))
-        check_named(topic_id, row[1], name)
-        return int(row[0])
+        return check_current(self.driver, topic_id, name, self.name_of)
 
     def namespaces(self) -> list[str]:
         return [name for (name,) in self.driver.rows("namespaces")]
@@ -417,7 +410,7 @@ class Catalog:
         with self.driver.write(durable=True) as tx:
             if tx.row("subscriber", name=row.name):
                 return False
-            self._check_current(tx, row.topic_id, None)
+            check_current(tx, row.topic_id, None, self.name_of)
             tx.run("add_subscriber", **dataclasses.asdict(row))
             tx.run_many("set_cursor", _cursor_values(row.id, cursors))
             tx.run("fill_cursors", topic_id=row.topic_id)
@@ -492,7 +485,7 @@ class Catalog:
     def add_channel(self, row: ChannelRow, positions: Mapping[int, Place], append_only: bool = False) -> int | None:
         """Returns the new ID, or None if the name is taken. Partitions missing from `positions` start at offset 0."""
         with self.driver.write(durable=True) as tx:
-            self._check_current(tx, row.topic_id, row.topic)
+            check_current(tx, row.topic_id, row.topic)
             if not tx.run("add_channel", **dataclasses.asdict(row) | {"ordered": int(row.ordered)}):
                 return None
             number = inserted_id(tx)

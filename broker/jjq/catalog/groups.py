@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from jjq.base.checks import counted, short_repr
 from jjq.catalog.continuations import numbered_by
 from jjq.catalog.retention import awaited_groups
-from jjq.catalog.rows import Driver, Statements, topic_row, transaction
+from jjq.catalog.rows import Driver, Statements, check_current, topic_row, transaction
 from jjq.config import TopicConfig
 from jjq.errors import GroupBusy, GroupNotFound, InvalidArgument
 from jjq.model import GroupOffset
@@ -165,6 +165,8 @@ class GroupCatalog:
             check_unused(name, _state(tx.row("group_state", name=name, now=now)))
             if not create and tx.row("group", name=name) is None:
                 raise not_found(name)
+            for topic_id, topic in {(offset.topic_id, offset.topic) for offset in offsets}:
+                check_current(tx, topic_id, topic)
             tx.run("add_group", name=name)
             _override_held(tx, name, [(offset.topic, offset.partition) for offset in offsets])
             tx.run_many("set_group_offset", [{"name": name, **each._asdict()} for each in offsets])

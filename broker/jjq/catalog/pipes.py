@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from jjq.catalog.rows import Driver, Statements, transaction
+from jjq.catalog.rows import Driver, Statements, check_current, transaction
 from jjq.pipe_settings import PROTOBUF, PipeSettings
 
 BLOCKED, MAY_SKIP = 1, 2
@@ -157,6 +157,9 @@ class PipeCatalog:
     ) -> bool:
         """Returns False, without changes, if the name is taken. Raises Overtaken if `earliest` has changed."""
         with self._driver.write(durable=True) as tx:
+            check_current(tx, row["source_id"], settings.source)
+            if row["target_id"]:
+                check_current(tx, row["target_id"], settings.target)
             if _earliest(tx, row["source_id"]) != earliest:
                 raise Overtaken
             stored = _stored(settings, {}, rebuild)
@@ -232,13 +235,15 @@ def _progress(reads: Statements | Driver, pipe_id: str) -> dict[int, Progress]:
     return _by_pipe(reads.rows("pipe_positions", id=pipe_id)).get(pipe_id, {})
 
 
-def take_over(tx: Statements, hidden: PipeRow, report: Mapping[str, Any]) -> None:
-    """Gives a pipe the topics, settings and progress of its rebuild, and removes that. Raises Overtaken."""
+def take_over(
+    tx: Statements, hidden: PipeRow, seen: Mapping[int, Progress], target_id: str | None, report: Mapping[str, Any]
+) -> None:
+    """Gives a pipe the settings and progress of its rebuild, and removes that. Raises Overtaken if it has moved."""
     assert hidden.rebuild is not None
-    if tx.row("pipe_revision", id=hidden.id) != (hidden.revision, hidden.target_id):
+    if tx.row("pipe_revision", id=hidden.id) != (hidden.revision, hidden.target_id) or _progress(tx, hidden.id) != seen:
         raise Overtaken
     pipe_id, settings = hidden.rebuild.pipe_id, _stored(hidden.settings, hidden.notes | {"rebuilt": report}, None)
-    ids = {"id": pipe_id, "source_id": hidden.source_id, "target_id": hidden.target_id}
+    ids = {"id": pipe_id, "source_id": hidden.source_id, "target_id": target_id}
     _leave_positions(tx, pipe_id)  # in case the replaced table is brought back
     if not tx.run("take_over_pipe", **ids, settings=settings, created_at=hidden.created_at):
         raise Overtaken

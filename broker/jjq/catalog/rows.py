@@ -13,7 +13,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import pyarrow as pa
 
-from jjq.base.names import DRAFT
+from jjq.base.names import DRAFT, check_named
 from jjq.config import MAX_PARTITIONS, loaded_settings, stored_settings
 from jjq.errors import Hint, InvalidArgument, StagedFileMissing, StoreFormat, TopicDeleted
 from jjq.model import Segment, StagedFile, TopicRow, segment_to_json, visible_name
@@ -205,6 +205,20 @@ def add_garbage(tx: Statements, paths: Iterable[str], due_at: int) -> None:
 
 def segment_values(segment: Segment) -> dict[str, Any]:
     return segment_to_json(segment) | {"key": segment.key}
+
+
+def check_current(
+    reads: Statements | Driver,
+    topic_id: str,
+    name: str | None = None,
+    name_of: Callable[[str], str | None] = lambda _: None,
+) -> int:
+    """Returns a topic's partition count. Raises TopicDeleted, also if it was replaced or no longer has this name."""
+    row = reads.row("partition_count", topic_id=topic_id)
+    if row is None:
+        raise deleted(topic_id, name or name_of(topic_id))
+    check_named(topic_id, row[1], name)
+    return int(row[0])
 
 
 def deleted(topic_id: str, name: str | None) -> TopicDeleted:

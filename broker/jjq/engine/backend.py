@@ -114,8 +114,11 @@ class Engine(Backend):
         settings: dict[str, Any],
         changed: pa.Schema | None,
     ) -> Topic:
-        topic = self.topic(name)
-        topics.alter(self.context, topic, partitions, added, settings, changed)
+        def alter() -> Topic:
+            topics.alter(self.context, topic := self.topic(name), partitions, added, settings, changed)
+            return topic
+
+        topic = topics.by_name(self.context, alter)
         if "retention_waits" in settings:
             from jjq.engine.maintenance.retention import warn_unknown_waits
 
@@ -123,7 +126,7 @@ class Engine(Backend):
         return topic
 
     def delete_topic(self, name: str) -> None:
-        hidden_topics.delete_with_topic(self.context, name)
+        topics.by_name(self.context, lambda: hidden_topics.delete_with_topic(self.context, name))
 
     def draft_topic(
         self, name: str, mode: str, partitions: int | None, schema: pa.Schema | None, settings: dict[str, Any]
@@ -219,7 +222,10 @@ class Engine(Backend):
     def create_subscriber(
         self, topic: str, name: str | None, start: Any, on_data_loss: str | None, exist_ok: bool
     ) -> Subscriber:
-        return subscriber_admin.create(self.context, self.topic(topic), name, start, on_data_loss, exist_ok)
+        return topics.by_name(
+            self.context,
+            lambda: subscriber_admin.create(self.context, self.topic(topic), name, start, on_data_loss, exist_ok),
+        )
 
     def subscriber(self, name: str) -> Subscriber:
         return subscriber_admin.find(self.context, name)
@@ -259,7 +265,7 @@ class Engine(Backend):
         return groups.find(self.context, name)
 
     def reset_group(self, name: str, start: Any, topic: str | None, create: bool) -> GroupInfo:
-        return groups.reset(self.context, name, start, topic, create)
+        return topics.by_name(self.context, lambda: groups.reset(self.context, name, start, topic, create))
 
     def abort_transaction(self, name: str) -> bool:
         return HeldTransactions(self.context).abort(name)

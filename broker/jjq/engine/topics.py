@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import quote
 
 import pyarrow as pa
@@ -35,8 +36,10 @@ from jjq.reports import COPY_LOSES
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange, TopicLock
 
+Result = TypeVar("Result")
 DEFAULT_MAX_RECORDS = 10_000  # of an ephemeral topic
 _SEGMENTS = 10  # a bounded topic drops entire segments, so it stays within a tenth of its bound
+_log = logging.getLogger("jjq.topic")
 
 
 def find(context: Context, name: str) -> TopicRow:
@@ -51,6 +54,17 @@ def find(context: Context, name: str) -> TopicRow:
         hint = which(name, context.catalog.topic_names())
         raise TopicNotFound(f"there is no topic {name!r} in {context.location}{hint and f'; {hint}'}")
     return row
+
+
+def by_name(context: Context, operation: Callable[[], Result]) -> Result:
+    """Runs an operation that looks its topics up by name, and repeats it if a correction replaces one meanwhile."""
+    while True:
+        try:
+            return operation()
+        except TopicDeleted as error:
+            row = context.catalog.topic(error.details.get("topic") or "")
+            if row is None or not row.continues(error.details.get("topic_id") or ""):
+                raise
 
 
 def state_of(context: Context, row: TopicRow) -> TopicState:
@@ -187,6 +201,13 @@ def alter(
             row = close_early(context, lock, row)
         stored = row.config | config.to_dict()
         lock.save(replace(topic.row, partitions=count, config=stored, schema_version=version, schema=schema))
+        if reused := [p for p, end in enumerate(row.swap.former_ends[:count]) if end and p >= row.partitions]:
+            _log.warning(
+                "topic %r had the partitions %s before a replacement, and they start again at offset 0; a reader that "
+                "saved offsets in them then must discard those, or it skips records",
+                topic.name,
+                reused,
+            )
 
     _change(context, topic, change)
     with contextlib.suppress(TopicDeleted):

@@ -25,6 +25,7 @@ class SwapRecord(NamedTuple):
     changed_settings: Mapping[str, int] = {}  # when a replacement or revert of the table last changed each setting
     continues: Mapping[str, Any] | None = None  # a `Continuation`
     pushed_before: Sequence[int] = ()  # the table's pushed records and bytes, less those that this topic counts itself
+    former_ends: Sequence[int] = ()  # of all partitions, if a replacement of the marked table has removed some
     # Only a draft has the following.
     mode: str | None = None
     replaces: Sequence[Any] | None = None  # with `removed`, a `SwapState`

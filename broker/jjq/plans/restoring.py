@@ -21,7 +21,7 @@ from jjq.config import TopicConfig, written
 from jjq.errors import DataLoss, Hint, InvalidArgument
 from jjq.format.sealed import rebatch
 from jjq.history.versions import Change
-from jjq.model import StagedFile, TableRead
+from jjq.model import StagedFile, TableRead, TopicRow
 from jjq.plans.copies import CARRIED, Records, stage_records
 from jjq.plans.corrections import Correction
 from jjq.plans.keeping import copy_records
@@ -29,6 +29,7 @@ from jjq.plans.plan import ChangeRows, Swap
 from jjq.plans.preconditions import check_may_change, warn_of_unknown_trim
 from jjq.reports import Progress, no_progress
 from jjq.scans.feed_commits import versions_after
+from jjq.scans.history import emptied_at, table_starts
 from jjq.scans.past import Past, locate
 from jjq.scans.planning import lookup_parts
 from jjq.start import At, parse
@@ -77,18 +78,29 @@ class Restore:
         ends = {p: (bases[p].end if p in bases else 0, lineage) for p, (_, lineage) in self._places.items()}
         return sum(base.rows for base in bases.values()) - sum(map(len, Records(self.source, ends).read(())))
 
-    def describe_forgotten(self) -> str:
-        return (
-            f"a {self._operation} of topic {self._topic.name!r} forgets {counted(self.forgotten_deletes, 'delete')} "
-            "from before its history, so a late change with a lower sequence can bring such a key back"
-        )
+    @functools.cached_property
+    def forgotten(self) -> str:
+        """Describes what the source knows and its copy would not, if there is anything."""
+        source, subject = self.source, f"a {self._operation} of topic {self._topic.name!r} forgets"
+        if self.forgotten_deletes:
+            return (
+                f"{subject} {counted(self.forgotten_deletes, 'delete')} from before its history, so a late change with "
+                "a lower sequence can bring such a key back"
+            )
+        if self.replaces_topic and (source.key or source.config.cleanup_policy == "compact"):
+            starts = table_starts(source.offsets(), source._bases().values())
+            if any(start > emptied_at(source.row, partition) for partition, start in starts.items()):
+                return (
+                    f"{subject} that its oldest records were removed, so reads no longer report that keys are missing"
+                )
+        return ""
 
     def run(self, progress: Progress = no_progress) -> None:
         if self.changes_nothing:
             return
         check_may_change(self._topic)
-        if self.forgotten_deletes:
-            _log.warning("%s", self.describe_forgotten())
+        if self.forgotten:
+            _log.warning("%s", self.forgotten)
         store, files = self._store, list[StagedFile]()
         plan = self._begin_swap() if self.replaces_topic else ChangeRows(self._point)
         with plan.aborting(store, files):
@@ -112,6 +124,8 @@ class Restore:
         topic, source = self._topic, self.source
         if source is topic:
             return topic.config
+        if self._operation == "revert":  # as if the source itself had returned
+            return TopicConfig.from_dict(source.row.config | raised_limits(topic.row, source.row))
         if (source.schema is None) != (topic.schema is None) or any(
             getattr(source.config, name) != getattr(topic.config, name) for name in _STRUCTURE
         ):
@@ -164,6 +178,21 @@ class Restore:
         added = rows.filter(pc.invert(pc.is_in(rows["_key"], pa.chunked_array(restored, pa.binary()))))
         self._removed = len(added)
         yield from added.append_column(DELETED, pa.repeat(True, len(added))).to_batches()
+
+
+def raised_limits(current: TopicRow, replaced: TopicRow) -> dict[str, int | None]:
+    """The limits that only `alter_topic` has raised or removed since the replacement. A revert keeps them."""
+    return {
+        name: current.config.get(name)
+        for name in LIMITS
+        if (current.config.get(name) or math.inf) > (replaced.config.get(name) or math.inf)
+        and not current.swap.has_changed(name, _replaced_at(replaced))
+    }
+
+
+def _replaced_at(topic: TopicRow) -> int:
+    periods = topic.swap.current_during
+    return periods[-1][1] if periods else 0
 
 
 def lowered_limits(before: TopicConfig, after: TopicConfig) -> str:

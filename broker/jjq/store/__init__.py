@@ -377,7 +377,7 @@ class Store(AsyncClosing, HidesInternals):
         If the last overwrite of a topic without a key only appended, it is replaced by a copy of its earlier records.
         So is a marked topic, whose offsets never go back.
         Raises TopicNotFound if none is kept, TopicInUse, or, without `force`, CommitConflict if the topic has gained
-        records since it was swapped in.
+        records since it was swapped in, or if a copy would forget deletes or missing keys.
         """
         backend, before = self._open(write=True), None
         with contextlib.suppress(TopicNotFound, Forbidden):  # the revert reports these

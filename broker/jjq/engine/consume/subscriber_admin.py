@@ -28,7 +28,9 @@ def create(
     if known is None and context.catalog.add_subscriber(row, resolve_positions(topic, start, policy)):
         return EngineSubscriber(context, topic, row)
     known = known or context.catalog.subscriber(chosen)
-    if exist_ok and known is not None and known.topic_id == topic.id:
+    if known is not None and known.topic == topic.name and known.topic_id != topic.id:
+        topic = find_topic(context, topic.name)  # a correction has just moved the subscriber
+    if exist_ok and known is not None and topic.row.stands_for(known.topic_id):
         if on_data_loss not in (None, known.on_data_loss):
             raise InvalidArgument(
                 f"on_data_loss: {policy!r} was requested, but subscriber {chosen!r} has {known.on_data_loss!r}; omit "

@@ -46,6 +46,16 @@ class EnginePipes:
         check_dead_letter: Callable[[str, bool], None] = lambda *_: None,
     ) -> PipeInfo:
         """`check_dead_letter` gets that topic's name, and whether it is a new one that is named after the target."""
+        return topics.by_name(self._context, lambda: self._create(settings, name, start, exist_ok, check_dead_letter))
+
+    def _create(
+        self,
+        settings: PipeSettings,
+        name: str | None,
+        start: Any,
+        exist_ok: bool,
+        check_dead_letter: Callable[[str, bool], None],
+    ) -> PipeInfo:
         from jjq.engine.pipes.target import check_settings, declared_columns, find_source, inherited
 
         settings = with_compiled_proto(settings, declared_columns(settings))
@@ -172,7 +182,9 @@ class EnginePipes:
     def rebuild(self, name: str, changes: dict[str, Any], accept_loss: bool) -> None:
         from jjq.engine.pipes import rebuild
 
-        rebuild.begin(self._context, self._without_rebuild(name), changes, accept_loss)
+        topics.by_name(
+            self._context, lambda: rebuild.begin(self._context, self._without_rebuild(name), changes, accept_loss)
+        )
 
     def cancel_rebuild(self, name: str) -> None:
         if hidden := self._rebuild_of(self._find(name)):

@@ -6,6 +6,7 @@ The hidden pipe is stored like any other, so it holds back retention, and any ru
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import uuid
 from collections.abc import Callable
@@ -14,11 +15,13 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.catalog.pipes import REBUILD, Overtaken, PipeCatalog, PipeRow, Progress, Rebuild, check_reached, take_over
 from jjq.catalog.rows import PartitionRow, Statements, topic_row
 from jjq.columns import compute as pc
+from jjq.columns.declared_key import without_deleted
 from jjq.columns.evolution import schema_to_text
 from jjq.decoding.names import SOURCE, column_name
 from jjq.engine import topics
@@ -29,14 +32,22 @@ from jjq.engine.pipes.source import start_positions
 from jjq.engine.pipes.stored import has_origins, stored_rows, updated_rows
 from jjq.engine.redaction_state import REDACTED
 from jjq.engine.swaps import swap
+from jjq.engine.swaps.correction_drafts import reuses_offsets, start_at, used_ends
+from jjq.engine.swaps.drafts import fill
+from jjq.engine.swaps.hidden_topics import draft_name
 from jjq.engine.topic_log import open_topic
-from jjq.errors import DataLoss, Hint, InvalidArgument, TopicDeleted
-from jjq.model import TopicRow, is_hidden
+from jjq.engine.write import objects
+from jjq.engine.write.staging import EngineStage
+from jjq.errors import CommitConflict, DataLoss, Hint, InvalidArgument, TopicDeleted
+from jjq.model import SWAP, StagedFile, TopicRow, is_hidden, visible_name
 from jjq.pipe_settings import PipeSettings, describe_rebuild
+from jjq.plans.copies import Records, stage_records
+from jjq.plans.preconditions import may_copy_again
 from jjq.scans.history import numbered_from
 from jjq.storage.context import Context
 
 _log = logging.getLogger("jjq.pipes")
+_GAPS = 0, 0, 10**3, 10**5, 10**7  # offsets that each attempt leaves for writes to the present table during its copy
 _ACCEPT = Hint(
     *(
         f"to rebuild without them, {how}"
@@ -72,7 +83,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
                 if catalog.add(row | {"created_at": context.now_us()}, settings, starts, earliest, rebuild):
                     return
                 raise in_progress(pipe.name)
-    except (DataLoss, InvalidArgument):
+    except (DataLoss, InvalidArgument, TopicDeleted):
         _discard(context, letters.id)
         raise
 
@@ -234,20 +245,50 @@ def finish(context: Context, hidden: PipeRow) -> None:
     if not all(is_hidden(each.name) for each in drafts):
         raise Overtaken  # another process has finished the rebuild
     hand_over = _compare(context, hidden, letters)
-    swap.swap(
-        context,
-        drafts,
-        pipes=[rebuild.pipe_id, hidden.id],
-        check_unchanged=False,
-        also=hand_over,
+    for gap in _GAPS:
+        try:
+            with contextlib.ExitStack() as copies:
+                moved = {row.id: _after_used_offsets(context, row, gap, copies) for row in drafts}
+                also = functools.partial(hand_over, hidden.target_id and moved[hidden.target_id].id)
+                swap.swap(
+                    context, [*moved.values()], pipes=[rebuild.pipe_id, hidden.id], check_unchanged=False, also=also
+                )
+            break
+        except CommitConflict as error:
+            if not may_copy_again(error) or gap == _GAPS[-1]:
+                raise
+    for topic_id in {letters.id, *(row.id for row in drafts)}:
+        _discard(context, topic_id)
+
+
+def _after_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup: contextlib.ExitStack) -> TopicRow:
+    """Returns the draft, or a copy with later offsets if the present topic's readers may have passed the draft's start."""
+    old = context.catalog.topic(name := visible_name(draft.name))
+    ends = used_ends(context.catalog.driver, old, open_topic(context, old).offsets()) if old else []
+    if not reuses_offsets(draft, ends):
+        return draft
+    source = open_topic(context, context.topic_row(draft.id))
+    state = {SWAP: draft.swap._replace(pipes=()).stored()}  # so that maintenance removes it after a crash
+    schema = without_deleted(source.schema) if source.key else source.schema
+    copy = topics.create(
+        context, draft_name(name), draft.partitions, schema, False, {}, defaults=source.config, stored=state
     )
-    _discard(context, letters.id)
+    cleanup.callback(_discard, context, copy.id)
+    copy = start_at(context, copy, [end + gap for end in ends])
+    records, files = Records(source, dict(enumerate(ReadPoint.of(source).places))), list[StagedFile]()
+    if source._bases():  # which are not segments
+        stage_records(lambda: EngineStage(context), open_topic(context, copy), records.read_whole(), files)
+    if pieces := [piece for part in records.plan() for piece in part.pieces]:
+        fill(context, open_topic, copy.id, draft.id, files or pieces)
+        objects.share(context, [draft.id], copy.id)
+    return copy
 
 
-def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[Statements], None]:
+def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str | None, Statements], None]:
     """Raises InvalidArgument if the swap would lose something. Returns the pipe's part of the swap's transaction.
 
-    Both raise Overtaken if the present pipe is ahead, or if its topics change after the comparison has begun.
+    That takes the new table's ID. Both raise Overtaken if the present pipe is ahead, or if its topics or the drafts
+    change after the comparison has begun.
     """
     catalog, settings, rebuild = PipeCatalog(context.catalog.driver), hidden.settings, hidden.rebuild
     assert rebuild is not None
@@ -280,11 +321,11 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[Sta
             "accept_loss (--accept-loss)"
         )
 
-    def hand_over(tx: Statements) -> None:
+    def hand_over(target_id: str | None, tx: Statements) -> None:
         if not rebuild.accepts_loss and [_locked_version(tx, name) for name in names] != versions:
             raise Overtaken
         check_reached(tx, hidden, unreachable)
-        take_over(tx, hidden, report)
+        take_over(tx, hidden, progress.get(hidden.id, {}), target_id, report)
 
     if not rebuild.accepts_loss:
         _check_not_redacted(context, pipe.settings, False)

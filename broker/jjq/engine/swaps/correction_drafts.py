@@ -9,10 +9,12 @@ from dataclasses import replace
 from jjq.catalog.continuations import is_marked, mark_key
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import Driver, Statements
+from jjq.catalog.versions import closed_offsets
 from jjq.errors import InvalidArgument, StoreError, TopicInUse
 from jjq.history.continuation import CORRECT, RETENTION_WAITS_US, Continuation, Copied
 from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow, visible_name
 from jjq.plans.preconditions import Precondition
+from jjq.scans.history import first_starts
 from jjq.storage.context import Context
 
 _log = logging.getLogger("jjq.topic")
@@ -88,9 +90,9 @@ def begin_copy(context: Context, draft_id: str, copied: Sequence[Copied], remove
     context.catalog.retry(attempt)
 
 
-def start_after(context: Context, draft: TopicRow, replaced: Sequence[PartitionOffsets]) -> TopicRow:
-    """Makes the new draft of a replacement start at the ends of the topic that it replaces."""
-    starts = [replaced[p].end if p < len(replaced) else 0 for p in range(draft.partitions)]
+def start_at(context: Context, draft: TopicRow, ends: Sequence[int]) -> TopicRow:
+    """Makes the new draft of a replacement start at the `used_ends` of the topic that it replaces."""
+    starts = [ends[p] if p < len(ends) else 0 for p in range(draft.partitions)]
     state = draft.swap._replace(continues=Continuation.starting_at(starts)._asdict())
     row = replace(draft, config=draft.config | {SWAP: state.stored()})
 
@@ -103,9 +105,23 @@ def start_after(context: Context, draft: TopicRow, replaced: Sequence[PartitionO
     return row
 
 
-def must_start_after(reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> bool:
-    """Whether readers may hold positions in a topic, so that its replacement must not use the same offsets."""
-    return any(bounds.end for bounds in offsets) and is_marked(reads, old)
+def used_ends(reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> list[int]:
+    """The offsets up to which readers may hold positions in a marked topic, including its removed partitions."""
+    ends = [*(bounds.end for bounds in offsets), *old.swap.former_ends[len(offsets) :]]
+    return ends if any(ends) and is_marked(reads, old) else []
+
+
+def reuses_offsets(draft: TopicRow, ends: Sequence[int]) -> bool:
+    starts = first_starts(draft) or [0] * draft.partitions
+    return any(start < end for start, end in zip(starts, ends, strict=False))
+
+
+def with_former_ends(tx: Statements, old: TopicRow, new: TopicRow) -> TopicRow:
+    """Remembers the ends of the partitions that a replacement lacks, for a later one that has them again."""
+    if max(old.partitions, len(old.swap.former_ends)) <= new.partitions:
+        return new
+    state = new.swap._replace(former_ends=used_ends(tx, old, closed_offsets(tx, old.id)))
+    return replace(new, config=new.config | {SWAP: state.stored()})
 
 
 def _set_starts(context: Context, draft_id: str, starts: Sequence[int]) -> None:

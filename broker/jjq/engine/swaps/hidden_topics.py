@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import uuid
 from collections.abc import Callable
 from typing import Any
 
@@ -31,6 +32,10 @@ _PLANNING_US = 10 * 10**6  # allowed between a load's read point and the creatio
 _CHECKED = 64  # retired topics that a swap considers; loads may still need the oldest
 _EARLIER_KEPT = 2  # replaced topics of a name, besides the latest
 _DISCARDED, _MAX_DISCARDED = Meta.DISCARDED_DRAFTS.key(), 200
+
+
+def draft_name(name: str) -> str:
+    return f"{DRAFT}{uuid.uuid4().hex}:{name}"
 
 
 def earlier_name(row: TopicRow) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 
 from jjq.catalog.rows import Statements
@@ -10,14 +9,14 @@ from jjq.config import TopicConfig
 from jjq.engine.early_closes import CLOSED_EARLY, WEIGHTS, weighting
 from jjq.history.versions import Change
 from jjq.model import DRAFT, Segment, TopicRow, is_hidden, is_replaced
-from jjq.plans.restoring import LIMITS
+from jjq.plans.restoring import raised_limits
 from jjq.storage.retention import inherit
 
 
 def after_swap(tx: Statements, old: TopicRow, new: TopicRow, change: Change | None, was_draft: bool) -> TopicRow:
     """Returns the row to save for `new`, which replaces or copies `old`. Both topics are locked and closed."""
     if not was_draft:
-        return replace(new, config=new.config | _raised_limits(old, new))
+        return replace(new, config=new.config | raised_limits(old, new))
     config = TopicConfig.from_dict(new.config)
     is_copy = change is not None and (change.removed is not None or change.operation in ("restore", "revert"))
     if not is_copy or not (config.retention_segments or config.retention_bytes):
@@ -39,21 +38,6 @@ def _segments(tx: Statements, topic: TopicRow) -> dict[int, list[Segment]]:
     return found
 
 
-def _raised_limits(current: TopicRow, replaced: TopicRow) -> dict[str, int | None]:
-    """The limits that only `alter_topic` has raised or removed since the replacement. A revert keeps them."""
-    return {
-        name: current.config.get(name)
-        for name in LIMITS
-        if (current.config.get(name) or math.inf) > (replaced.config.get(name) or math.inf)
-        and not current.swap.has_changed(name, _replaced_at(replaced))
-    }
-
-
-def _replaced_at(topic: TopicRow) -> int:
-    periods = topic.swap.current_during
-    return periods[-1][1] if periods else 0
-
-
 def may_expire(topics: list[TopicRow]) -> list[TopicRow]:
     """Leaves out the hidden topics whose limits would remove records that their table is meant to keep.
 
@@ -63,7 +47,8 @@ def may_expire(topics: list[TopicRow]) -> list[TopicRow]:
 
     def is_exempt(topic: TopicRow) -> bool:
         if topic.name.startswith(DRAFT):
-            return bool(topic.swap.replaces) and not topic.swap.pipes
-        return is_replaced(topic.name) and bool(_raised_limits(current.get(topic.origin, topic), topic))
+            # A rebuilt table may be copied, which would forget its missing keys and the deletes in its base.
+            return bool(topic.swap.replaces and (topic.config.get("key") or not topic.swap.pipes))
+        return is_replaced(topic.name) and bool(raised_limits(current.get(topic.origin, topic), topic))
 
     return [topic for topic in topics if not is_exempt(topic)]

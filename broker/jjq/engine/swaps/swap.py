@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -31,7 +30,7 @@ from jjq.engine import topics
 from jjq.engine.early_closes import close_early
 from jjq.engine.swaps import hidden_topics, inherited_retention, subscriber_moves, succession
 from jjq.engine.swaps.continuation import Handover
-from jjq.engine.swaps.correction_drafts import must_start_after, needs_offsets, start_after
+from jjq.engine.swaps.correction_drafts import needs_offsets, reuses_offsets, start_at, used_ends, with_former_ends
 from jjq.engine.swaps.drafts import OpenTopic, staged_for
 from jjq.engine.swaps.hidden_topics import KEPT_US, draft_to_swap, earlier_name, erase_after_rename
 from jjq.engine.swaps.overwrites import last_load
@@ -117,12 +116,11 @@ def draft(
             if schema is None and old.schema is not None:
                 schema = without_deleted(old.schema) if defaults.key else old.schema
     stored = {SWAP: state.stored()}
-    hidden = f"{DRAFT}{uuid.uuid4().hex}:{name}"
     # Requests and staged files name a schema version, and must stay valid in a successor.
     version = old.schema_version if old and defaults and mode == CORRECT else 1
     new = topics.create(
         context,
-        hidden,
+        hidden_topics.draft_name(name),
         partitions,
         schema,
         False,
@@ -134,8 +132,8 @@ def draft(
     )
     if old and version > 1:
         context.catalog.driver.run("copy_earlier_schemas", durable=True, old=old.id, new=new.id, version=version)
-    if old and mode != CORRECT and must_start_after(context.catalog.driver, old, offsets):
-        return start_after(context, new, offsets)
+    if old and mode != CORRECT and (ends := used_ends(context.catalog.driver, old, offsets)):
+        return start_at(context, new, ends)
     return new
 
 
@@ -164,10 +162,10 @@ def swap(
                 handover.check(tx, found[name])
             elif check_unchanged:
                 _check_unchanged(offsets, each, found.get(name), expected)
-                if (old := found.get(name)) and not each.swap.continues and must_start_after(tx, old, offsets(old.id)):
+            if old := found.get(name):
+                if handover is None and reuses_offsets(each, used_ends(tx, old, offsets(old.id))):
                     raise Precondition.SAME_READERS.failed(name)
-            if name in found:
-                inherit_positions(tx, found[name].id, each.id)
+                inherit_positions(tx, old.id, each.id)
             moves |= {each.name: name, name: replaced_name(name)}
         return moves
 
@@ -304,8 +302,8 @@ def revert(
         if not force and sum(correction.point.ends.values()) > row.swap.written:
             raise _gained_records(name)
         copy = Restore(correction, ReadPoint.of(correction.topic.pinned(earlier.id)), is_revert=True)
-        if not force and (count := copy.forgotten_deletes):
-            raise _needs_force(copy.describe_forgotten(), topic=name, forgotten_deletes=count)
+        if not force and copy.forgotten:
+            raise _needs_force(copy.forgotten, topic=name, forgotten_deletes=copy.forgotten_deletes)
         copy.run()
         return topics.find(context, name)
 
@@ -499,7 +497,7 @@ def _take_name(
         is_copy_of_replaced = source.name.startswith(DRAFT) and given == Change("revert")
         copied = found.get(replaced_name(new.name), old) if is_copy_of_replaced else old
         new = inherited_retention.after_swap(tx, copied, new, given, source.name.startswith(DRAFT))
-        new = inherit_redaction_time(old, _noting_changed_settings(old, new))
+        new = with_former_ends(tx, old, inherit_redaction_time(old, _noting_changed_settings(old, new)))
         is_undo = not source.name.startswith(DRAFT) or bool(
             label and label.change and label.change.operation in _UNDOING
         )

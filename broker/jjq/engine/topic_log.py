@@ -294,6 +294,8 @@ class EngineTopicLog(TopicLog):
         self._context.catalog.pause_topic(self._id, self._name, paused)
         for channel in topics.channel_ids(self._context, self._id):
             self._context.coordinator.notify_channel(channel)
+        if (row := self.current_row()) and row.continues(self._id):  # a correction may have copied the earlier state
+            self.for_topic(row).set_paused(paused)
 
     def empty(self, topic: TopicState) -> None:
         self._context.check_open(write=True)

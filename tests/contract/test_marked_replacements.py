@@ -8,6 +8,7 @@ import pytest
 
 import jjq
 from jjq import recovery
+from jjq.engine.pipes.runner import Runner
 from jjq.engine.swaps import swap as swapping
 from tests.support.continued_topics import create, numbers, rows, stored
 from tests.support.stores import assert_intact
@@ -138,7 +139,10 @@ def test_a_rebuilt_table_follows_rows_and_marks_that_came_during_the_rebuild(sto
 
     (push := piped(store, key=key))(0)
     store.run_pipes()
-    before_swaps.append(mark) if is_marked_late else mark()
+    if not is_marked_late:
+        mark()
+    old_pipe = Runner(store.backend.context, lambda pipe: not pipe.rebuild)
+    before_swaps.append(mark if is_marked_late else old_pipe.catch_up)
     store.rebuild_pipe("p", wait=False)
     for n in (1, 2):
         push(n)
@@ -161,6 +165,44 @@ def test_a_rebuild_finishes_beside_another_writer_of_its_marked_table(store, bef
     before_swaps += [lambda: pushed.append(old.push({"n": 9}))] * 10
     store.rebuild_pipe("p", accept_loss=True)
     assert store.topic("t").read(pushed[-1].offset + 1).read_all()["n"].to_pylist() == [0]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("name", ["raw", "t"])
+def test_a_deleted_pipe_continues_after_a_revert_of_its_marked_source_or_table(store, name):
+    (push := piped(store))(0)
+    store.run_pipes()
+    store.topic(name).keep_offsets()
+    store.rebuild_pipe("p")
+    push(1)
+    store.run_pipes()
+    store.delete_pipe("p")
+    push(2)
+    if name == "raw":
+        store.overwrite_topic("raw", [b"wrong"])
+    store.revert_topic(name, force=True)
+    store.create_pipe("raw", "t", on_error="dead_letter")
+    store.run_pipes()
+    assert numbers(store) == [0, 1, 2]
+
+
+@pytest.mark.embedded
+@pytest.mark.slow
+def test_a_rebuild_of_a_reverted_table_needs_accept_loss_once_to_undo_a_redaction(store):
+    store.create_topic("raw").push('{"n": 0}', key="secret")
+    store.create_pipe("raw", "t")
+    store.run_pipes()
+    store.delete_pipe("t")
+    store.topic("t").keep_offsets()
+    store.redact("t", "n = 0", columns=["_key"])
+    swap(store)
+    store.revert_topic("t")
+    store.create_pipe("raw", "t", start="latest")
+    with pytest.raises(jjq.InvalidArgument):
+        store.rebuild_pipe("t")
+    store.rebuild_pipe("t", accept_loss=True)
+    store.rebuild_pipe("t")
+    assert numbers(store) == [0]
 
 
 @pytest.mark.parametrize("is_revert", [False, True])

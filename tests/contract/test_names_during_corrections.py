@@ -40,6 +40,15 @@ def pause(store):
     assert store.topic("t").paused
 
 
+def empty(store):
+    store.empty_topic("t")
+    assert store.topic("t").read().read_all().num_rows == 0
+
+
+def stats(store):
+    assert [topic["records"] for topic in store.stats("t")["topics"]] == [2]
+
+
 def delete(store):
     store.delete_topic("t")
     assert store.topics() == []
@@ -47,7 +56,9 @@ def delete(store):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("has_consumer", [False, True])
-@pytest.mark.parametrize("operation", [subscribe, subscribe_again, reset_group, create_pipe, alter, pause, delete])
+@pytest.mark.parametrize(
+    "operation", [subscribe, subscribe_again, reset_group, create_pipe, alter, pause, empty, stats, delete]
+)
 def test_an_operation_by_name_follows_a_correction(store, monkeypatch, operation, has_consumer):
     store.create_topic("t").push_many(list(map(json.dumps, rows(0, 1, 2))), keys=["0", "1", "2"])
     if has_consumer:

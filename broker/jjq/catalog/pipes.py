@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from jjq.catalog.rows import Driver, Statements, check_current, transaction
+from jjq.model import TopicOffsets
 from jjq.pipe_settings import PROTOBUF, PipeSettings
 
 BLOCKED, MAY_SKIP = 1, 2
@@ -262,6 +263,18 @@ def _leave_positions(tx: Statements, pipe_id: str) -> None:
 def inherit_positions(tx: Statements, old_id: str, new_id: str) -> None:
     """See `PipeCatalog.inherited`. A topic's own positions take precedence over those that it has inherited."""
     tx.run_many("inherit_pipe_positions", [{"old": mark + old_id, "new": f">{new_id}"} for mark in " >"])
+
+
+def copy_positions(tx: Statements, original: TopicOffsets, copy: TopicOffsets) -> None:
+    """Lets deleted pipes continue from or into a complete copy of a topic, whose records have later offsets."""
+    for route, progress in _by_pipe(tx.rows("all_pipe_positions")).items():
+        if route.startswith(original.id):
+            for p, at in progress.items():
+                old, new = original.partitions[p], copy.partitions[p]
+                offset = max(0, min(at.offset, old.end) - old.end + new.end)
+                progress[p] = at._replace(offset=offset, lineage=new.lineage)
+        if original.id in route:
+            _save(tx, route.replace(original.id, copy.id), progress)
 
 
 def _hand_over(tx: Statements, table: str, old_id: str, new_id: str) -> None:

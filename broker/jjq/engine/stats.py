@@ -31,8 +31,8 @@ from jjq.storage.statistics import RATE_S, ChannelFigures, Figures, TopicFigures
 _NOTICE_US = 30_000_000  # a broker renews its notice every ten seconds
 
 
-def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
-    """See `Store.stats`."""
+def stats(context: Context, topic: str | None = None, retries: int = 2) -> dict[str, Any]:
+    """See `Store.stats`. It starts again if a correction replaces a topic meanwhile."""
     context.catalog.check_not_replaced()  # a replaced directory would mix the figures of two stores
     listening = [
         {"names": sorted(each.names), "patterns": sorted(each.patterns)}
@@ -45,6 +45,8 @@ def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
     subscribers, channels = subscriber_admin.find_all(context, topic), all_channels(context, topic)
     if figures is None:
         figures = _visit(context, handles.values(), subscribers, channels, damaged)
+    if retries and any(handle.successor_row() for handle in handles.values() if handle.id not in figures.topics):
+        return stats(context, topic, retries - 1)
     cold = context.cold.settings()
     notice = json.loads(context.catalog.meta(Meta.SMALL_BATCHES.key()) or "{}")
     small = notice["rates"] if notice and context.now_us() - notice["at"] < _NOTICE_US else {}

@@ -42,7 +42,7 @@ from jjq.base.suggestions import keywords, suggest_keywords
 from jjq.columns.definitions import to_schema
 from jjq.columns.evolution import reordered_structs
 from jjq.config import HOT_BYTES, Duration, check_partitions
-from jjq.errors import Forbidden, InvalidArgument, StoreError, TopicNotFound
+from jjq.errors import Forbidden, InvalidArgument, StoreError, TopicDeleted, TopicNotFound
 from jjq.format.sealed import BATCH_BYTES
 from jjq.history.continuation import CORRECT
 from jjq.model import (
@@ -289,7 +289,13 @@ class Store(AsyncClosing, HidesInternals):
 
     def empty_topic(self, topic: Topic | str) -> None:
         """Removes all records of a topic, given as a handle or a name; see `Topic.empty`."""
-        self._topic_to_change(topic).empty()
+        while True:
+            handle = self._topic_to_change(topic)
+            try:
+                return handle.empty()
+            except TopicDeleted:
+                if isinstance(topic, Topic) or handle.successor_row() is None:
+                    raise
 
     def _topic_to_change(self, topic: Topic | str) -> Topic:
         backend = self._open(write=True)

@@ -15,7 +15,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.access.read_point import ReadPoint
+from jjq.access.read_point import ReadPoint, table_redacted_at
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.catalog.pipes import REBUILD, Overtaken, PipeCatalog, PipeRow, Progress, Rebuild, check_reached, take_over
@@ -63,7 +63,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
     targets.check_settings(context, settings, replacing=True)
     for name in (settings.target, dead):
         swap.check_unused(context, name, pipes=[pipe.id])
-    _check_not_redacted(context, pipe.settings, accept_loss)
+    _check_not_redacted(context, pipe, accept_loss)
     if not accept_loss:
         _check_not_corrected(context, pipe)
         _check_only_writer(context, pipe.name, pipe.settings)
@@ -142,13 +142,14 @@ def _has_moved_back(context: Context, pipe: PipeRow, source: Topic) -> bool:
     )
 
 
-def _check_not_redacted(context: Context, settings: PipeSettings, accept_loss: bool) -> None:
+def _check_not_redacted(context: Context, pipe: PipeRow, accept_loss: bool) -> None:
     """Requires `accept_loss` if the pipe's table or dead letters were redacted.
 
     Comparing the tables is not enough, because that ignores record keys, headers and the values of dead letters.
     """
+    settings, rebuilt_at = pipe.settings, pipe.created_at if "rebuilt" in pipe.notes else 0
     for row in filter(None, map(context.catalog.topic, (settings.target, str(settings.dead_letter)))):
-        if REDACTED in row.config:
+        if REDACTED in row.config or table_redacted_at(row) > rebuilt_at:  # it may be a copy of a redacted topic
             problem = (
                 f"topic {row.name!r} was redacted, and a rebuild brings back the values that {settings.source!r} has"
             )
@@ -328,7 +329,7 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str
         take_over(tx, hidden, progress.get(hidden.id, {}), target_id, report)
 
     if not rebuild.accepts_loss:
-        _check_not_redacted(context, pipe.settings, False)
+        _check_not_redacted(context, pipe, False)
         _check_only_writer(context, pipe.name, pipe.settings)
     return hand_over
 

@@ -18,7 +18,7 @@ import pyarrow as pa
 from jjq.access.read_point import ReadPoint, inherit_redaction_time
 from jjq.access.stage import CommitRequest
 from jjq.catalog import continuations, versions
-from jjq.catalog.pipes import PipeRow, inherit_positions
+from jjq.catalog.pipes import PipeRow, copy_positions, inherit_positions
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import Driver, Statements, topic_row, update_topic
 from jjq.catalog.transactions import check_committable
@@ -71,6 +71,7 @@ from jjq.scans.history import first_starts
 from jjq.storage.context import Context
 
 _LATER_PERIODS = 15  # recorded after the first period in which a topic was current; each revert or rename adds one
+_COPY_OF_REPLACED = Change("revert")  # the revert of a load also counts its removed rows
 _UNDOING = "restore", "revert"
 _log = logging.getLogger("jjq.topic")
 
@@ -165,7 +166,8 @@ def swap(
             if old := found.get(name):
                 if handover is None and reuses_offsets(each, used_ends(tx, old, offsets(old.id))):
                     raise Precondition.SAME_READERS.failed(name)
-                inherit_positions(tx, old.id, each.id)
+                if label is None or label.change != _COPY_OF_REPLACED:
+                    inherit_positions(tx, old.id, each.id)
             moves |= {each.name: name, name: replaced_name(name)}
         return moves
 
@@ -492,22 +494,22 @@ def _take_name(
 
     `found` has the topics by their former names.
     """
+    given, was_draft = label.change if label else None, source.name.startswith(DRAFT)
+    original = found.get(replaced_name(new.name)) if was_draft and given == _COPY_OF_REPLACED else None
     if (old := found.get(new.name)) is not None:
-        given = label.change if label else None
-        is_copy_of_replaced = source.name.startswith(DRAFT) and given == Change("revert")
-        copied = found.get(replaced_name(new.name), old) if is_copy_of_replaced else old
-        new = inherited_retention.after_swap(tx, copied, new, given, source.name.startswith(DRAFT))
+        new = inherited_retention.after_swap(tx, original or old, new, given, was_draft)
         new = with_former_ends(tx, old, inherit_redaction_time(old, _noting_changed_settings(old, new)))
-        is_undo = not source.name.startswith(DRAFT) or bool(
-            label and label.change and label.change.operation in _UNDOING
-        )
+        is_undo = not was_draft or bool(given and given.operation in _UNDOING)
         new = _counting_on(tx, old, new, handover.added if handover else (0, 0) if is_undo else None)
     new, ends = handover.commit(tx, old, new) if handover and old else (new, offsets(new.id))
-    if source.name.startswith(DRAFT) and source.swap.continues:
+    if was_draft and source.swap.continues:
         record_removal(tx, new.id, 0)  # no earlier state of this topic had lower offsets
     if new.numbered_by == new.id:
         issued_s = succession.last_epoch_s(old, offsets(old.id)) if old else 0
-        new, ends = succession.begin(tx, new, ends, was_draft=source.name.startswith(DRAFT), issued_s=issued_s)
+        new, ends = succession.begin(tx, new, ends, was_draft=was_draft, issued_s=issued_s)
+    if original is not None:
+        copied = TopicOffsets(original.id, new.name, tuple(offsets(original.id)))
+        copy_positions(tx, copied, TopicOffsets(new.id, new.name, tuple(ends)))
     after = versions.State.of(new, ends)
     if label is None:
         versions.record_rename(tx, new, versions.State.of(source, offsets(source.id)), after)

@@ -34,9 +34,6 @@ HEADLINES = {
         Headline("GROUP BY on 4 million rows", "delta-queries", "group by"),
         Headline("UPDATE of all 10 million rows", "delta-update", "UPDATE"),
     ),
-    "CPU time for a job, against Redis Streams": (
-        Headline("32 worker processes on a directory", "workers", ".*embedded, 32 workers$"),
-    ),
 }
 Ratios = dict[str, dict[str, float]]
 _WIDTH, _LINE, _PLOT_LEFT, _PLOT_WIDTH = 700, 22, 370, 290

@@ -149,7 +149,9 @@ def options(context: click.Context, described: dict[Row, str]) -> list[str]:
     if reading := reading_options(own):
         flags = ", ".join(row(each, context).flags for each in reading)
         is_push = context.command_path == "jjq push"
-        links.append(f"For [reading files](files.md): {flags if is_push else 'the options of `jjq push`'}.")
+        links.append(
+            f"For [reading files](files.md): {flags}." if is_push else "It reads files with the options of `jjq push`."
+        )
         own = [each for each in own if each not in reading]
     rows = {row(each, context): f"`{long_flag(each)}`" for each in own}
     by_command: dict[str, list[Row]] = {}

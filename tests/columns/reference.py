@@ -99,6 +99,7 @@ def render() -> str:
     parts = [
         MARK,
         table(["Column", "All three store", "All three refuse"], agreed),
+        "These values give different results:",
         table(["Column", "JSON value", *WRITERS], different),
     ]
     page = PAGE.read_text(encoding="utf-8")

@@ -4,6 +4,7 @@ import json
 import time
 from datetime import UTC, datetime
 
+import pyarrow as pa
 import pytest
 
 import jjq
@@ -184,6 +185,54 @@ def test_a_deleted_pipe_continues_after_a_revert_of_its_marked_source_or_table(s
     store.create_pipe("raw", "t", on_error="dead_letter")
     store.run_pipes()
     assert numbers(store) == [0, 1, 2]
+    if name == "raw":
+        with pytest.raises(jjq.InvalidArgument):
+            store.delete_rows("raw", "_offset = 0")  # the first row's `_source_offset`
+
+
+@pytest.mark.embedded
+def test_a_pipe_stops_if_its_position_was_in_the_base_of_a_reverted_source(store, monkeypatch):
+    (raw := store.create_topic("raw", cleanup_policy="compact", history="1h")).keep_offsets()
+    raw.push_many(list(map(json.dumps, rows(0, 1))), keys=["a", "b"])
+    store.create_pipe("raw", "t")
+    store.run_pipes()
+    store.delete_pipe("t")
+    raw.push_many(list(map(json.dumps, rows(2, 3, 4))), keys=["c"] * 3)
+    for _ in range(3):
+        monkeypatch.setattr(time, "time_ns", lambda clock=time.time_ns: clock() + 3 * 3600 * 10**9)
+        store.maintain()
+    store.swap_topic(store.draft_topic("raw"))
+    store.revert_topic("raw")
+    store.create_pipe("raw", "t")
+    assert (store.run_pipes()[0].state, numbers(store)) == ("stopped", [0, 1])
+
+
+def test_a_reverted_topic_recognises_its_own_batches_but_not_the_undone_ones(store):
+    def write(writer):
+        store.topic("t").push_table(pa.table({"n": [4]}), writer_id=writer, batch_id=0)
+
+    create(store).keep_offsets()
+    write("kept")
+    swap(store)
+    write("undone")
+    store.revert_topic("t", force=True)
+    store.delete_rows("t", "n = 0")
+    write("kept")
+    with pytest.raises(jjq.WriterConflict):
+        write("undone")
+    assert numbers(store) == [1, 2, 3, 4]
+
+
+def test_a_dead_letter_is_revived_in_a_reverted_topic(store):
+    create(store).keep_offsets()
+    with store.channel("t", "c", create=True) as channel:
+        channel.receive(4)[2].reject()
+    store.delete_channel("t", "c")
+    swap(store)
+    store.revert_topic("t")
+    with store.channel("t", "c", create=True, start="latest") as channel:
+        assert channel.revive() == 1
+        assert [job.record.value for job in channel.receive(4)] == rows(2)
 
 
 @pytest.mark.embedded

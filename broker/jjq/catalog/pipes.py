@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from jjq.catalog.rows import Driver, Statements, check_current, transaction
-from jjq.model import TopicOffsets
 from jjq.pipe_settings import PROTOBUF, PipeSettings
 
 BLOCKED, MAY_SKIP = 1, 2
@@ -265,16 +264,12 @@ def inherit_positions(tx: Statements, old_id: str, new_id: str) -> None:
     tx.run_many("inherit_pipe_positions", [{"old": mark + old_id, "new": f">{new_id}"} for mark in " >"])
 
 
-def copy_positions(tx: Statements, original: TopicOffsets, copy: TopicOffsets) -> None:
-    """Lets deleted pipes continue from or into a complete copy of a topic, whose records have later offsets."""
+def copy_positions(tx: Statements, old_id: str, new_id: str, moved: Callable[[int, Progress], Progress]) -> None:
+    """Lets deleted pipes continue from or into a copy of a topic. `moved` translates a partition's position in it."""
     for route, progress in _by_pipe(tx.rows("all_pipe_positions")).items():
-        if route.startswith(original.id):
-            for p, at in progress.items():
-                old, new = original.partitions[p], copy.partitions[p]
-                offset = max(0, min(at.offset, old.end) - old.end + new.end)
-                progress[p] = at._replace(offset=offset, lineage=new.lineage)
-        if original.id in route:
-            _save(tx, route.replace(original.id, copy.id), progress)
+        if old_id in route:
+            copied = {p: moved(p, at) if route.startswith(old_id) else at for p, at in progress.items()}
+            _save(tx, route.replace(old_id, new_id), copied)
 
 
 def _hand_over(tx: Statements, table: str, old_id: str, new_id: str) -> None:

@@ -74,6 +74,7 @@ class Continuation(NamedTuple):
     without_rows: int = 0  # how many of the latest `kept` corrections have added no rows
     first_id: str = ""  # of the topic before the first one with the tag of `last_id`
     last_id: str = ""  # this topic's ID, if `successor_id` gave it
+    originals: Sequence[str] = ()  # the IDs of the topics whose records a revert has copied to begin this series
 
     @classmethod
     def load(cls, stored: Mapping[str, Any]) -> Continuation:
@@ -183,6 +184,7 @@ class Continuation(NamedTuple):
         floors = zip_longest(self.floors, last.series_floors if last else (), self.shifts, fillvalue=0)
         inserted = zip_longest(self.inserted, last.inserted if last else (), fillvalue=0)
         return self._replace(
+            originals=last.originals if last else (),
             inserted=[own + before for own, before in inserted],
             total_shifts=[own + before for own, before in totals],
             series_floors=[max(own, before) - shift for own, before, shift in floors],

@@ -50,6 +50,11 @@ class SwapRecord(NamedTuple):
         return Continuation.load(self.continues) if self.continues else None
 
     @property
+    def originals(self) -> Sequence[str]:
+        """See `Continuation.originals`."""
+        return found.originals if (found := self.continuation) else ()
+
+    @property
     def last_replaced_at(self) -> int:
         """When the topic last took the place of another, also by a revert, or 0."""
         return (self.swapped_at or self.history_from) if self.history_from or len(self.names) > 1 else 0

@@ -33,7 +33,7 @@ def check_selected_unmoved(topic: TopicRow, columns: Collection[str], partition:
 
 def _moved(topic: TopicRow, partition: int, floor: int) -> InvalidArgument:
     return InvalidArgument(
-        f"a correction has moved the records before offset {floor} of partition {partition} of topic "
+        f"a correction or revert has moved the records before offset {floor} of partition {partition} of topic "
         f"{topic.name!r}, so the _source_offset of a pipe's row may name another record, and nothing was "
         "changed; select the record by its value or _key instead, or read the topic to find its present "
         "offset, and add its _timestamp to the condition",

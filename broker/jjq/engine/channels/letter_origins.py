@@ -29,7 +29,7 @@ def origins(topic: Topic, channel: ChannelRow, letters: Iterable[Record]) -> lis
         if continuation and not is_own:
             # Release 0.10.0 keeps only the latest IDs of a series.
             may_be_forgotten = continuation.kept > len(continuation.earlier) and named.get("topic") == topic.name
-            is_own = continuation.keeps_offsets_of(topic_id) or may_be_forgotten
+            is_own = continuation.keeps_offsets_of(topic_id) or may_be_forgotten or topic_id in continuation.originals
         if is_own and named.get("channel") == channel.name:
             try:
                 place = int(named["partition"]), int(named["offset"]), int(named.get("timestamp", 0))
@@ -48,7 +48,9 @@ def remaining(topic: Topic, given: Sequence[Origin]) -> list[Origin]:
     found, moved = list[Origin](), dict[tuple[int, int], list[Origin]]()
     for origin in (origin for origin in given if origin.partition in bounds):
         _, topic_id, partition, offset, timestamp = origin
-        if not translate(topic.row, topic_id, partition, offset).is_past_removals:
+        if topic_id in topic.row.swap.originals:  # its offset says nothing in the copy
+            moved.setdefault((partition, timestamp), []).append(origin._replace(offset=0))
+        elif not translate(topic.row, topic_id, partition, offset).is_past_removals:
             moved.setdefault((partition, timestamp), []).append(origin)
         elif offset >= bounds[partition].start:
             found.append(origin)

@@ -18,7 +18,7 @@ import pyarrow as pa
 from jjq.access.read_point import ReadPoint, inherit_redaction_time
 from jjq.access.stage import CommitRequest
 from jjq.catalog import continuations, versions
-from jjq.catalog.pipes import PipeRow, copy_positions, inherit_positions
+from jjq.catalog.pipes import PipeRow, inherit_positions
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import Driver, Statements, topic_row, update_topic
 from jjq.catalog.transactions import check_committable
@@ -28,7 +28,7 @@ from jjq.columns.declared_key import without_deleted
 from jjq.config import TopicConfig
 from jjq.engine import topics
 from jjq.engine.early_closes import close_early
-from jjq.engine.swaps import hidden_topics, inherited_retention, subscriber_moves, succession
+from jjq.engine.swaps import hidden_topics, inherited_retention, reverted_copies, subscriber_moves, succession
 from jjq.engine.swaps.continuation import Handover
 from jjq.engine.swaps.correction_drafts import needs_offsets, reuses_offsets, start_at, used_ends, with_former_ends
 from jjq.engine.swaps.drafts import OpenTopic, staged_for
@@ -508,8 +508,7 @@ def _take_name(
         issued_s = succession.last_epoch_s(old, offsets(old.id)) if old else 0
         new, ends = succession.begin(tx, new, ends, was_draft=was_draft, issued_s=issued_s)
     if original is not None:
-        copied = TopicOffsets(original.id, new.name, tuple(offsets(original.id)))
-        copy_positions(tx, copied, TopicOffsets(new.id, new.name, tuple(ends)))
+        new = reverted_copies.take_over(tx, original, new, ends)
     after = versions.State.of(new, ends)
     if label is None:
         versions.record_rename(tx, new, versions.State.of(source, offsets(source.id)), after)

@@ -89,7 +89,7 @@ def _has_written_current(context: Context, request: CommitRequest, name: str) ->
     writer, batch, _ = request.writer
     batches, topic = context.catalog.driver.rows("writer_batches", writer_id=writer), context.catalog.topic(name)
     ids = {topic_ids_in(positions).get(name) for number, positions in batches if number >= batch}
-    return topic is not None and topic.id in ids
+    return topic is not None and not ids.isdisjoint([topic.id, *topic.swap.originals])
 
 
 def _not_in_topic(request: CommitRequest, name: str) -> WriterConflict:
@@ -155,13 +155,13 @@ def _under_current_names(context: Context, request: CommitRequest, record: Batch
 
 
 def _is_continued(context: Context, topic_id: str, name: str, record: BatchRecord) -> bool:
-    """Whether only corrections lie between the batch's topic and this one. A rebuilt catalog may have only its time."""
+    """Whether this topic is a corrected or reverted copy of the batch's. A rebuilt catalog may have only its time."""
     if (current := context.catalog.topic(name)) is None or (continuation := current.swap.continuation) is None:
         return False
     former = record.topic_ids.get(name)
     is_dated = record.batch == record.last_batch or former is None
     is_in_series = current.stands_for(former or "") or (is_dated and continuation.since <= record.updated_at)
-    return is_in_series and current.stands_for(topic_id)
+    return (is_in_series or former in continuation.originals) and current.stands_for(topic_id)
 
 
 def _corrected_from(context: Context, topic_id: str, name: str, record: BatchRecord) -> str | None:

@@ -98,3 +98,12 @@ def test_consumer_protocol_withholds_only_the_partition_with_a_held_offset(broke
     job, member = begin(broker), kafka_consumer_groups.Member(broker)
     assert job.hold_offset("g", "t", 1) == 0
     assert (member.beat(), member.beat(), job.commit(), member.beat()) == ([1], [1], 0, [0, 1])
+
+
+def test_consumer_protocol_aborts_a_stalled_transaction_only_for_a_new_owner(broker, monkeypatch):
+    monkeypatch.setattr(handover, "WAIT_S", 0)
+    job, member = begin(broker), kafka_consumer_groups.Member(broker)
+    assert job.hold_offset("g", "t", 1) == 0
+    assert (member.beat(), member.beat(), member.beat(), job.commit()) == ([1], [1], [0, 1], Code.PRODUCER_FENCED)
+    job = Transactor.started(broker.wire())
+    assert (job.hold_offset("g", "t", 1), member.beat(), member.beat(), job.commit()) == (0, [0, 1], [0, 1], 0)

@@ -9,7 +9,7 @@ def test_only_many_small_batches_on_a_busy_broker_are_reported(each_broker, monk
     store, wire = each_broker.store, each_broker.wire()
 
     def send(topic, records=1, **limits):
-        for name, value in ({"_WINDOW_S": 0, "_MIN_LOAD": 0, "_MIN_PER_S": 0} | limits).items():
+        for name, value in ({"_WINDOW_S": 0, "_MIN_WAITING": 0, "_MIN_PER_S": 0} | limits).items():
             monkeypatch.setattr(small_batches, name, value)
         store.create_topic(topic)
         assert [wire.produce(topic, batch([bytes(100)] * records)).error_code for _ in range(2)] == [0, 0]
@@ -17,7 +17,7 @@ def test_only_many_small_batches_on_a_busy_broker_are_reported(each_broker, monk
     def reported():
         return [topic["name"] for topic in store.stats()["topics"] if topic["small_batches_per_s"]]
 
-    send("idle", _MIN_LOAD=1e9)
+    send("idle", _MIN_WAITING=1e9)
     send("few", _MIN_PER_S=1e9)
     send("large", 30)
     send("small")

@@ -188,6 +188,7 @@ class Session:
     async def _produce(self, frames: deque[bytes], source: Input) -> list[tuple[Request, Reply]]:
         self._check_established()
         batch, state = produce.ProduceGroup(self._client, self._memory), self._client.state
+        began = time.monotonic()
         is_small = state.is_local and _read_small(batch, frames)
         if is_small:
             await state.writer.await_turn(batch.topics)
@@ -197,7 +198,7 @@ class Session:
                 is_small = _read_small(batch, frames)
         limit = await (self._write_small(batch) if is_small else self._read_and_write(batch, frames, source))
         self._last_group = len(batch.replies)
-        state.small_batches.count(batch.small_batches)
+        state.small_batches.count(batch.small_batches, time.monotonic() - began)
         while limit is not None:
             self.is_throttled = True
             await self.throttle.wait(batch, limit)

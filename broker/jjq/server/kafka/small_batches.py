@@ -7,15 +7,15 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection
 
 from jjq.server.operations.internals import report_small_batches
 from jjq.store import Store
 
 SMALL_BYTES = 2 << 10
 _WINDOW_S = 10.0
-_MIN_LOAD = 0.6  # in cores
-_MIN_PER_S = 400
+_MIN_WAITING = 20  # small batches in progress, on average. CPU time would miss a slow disk or a fraction of a core
+_MIN_PER_S = 200
 _LOG_EVERY_S = 3600.0
 _MAX_TOPICS = 5
 
@@ -28,14 +28,15 @@ class SmallBatches:
         self._begin_window()
 
     def _begin_window(self) -> None:
-        self._counts, self._since, self._used = Counter[str](), time.monotonic(), time.process_time()
+        self._counts, self._since, self._waited_s = Counter[str](), time.monotonic(), 0.0
 
-    def count(self, topics: Iterable[str]) -> None:
-        """`topics` has a name for each small batch."""
+    def count(self, topics: Collection[str], waited_s: float) -> None:
+        """`topics` has a name for each small batch of a group, whose write took `waited_s`."""
+        self._waited_s += waited_s * len(topics)
         self._counts.update(topics)
         if (seconds := time.monotonic() - self._since) < _WINDOW_S:
             return
-        if self._counts.total() > _MIN_PER_S * seconds and time.process_time() - self._used >= _MIN_LOAD * seconds:
+        if self._counts.total() > _MIN_PER_S * seconds and self._waited_s >= _MIN_WAITING * seconds:
             rates = {name: math.ceil(count / seconds) for name, count in self._counts.most_common(_MAX_TOPICS)}
             asyncio.get_running_loop().run_in_executor(None, report_small_batches, self._store, rates)
             if self._since - self._logged_at >= _LOG_EVERY_S:

@@ -44,9 +44,8 @@ class Heartbeat(NamedTuple):
     epoch: int
     profile: Profile
     owned: frozenset[tuple[bytes, int]] | None  # topic IDs and partition numbers, if the member reports them
-    unstable: Callable[[], Collection[tuple[str, int]]] = (
-        tuple  # finds the partitions with offsets in open transactions
-    )
+    # Finds those of some partitions that have offsets in open transactions; see `handover.py`.
+    unstable: Callable[[set[tuple[str, int]]], Collection[tuple[str, int]]] = lambda _: ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +208,7 @@ def _step(group: ConsumerGroup, member: Member, beat: Heartbeat, now: float) -> 
     if surplus := frozenset(member.held.keys() - member.target):
         return replace(stepped, revoking=surplus, revocation_ends=now + member.profile.rebalance_s)
     free = _free(group, member.target.difference(member.held))
-    unstable = beat.unstable() if free else ()  # see `handover.py`
+    unstable = beat.unstable({(partition.topic, partition.number) for partition in free}) if free else ()
     granted = {partition: stepped.epoch for partition in free if (partition.topic, partition.number) not in unstable}
     return replace(stepped, held={**member.held, **granted}) if granted or member.epoch == JOIN else member
 

@@ -157,10 +157,10 @@ class Coordinator:
         if joins and not body.member_id and request.version == 0:  # from version 1, the client chooses its ID
             body.member_id = str(uuid.uuid4())
 
-        def transition(value: ConsumerGroup) -> ConsumerGroup:
+        def transition(saved: SavedConsumerGroup, value: ConsumerGroup) -> ConsumerGroup:
             topics = self._topics.get(fresh=joins)
             beat = consumer_messages.read_heartbeat(client, request, value, topics)
-            unstable = functools.partial(self._state.transactions.unstable_offsets, body.group_id)
+            unstable = functools.partial(handover.withheld, self._state, saved.name, saved.withheld_since)
             return value.heartbeat(beat._replace(unstable=unstable), topics, time.monotonic())
 
         try:
@@ -179,7 +179,7 @@ class Coordinator:
                 if group.members:
                     raise _wait_for_other_protocol(client, group)
                 group = self._groups.convert(group)
-            return consumer_messages.heartbeat_reply(body, await group.change(transition))
+            return consumer_messages.heartbeat_reply(body, await group.change(functools.partial(transition, group)))
         except KafkaError as error:
             return {"error_code": error.code, "error_message": error.message}
 

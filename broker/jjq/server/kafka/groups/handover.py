@@ -1,12 +1,13 @@
-"""Ends the transactions of a partition's former owner before a classic group's member gets that partition.
+"""Ends the transactions of a partition's former owner before another member gets that partition.
 
 A processor restores its state up to the end of a changelog, and then continues from the committed offset. That end
-excludes held records, so a commit in between would lose an update. The consumer protocol just grants the partition later.
+excludes held records, so a commit in between would lose an update.
 """
 
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Collection
 
 from jjq.server.kafka.state import State, log
@@ -34,3 +35,15 @@ def is_held(state: State, group: str, partitions: Collection[tuple[str, int]], i
                     "aborted the Kafka transaction %r, because the group %r has reassigned its input", row.id, group
                 )
     return bool(names)
+
+
+def withheld(
+    state: State, group: str, since: dict[tuple[str, int], float], free: set[tuple[str, int]]
+) -> set[tuple[str, int]]:
+    """The free partitions that the consumer protocol must grant later. It notes in `since` when each began to wait."""
+    held, now = free.intersection(state.transactions.unstable_offsets(group)), time.monotonic()
+    for partition in free - held:
+        since.pop(partition, None)
+    if overdue := {partition for partition in held if now - since.setdefault(partition, now) > WAIT_S}:
+        is_held(state, group, overdue, True)
+    return held

@@ -136,6 +136,7 @@ class SavedConsumerGroup(_Saved):
         super().__init__(owner, name, saved)
         self.value = from_state(saved, time.monotonic())
         self.topics, self.state = self.value.subscribed, self.value.state
+        self.withheld_since: dict[tuple[str, int], float] = {}  # see `handover.withheld`
         self._timer: asyncio.TimerHandle | None = None
         self._set_timer()
 

@@ -207,6 +207,19 @@ def test_a_pipe_stops_if_its_position_was_in_the_base_of_a_reverted_source(store
     assert (store.run_pipes()[0].state, numbers(store)) == ("stopped", [0, 1])
 
 
+@pytest.mark.embedded
+def test_a_deleted_pipe_blocks_no_correction_once_its_table_is_deleted(store):
+    (push := piped(store))(0)
+    store.run_pipes()
+    store.delete_pipe("p")
+    store.topic("raw").keep_offsets()
+    push(1)
+    with pytest.raises(jjq.TopicInUse):
+        store.delete_rows("raw", "_offset IN (0, 3)")
+    store.delete_topic("t")
+    assert store.delete_rows("raw", "_offset IN (0, 3)") == 2
+
+
 def test_a_reverted_topic_recognises_its_own_batches_but_not_the_undone_ones(store):
     def write(writer):
         store.topic("t").push_table(pa.table({"n": [4]}), writer_id=writer, batch_id=0)

@@ -335,6 +335,7 @@ class Pipe(_Records):
         if self.position is None:
             for old in self.store.pipes():
                 self.store.delete_pipe(old.name)
+                self.store.delete_topic(old.target)  # the store keeps a deleted pipe's position as long as its table
             self.store.create_topic(name, schema=SCHEMA)
             self.store.create_pipe(TOPIC, name, start=self.start)
             self.position, self.copied = name, Counter()

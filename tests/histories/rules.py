@@ -77,6 +77,7 @@ class _Judge:
         self.attempts = [call for call in calls if isinstance(call, Write)]
         self.writes = [write for write in self.attempts if not write.error or write.is_uncertain]
         self.reads = [call for call in calls if isinstance(call, Read)]
+        self.keeps_offsets_from = min((read.began for read in self.reads if read.keeps_offsets), default=math.inf)
         self.timeline = Timeline(self.writes)
         self.records = [(row, write, self.kept_until(row, write)) for write in self.writes for row in write.added]
 
@@ -97,9 +98,10 @@ class _Judge:
 
     def words(self, read: Read, writes: list[Write]) -> set[str]:
         kinds = {write.kind for write in writes}
-        words = set().union(*(allowed(read.guarantee, kind, self.is_marked) for kind in kinds))
+        marks = {self.is_marked, self.is_marked or self.keeps_offsets_from <= read.ended}
+        words = set().union(*(allowed(read.guarantee, kind, is_marked) for kind in kinds for is_marked in marks))
         if "wrong" in allowed(read.guarantee, Kind.RECREATE, True) and read.view is View.RECORDS:
-            for restore in (write for write in writes if write.restores):
+            for restore in (write for write in writes if write.restores and write.kind is Kind.REPLACE):
                 if self.adds_partition(restore.since, restore.ended):  # which the restore may have removed
                     words.add("wrong" if self.adds_partition(restore.began, read.ended) else "error")
         return words | {"error", "repeats"} if "wrong" in words else words

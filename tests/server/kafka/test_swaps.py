@@ -209,3 +209,15 @@ def test_open_connection_goes_on_after_an_overwrite_of_all_rows(broker):
         0,
         [(2, b"c")],
     )
+
+
+def test_open_connection_goes_on_after_a_correction_that_a_rename_has_forgotten(broker):
+    store, wire = broker.store, broker.wire()
+    store.create_topic("t").push_many([b"a", b"b"])
+    assert wire.fetch("t", 0).high_watermark == 2
+    store.delete_rows("t", "_offset = 0")
+    store.rename_topic("t", "away")
+    store.rename_topic("away", "t").push(b"c")
+    wire.epoch("t")
+    reply = wire.fetch("t", 2, max_wait_ms=60_000, min_bytes=1)
+    assert (reply.error_code, [record.value for record in records_in(reply.records)]) == (0, [b"c"])

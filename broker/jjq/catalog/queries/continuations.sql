@@ -61,7 +61,7 @@ FROM pipe_positions WHERE substr(pipe_id, 33) = ' ' || :old AND EXISTS (SELECT 1
 
 -- name: routes_from_source
 SELECT pipe_id, partition, next_offset, lineage, row_count, dead_count, blocked, delay FROM pipe_positions
-WHERE length(pipe_id) = 65 AND substr(pipe_id, 1, 32) = :topic_id
+WHERE length(pipe_id) = 65 AND substr(pipe_id, 1, 32) = :topic_id AND substr(pipe_id, 34) IN (SELECT id FROM topics)
 
 -- name: revival_positions
 SELECT id, name, dead_next FROM channels WHERE dead_topic_id = :topic_id

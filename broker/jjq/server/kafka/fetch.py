@@ -188,9 +188,12 @@ class _Fetch:
             return
         if served is not None and not topic.row.keeps_offsets_of(served.topic_id):
             found = topic.row.swap.continuation
-            if not (found and cursor.partition < len(found.starts) and cursor.offset <= found.starts[cursor.partition]):
+            if not found or cursor.partition >= len(found.starts):
                 return
-            # The rows of a replacement follow the old end, so going on at their start skips nothing.
+            # A marked table never uses an offset again, even if a replacement or rename has begun a new series.
+            is_same_table = bool(found.lowest) and served.row.origin == topic.row.origin
+            if not is_same_table and cursor.offset > found.starts[cursor.partition]:
+                return
             self._client.served.pop((cursor.name, cursor.partition))
             served = None
         offset = resume_at(topic.row, served.topic_id if served else None, cursor.partition, cursor.offset)
@@ -233,7 +236,12 @@ class _Fetch:
                 self._client.served.pop((cursor.name, cursor.partition), None)
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
         self._client.served[cursor.name, cursor.partition] = Served(
-            topic.id, offsets.lineage, cursor.offset, served.record_bytes if served else 0, self._last_turn(cursor)
+            topic.id,
+            offsets.lineage,
+            cursor.offset,
+            served.record_bytes if served else 0,
+            self._last_turn(cursor),
+            topic.row,
         )
 
     def _advance(
@@ -274,7 +282,8 @@ class _Fetch:
         cursor.chunks += chunks
         cursor.offset, cursor.room, cursor.is_moved = end, cursor.room - size, False
         self._size, self._room = self._size + size, self._room - size
-        served = Served(part.wanted.topic.id, part.offsets.lineage, end, size // records, self._client.fetches)
+        topic = part.wanted.topic
+        served = Served(topic.id, part.offsets.lineage, end, size // records, self._client.fetches, topic.row)
         self._client.served[cursor.name, cursor.partition] = served
 
     def reply(self) -> Reply:

@@ -109,7 +109,9 @@ class _LiveFetch:
                 replies.append(self._reply(topic, asked, unread, records))
                 if records:
                     record_bytes = len(records) // (end - asked.fetch_offset)
-                    reached[key] = Served(topic.id, unread.offsets.lineage, end, record_bytes, client.fetches + 1)
+                    reached[key] = Served(
+                        topic.id, unread.offsets.lineage, end, record_bytes, client.fetches + 1, topic.row
+                    )
                 else:
                     client.quiet[key] = Quiet(*inputs, replies[-1])
             responses.append({"topic": name, "partitions": replies})

@@ -16,7 +16,7 @@ from jjq.api.topic import Topic
 from jjq.base.urls import is_loopback
 from jjq.errors import Forbidden, JjqError, Unauthorized
 from jjq.format.sequences import Sequenced
-from jjq.model import PartitionOffsets, TopicOffsets
+from jjq.model import PartitionOffsets, TopicOffsets, TopicRow
 from jjq.server.auth.guard import ANY, Caller, Guard
 from jjq.server.counters import Requests
 from jjq.server.kafka.codes import Code, KafkaError, code_of
@@ -168,6 +168,7 @@ class Served(NamedTuple):
     offset: int
     record_bytes: int  # their average size, or 0
     turn: int  # the number of that fetch, or 0
+    row: TopicRow  # of that topic or one that it continues
 
 
 class Quiet(NamedTuple):

@@ -5,6 +5,7 @@ import pytest
 
 import jjq
 from jjq.engine.swaps import hidden_topics
+from jjq.plans import deletes
 from jjq.plans.overwrites import Overwrite
 from jjq.plans.provenance import Provenance
 from tests.support.continued_topics import after, before_swap, create, numbers, rows
@@ -57,3 +58,12 @@ def test_a_slow_dynamic_overwrite_keeps_its_topic(store, load_others):
     plan.commit(store, files, None, [plan.admit(new, ())])
     assert numbers(store) == [1, 2, 3, 0]
     assert "drafts" not in store.topic("t").describe()
+
+
+@pytest.mark.parametrize("new_rows", [None, [{"n": 1}]])
+def test_a_correction_conflicts_if_its_rows_are_emptied_before_it_reads_them(store, monkeypatch, new_rows):
+    store.create_topic("t", schema={"n": int}, key="n").push_many([{"n": n} for n in range(3)])
+    read = deletes.read_parts
+    monkeypatch.setattr(deletes, "read_parts", lambda *given: store.empty_topic("t") or read(*given))
+    with pytest.raises(jjq.CommitConflict):
+        store.overwrite_topic("t", new_rows, "n > 0") if new_rows else store.delete_rows("t", "n > 0")

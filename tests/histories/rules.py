@@ -232,6 +232,8 @@ class _Judge:
         passed = self.between(write.since or write.began, write.ended)
         if write.restores and write.error in {"data_loss", "invalid_argument"}:
             return any(other.kind in LOSSES for other in passed) or self.may_lack_replaced_topic(write, passed)
+        if write.error == "data_loss":  # `empty` removes the records before it notes why
+            return write.kind in {Kind.CORRECT, Kind.EDIT} and Kind.EMPTY in during
         if write.error == "commit_conflict" and write.kind is Kind.REPLACE:
             return bool(during - {Kind.UPKEEP}) or self.may_get_mark(write)
         if write.error == "commit_conflict":  # no two clients correct the same rows

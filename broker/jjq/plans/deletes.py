@@ -12,6 +12,7 @@ from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.columns.schema import METADATA_TYPES
+from jjq.errors import DataLoss
 from jjq.filters.predicates import Predicate, paths
 from jjq.filters.pruning import Filter
 from jjq.format.projection import output_schema
@@ -36,7 +37,12 @@ def note_superseded(point: ReadPoint) -> None:
 
 def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, kept: Sequence[pa.Array]) -> pa.Table:
     """Return a delete for each row at `point` that matches `where`, unless its record key is among `kept`."""
-    table = _matching_keys(topic, point, where)
+    try:
+        table = _matching_keys(topic, point, where)
+    except DataLoss as error:
+        if last_emptied(topic.pinned().row) == point.emptied_at:
+            raise
+        raise Precondition.NOT_EMPTIED.failed(topic.name) from error
     wanted = pa.chunked_array(kept, pa.binary()).cast(pa.large_binary()).combine_chunks()
     gone = table.filter(pc.invert(pc.is_in(table["_key"].cast(pa.large_binary()), wanted))).drop_columns("_key")
     return gone.append_column(DELETED, pa.repeat(True, len(gone)))

@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TypeVar
 
 from pyspark import TaskContext
@@ -52,7 +53,8 @@ ATTEMPTS = 5
 FIRST_PAUSE_S = 0.05
 
 _ADDRESS = r"([\w.-]+|\[[\da-fA-F:.]+\]):[1-9]\d{2,4}"  # a shorter number is more likely part of a time or a name
-_ARTIFACTS = re.compile(r"/jjq-artifacts-[\da-f-]{36}(/|$)")  # see Host.java
+# In a session with artifacts, a host (see Host.java) and Spark's own workers run in these temporary directories.
+_ARTIFACTS = re.compile(r"/(jjq-artifacts-|userFiles-[\da-f-]{36}/)[\da-f-]{36}(/|$)")
 _ADDRESSES = re.compile(rf"{_ADDRESS}(, *{_ADDRESS})*")
 
 
@@ -92,10 +94,17 @@ def check_new_store(path: str) -> None:
         raise InvalidArgument(advice, option="path")
 
 
+def starts_among_artifacts(path: str) -> bool:
+    """Whether a path is in the session's temporary artifacts, or is relative to them like `../store`."""
+    if isinstance(path, BrokerUrl | SharedUrl):
+        return False
+    return _ARTIFACTS.search(str(Path(path).absolute())) is not None  # unlike abspath, this keeps ".."
+
+
 def _path_advice(path: str) -> str | None:
     """Explain the mistake if a missing directory would be temporary, or is named like Kafka's bootstrap servers."""
-    if _ARTIFACTS.search(os.path.abspath(path)) and store_identity(path) is None:
-        return f"the path {path!r} is among the session's artifacts, which are temporary; use an absolute path"
+    if starts_among_artifacts(path) and store_identity(path) is None:
+        return f"the path {path!r} starts in the temporary folder of the session's artifacts; use an absolute path"
     directory, name = os.path.split(os.path.abspath(path))  # a catalog's path is already absolute
     if not _ADDRESSES.fullmatch(name) or directory != os.getcwd() or os.path.exists(path):
         return None

@@ -13,6 +13,7 @@ from jjq.server.settings import ServerSettings
 from pyspark_jjq import store_cache
 from pyspark_jjq.options.parse import parse_source
 from pyspark_jjq.stores import open_store
+from tests.support.adapter_requests import Adapter
 from tests.support.certificates import create_certificates
 from tests.support.connector_stores import close_stores
 from tests.support.ports import free_port
@@ -43,12 +44,31 @@ def test_only_stores_that_nobody_holds_are_closed_by_number_and_by_age(tmp_path,
     assert open_store(stores[0].location).topics() == []
 
 
-def test_no_store_is_created_among_the_temporary_artifacts(tmp_path, monkeypatch):
-    (folder := tmp_path / f"jjq-artifacts-{uuid.uuid4()}").mkdir()
+@pytest.fixture(params=["jjq-artifacts-", ""], ids=["host", "worker"])
+def artifacts(request, tmp_path, monkeypatch):
+    """The working directory in a session with artifacts."""
+    (folder := tmp_path / f"userFiles-{uuid.uuid4()}" / f"{request.param}{uuid.uuid4()}").mkdir(parents=True)
     monkeypatch.chdir(folder)
+    return folder
+
+
+@pytest.mark.parametrize("path", ["data/store", "../store", "../../other"])
+def test_no_store_is_created_relative_to_the_temporary_artifacts(artifacts, tmp_path, path):
     with pytest.raises(jjq.InvalidArgument):
-        open_store("data/store", create=True)
-    assert open_store(str(tmp_path / "store"), create=True).topics() == list(folder.iterdir()) == []
+        open_store(path, create=True)
+    assert not (artifacts / path).exists()
+    assert open_store(str(tmp_path / "store"), create=True).topics() == list(artifacts.iterdir()) == []
+
+
+@pytest.mark.usefixtures("artifacts")
+def test_a_catalog_relative_to_the_artifacts_fails_instead_of_seeming_empty(tmp_path):
+    store = open_store(str(tmp_path / "store"), create=True)
+    store.create_topic("t")
+    adapter = Adapter(store)
+    for operation in ("load", "drop", "drop_view", "namespaces", "tables"):
+        with pytest.raises(jjq.InvalidArgument):
+            adapter.ask(operation, name="t", store={"path": "store"})
+    assert adapter.table("t")["topic"] == "t"
 
 
 @pytest.mark.slow

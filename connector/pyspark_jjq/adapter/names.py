@@ -6,14 +6,17 @@ from jjq import InvalidName, Store, StoreNotFound, Topic
 from jjq.integration import check_name, table_names
 from pyspark_jjq.adapter.messages import CatalogRequest, Request
 from pyspark_jjq.adapter.options import Connection
-from pyspark_jjq.stores import find_topic, open_store
+from pyspark_jjq.stores import check_new_store, find_topic, open_store, starts_among_artifacts
 
 CHANGES, DEFAULT = table_names.CHANGES, table_names.DEFAULT
 is_changes, prefix_of = table_names.is_changes, table_names.prefix_of
 
 
 def store_of(request: Request, *, create: bool = False) -> Store:
-    return open_store(Connection(request["store"]).location(), create=create)
+    location = Connection(request["store"]).location()
+    if starts_among_artifacts(location):
+        check_new_store(location)  # callers treat StoreNotFound as an empty catalog, but this store may exist elsewhere
+    return open_store(location, create=create)
 
 
 def name_of(request: CatalogRequest) -> str:

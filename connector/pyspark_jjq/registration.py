@@ -211,15 +211,21 @@ def _add_jar(spark: SparkSession) -> bool:
     """Add the adapter to the class loader of spark-submit, or else with ADD JAR. Return whether every thread sees it."""
     from py4j.java_gateway import is_instance_of
 
-    from pyspark_jjq.adapter.jar import cached_jar
+    from pyspark_jjq.adapter.jar import CATALOG_ENTRY, cached_jar, outdated_jar
 
     jvm: Any = spark._jvm
     loader, outermost = jvm.java.lang.Thread.currentThread().getContextClassLoader(), None
-    if loader.getResource("jjq/spark/Catalog.class") and not loader.getResource("jjq/spark/Host.class"):
+    if loader.getResource(CATALOG_ENTRY) and not loader.getResource("jjq/spark/Host.class"):
         from jjq import InvalidArgument
 
         raise InvalidArgument(OLD_JAR)  # its classes would be mixed with the new ones
     jar = cached_jar(spark.version, spark.sparkContext._gateway)
+    if (outdated := outdated_jar(jvm)) and outdated != jar:
+        log.warning(
+            "Spark uses the adapter in %s, which is for another version of jjq or Spark and may lack fixes; "
+            "remove that jar or write it again with `jjq spark-jar`, and then restart Spark",
+            outdated,
+        )
     while loader is not None and is_instance_of(spark.sparkContext._gateway, loader, "java.net.URLClassLoader"):
         loader, outermost = loader.getParent(), loader
     if outermost is not None and is_instance_of(spark.sparkContext._gateway, outermost, _MUTABLE_LOADER):

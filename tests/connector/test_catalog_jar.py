@@ -1,5 +1,6 @@
 """The catalog's Java adapter passes javac's checks, and is compiled once into a private cache."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -42,6 +43,18 @@ def test_the_command_writes_the_jar_without_the_drivers_agents(tmp_path, monkeyp
         assert "jjq/spark/Catalog.class" in written.namelist()
     failed = subprocess.run([COMMAND, "spark-jar", "missing/a.jar"], cwd=tmp_path, capture_output=True, text=True)
     assert (failed.returncode, len(failed.stderr.splitlines())) == (1, 1)
+
+
+def test_the_compiler_does_not_see_an_installed_adapter(tmp_path, monkeypatch):
+    (jars := tmp_path / "jars").mkdir()
+    for name, entry in {"any-name.jar": "jjq/spark/Catalog.class", "spark.jar": "org/Catalog.class"}.items():
+        with zipfile.ZipFile(jars / name, "w", zipfile.ZIP_DEFLATED) as archive:
+            archive.writestr(entry, b"")
+    monkeypatch.setenv("SPARK_HOME", str(tmp_path))
+    monkeypatch.setattr(subprocess, "run", lambda command, **_: subprocess.CompletedProcess(command, 0))
+    jar._compile_in_new_jvm([], tmp_path / "classes")
+    arguments = [json.loads(line) for line in (tmp_path / "arguments").read_text().splitlines()]
+    assert arguments[arguments.index("-classpath") + 1] == str(jars / "spark.jar")
 
 
 def test_a_jar_is_reused_only_if_it_is_intact_private_and_for_this_spark(tmp_path, monkeypatch):

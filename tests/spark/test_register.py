@@ -1,13 +1,18 @@
 """`register` outside the shared session: on a cluster, on Spark Connect and without a compiler."""
 
 import os
+import subprocess
 import sys
+import zipfile
+from pathlib import Path
 
+import pyspark
 import pytest
 
 import pyspark_jjq
 from jjq import JjqError
 from pyspark_jjq.adapter import jar
+from tests.support.brokers import COMMAND
 from tests.support.spark_programs import PROGRAMS, catalog_jar, rows, run, store, with_connect  # noqa: F401
 
 # ruff: noqa: F811
@@ -43,6 +48,50 @@ def test_a_jar_on_the_class_path_is_not_compiled_again(spark, store, tmp_path, m
     monkeypatch.delattr(jar, "_compile_in_driver")
     copy = jar.cached_jar(spark.version, spark.sparkContext._gateway)
     assert (copy.is_relative_to(tmp_path), copy.read_bytes()) == (True, installed.read_bytes())
+
+
+def test_register_warns_only_if_the_jar_in_use_is_from_another_version(spark, store, tmp_path, monkeypatch, caplog):
+    for _ in range(2):
+        pyspark_jjq.register_catalog(spark.newSession(), path=store.location)
+    assert caplog.records == []
+    installed = jar._jar_with("jjq/spark/Catalog.class", spark._jvm)
+    zipfile.ZipFile(newer := tmp_path / "newer.jar", "w").close()
+    monkeypatch.setattr(jar, "_digest", lambda _: "newer")
+    monkeypatch.setattr(jar, "cached_jar", lambda *_: newer)
+    pyspark_jjq.register_catalog(spark.newSession(), path=store.location)
+    assert [(record.levelname, record.args) for record in caplog.records] == [("WARNING", (installed,))]
+
+
+COUNTS_FLIGHTS = """
+import sys, pyspark.sql, pyspark_jjq
+spark = pyspark.sql.SparkSession.builder.master("local[1]").config("spark.ui.enabled", False).getOrCreate()
+pyspark_jjq.register_catalog(spark, path=sys.argv[1])
+assert spark.table("jjq.flights").count() == 2
+spark.stop()
+"""
+
+
+@pytest.mark.exhaustive
+def test_both_compilers_work_beside_an_outdated_jar_and_the_command_replaces_it(store, catalog_jar, tmp_path):
+    (jars := tmp_path / "home" / "jars").mkdir(parents=True)
+    for name in ("bin", "python"):
+        jars.with_name(name).symlink_to(Path(pyspark.__file__).with_name(name))
+    for library in Path(pyspark.__file__).with_name("jars").iterdir():
+        (jars / library.name).symlink_to(library)
+    with zipfile.ZipFile(catalog_jar) as current, zipfile.ZipFile(installed := jars / "old.jar", "w") as outdated:
+        for name in current.namelist():
+            if name.endswith(".class"):
+                outdated.writestr(name, current.read(name))
+    env = os.environ | {"SPARK_HOME": str(jars.parent), "XDG_CACHE_HOME": str(tmp_path), "SPARK_LOCAL_IP": "127.0.0.1"}
+
+    def log_of(*command):
+        done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr[-5000:]
+        return done.stderr
+
+    assert str(installed) in log_of(sys.executable, "-c", COUNTS_FLIGHTS, store.path)
+    log_of(COMMAND, "spark-jar", installed)
+    assert str(installed) not in log_of(sys.executable, "-c", COUNTS_FLIGHTS, store.path)
 
 
 def test_register_only_warns_if_the_adapter_cannot_be_compiled(spark, store, monkeypatch, caplog):

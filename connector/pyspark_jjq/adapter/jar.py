@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import zipfile
+from collections.abc import Iterable
 from importlib import resources
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from pyspark.find_spark_home import _find_spark_home
 # `register` imports this module before it starts the host, so it imports neither jjq nor `versions`, which load Arrow.
 SPARK = tuple(map(int, pyspark.__version__.split(".")[:2]))
 _VERSIONED = re.compile(rb"// since Spark (\d+)\.(\d+).*?// end", re.DOTALL)
+CATALOG_ENTRY = "jjq/spark/Catalog.class"  # the jar of every version has it
 # Calls of static interface methods need the class files of Java 8.
 _JANINO = (
     "-XX:TieredStopAtLevel=1",
@@ -51,9 +53,14 @@ def _digest(spark_version: str) -> str:
     return hashlib.sha256(repr((spark_version, sorted(sources().items()))).encode()).hexdigest()[:16]
 
 
+def _marker() -> str:
+    """The name of the empty entry that identifies a jar's sources and Spark version."""
+    return f"jjq/spark/{_digest(pyspark.__version__)}"
+
+
 def write_jar(target: Path, gateway: Any = None) -> None:
     """Compile the adapter in the JVM of a Py4J gateway, or else in a new one, and replace `target` atomically."""
-    marker = f"jjq/spark/{_digest(pyspark.__version__)}"
+    marker = _marker()
     with tempfile.TemporaryDirectory(prefix=".jjq-", dir=target.parent) as scratch:
         classes, jar = Path(scratch, "classes"), Path(scratch, "new.jar")
         if gateway and (installed := _jar_with(marker, gateway.jvm)):
@@ -85,14 +92,38 @@ def _jar_with(resource: str, jvm: Any) -> Path | None:
     return path if found and zipfile.is_zipfile(path := Path(unquote(found[1]))) else None
 
 
+def outdated_jar(jvm: Any) -> Path | None:
+    """Return the jar from which the driver loads the adapter, if it was written for another version of jjq or Spark."""
+    if (installed := _jar_with(CATALOG_ENTRY, jvm)) is None:
+        return None
+    with zipfile.ZipFile(installed) as archive:
+        return None if _marker() in archive.namelist() else installed
+
+
+def _class_path_without_adapter(paths: Iterable[Path]) -> str:
+    """Janino prefers a compiled class to its source, so it must not see an installed adapter."""
+    return os.pathsep.join(str(path) for path in paths if not _has_adapter(path))
+
+
+def _has_adapter(jar: Path) -> bool:
+    try:  # a jar's names are not compressed, and searching for one is faster than listing them all
+        return CATALOG_ENTRY.encode() in jar.read_bytes()
+    except OSError:  # a class path can name directories and missing files
+        return False
+
+
 def _compile_in_driver(files: list[str], classes: Path, gateway: Any) -> None:
     """This is faster than a new JVM, because the driver has opened Spark's jars, and needs Janino anyway."""
     janino, file = gateway.jvm.org.codehaus.janino, gateway.jvm.java.io.File
     compiler, given = janino.Compiler(), gateway.new_array(file, len(files))
     given[:] = [file(name) for name in files]
     # Read Spark's class files, because reflection fails on a class whose methods name a library that is not installed.
-    finders = gateway.jvm.org.codehaus.commons.compiler.util.resource.ResourceFinders
-    spark = finders.fromClassLoader(compiler.getClass().getClassLoader())
+    finders, loader = gateway.jvm.org.codehaus.commons.compiler.util.resource, compiler.getClass().getClassLoader()
+    if loader.getResource(CATALOG_ENTRY):
+        paths = gateway.jvm.java.lang.System.getProperty("java.class.path").split(os.pathsep)
+        spark = finders.PathResourceFinder(_class_path_without_adapter(map(Path, paths)))
+    else:
+        spark = finders.ResourceFinders.fromClassLoader(loader)
     java = janino.ClassLoaderIClassLoader(gateway.jvm.java.lang.ClassLoader.getPlatformClassLoader())
     compiler.setIClassLoader(janino.ResourceFinderIClassLoader(spark, java))
     compiler.setTargetVersion(8)
@@ -109,7 +140,7 @@ def _compile_in_driver(files: list[str], classes: Path, gateway: Any) -> None:
 def _compile_in_new_jvm(files: list[str], classes: Path) -> None:
     """Use the Java and Spark that pyspark would start."""
     java = os.path.join(home, "bin", "java") if (home := os.environ.get("JAVA_HOME")) else "java"
-    class_path = os.pathsep.join(map(str, sorted(Path(_find_spark_home(), "jars").glob("*.jar"))))
+    class_path = _class_path_without_adapter(sorted(Path(_find_spark_home(), "jars").glob("*.jar")))
     arguments = ["-cp", class_path, *_JANINO, "-classpath", class_path, "-d", str(classes), *files]
     listed = classes.with_name("arguments")  # a class path can be too long for a command line
     listed.write_bytes(os.fsencode("\n".join(json.dumps(each, ensure_ascii=False) for each in arguments)))

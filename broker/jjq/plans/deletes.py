@@ -40,7 +40,7 @@ def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, kept: Sequenc
     try:
         table = _matching_keys(topic, point, where)
     except DataLoss as error:
-        if last_emptied(topic.pinned().row) == point.emptied_at:
+        if last_emptied(topic._log.row()) == point.emptied_at:
             raise
         raise Precondition.NOT_EMPTIED.failed(topic.name) from error
     wanted = pa.chunked_array(kept, pa.binary()).cast(pa.large_binary()).combine_chunks()

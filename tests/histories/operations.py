@@ -359,6 +359,9 @@ def redact(w: Writer) -> None:
         elif rows := sorted(map(row_of, table_of(w.topic(), where=w.where(w.days[0])))):
             call.redacted = frozenset(rows)
             w.store.redact(TOPIC, f"n IN ({', '.join(str(row.n) for row in rows)})", columns=["note"])
+    call.is_uncertain |= (
+        call.error == "topic_deleted"
+    )  # it may have erased values and drafts before a correction ended it
 
 
 @operation(OWNER, 0.5)
@@ -418,13 +421,13 @@ def back_up(w: Writer) -> None:
         recovery.backup(w.site.location, target)
         with jjq.open(target, read_only=True) as store:
             collect(call, table_of(store.topic(TOPIC)))
-        w.backed_up = frozenset(call.rows)
+        w.backed_up, w.backup_began = frozenset(call.rows), call.began
 
 
 @operation(OFFLINE, needs=lambda site: site.is_directory)
 def roll_back(w: Writer) -> None:
     if w.backed_up is not None:
-        with w.write(Kind.ROLL_BACK, Effect(w.backed_up, clears=True), restores=True):
+        with w.write(Kind.ROLL_BACK, Effect(w.backed_up, clears=True), restores=True, since=w.backup_began):
             path = str(w.site.folder / f"restored-{w.next_number()}")
             recovery.restore_backup(f"{w.site.location}-backup", path)
             w.site.location, w.backed_up = path, None

@@ -100,14 +100,33 @@ class _Judge:
         kinds = {write.kind for write in writes}
         marks = {self.is_marked, self.is_marked or self.keeps_offsets_from <= read.ended}
         words = set().union(*(allowed(read.guarantee, kind, is_marked) for kind in kinds for is_marked in marks))
-        if "wrong" in allowed(read.guarantee, Kind.RECREATE, True) and read.view is View.RECORDS:
-            for restore in (write for write in writes if write.restores and write.kind is Kind.REPLACE):
-                if self.adds_partition(restore.since, restore.ended):  # which the restore may have removed
-                    words.add("wrong" if self.adds_partition(restore.began, read.ended) else "error")
+        words.update(self.combined_words(read, writes))
         return words | {"error", "repeats"} if "wrong" in words else words
 
-    def adds_partition(self, began: float, ended: float) -> bool:
-        return any(write.name == "add_partition" for write in self.between(began, ended))
+    def combined_words(self, read: Read, writes: list[Write]) -> Iterator[str]:
+        """The combinations of operations that the page lists below its table."""
+        kinds, if_recreated = {write.kind for write in writes}, allowed(read.guarantee, Kind.RECREATE, True)
+        for undo in (write for write in writes if write.restores):
+            if undo.kind is Kind.ROLL_BACK and self.has_run("recreate", undo.since, undo.ended):
+                yield from if_recreated
+            if (
+                "wrong" in if_recreated
+                and read.view is View.RECORDS
+                and self.has_run("add_partition", undo.since, undo.ended)
+            ):
+                yield "wrong" if self.has_run("add_partition", undo.began, read.ended) else "error"
+        if read.guarantee == "HTTP cursor" and kinds >= {Kind.CORRECT, Kind.RENAME}:
+            yield "error"
+        if read.guarantee == "Kafka, with a group":
+            own = (other for other in self.reads if (other.client, other.run) == (read.client, read.run))
+            recent = [*[other for other in own if other.began < read.began and not other.error][-2:], read]
+            if any(self.has_run("recreate", other.began, other.ended) for other in recent[-2:]):
+                yield "wrong"
+            if Kind.CORRECT in kinds and self.has_run("add_partition", recent[0].began, read.ended):
+                yield "repeats"
+
+    def has_run(self, operation: str, began: float, ended: float) -> bool:
+        return any(write.name == operation for write in self.between(began, ended))
 
     def kept_until(self, row: Row, origin: Write) -> float:
         """The first moment at which a record may be gone. A later record with its key does not remove it."""
@@ -207,6 +226,8 @@ class _Judge:
     # Rule 4
 
     def explains_read(self, read: Read, passed: list[Write]) -> bool:
+        if read.error == "schema_mismatch" and read.guarantee.startswith("Spark stream"):
+            return any(undo.restores and self.has_run("add_column", undo.since, undo.ended) for undo in passed)
         if read.error not in NO_POSITION | NO_CONSUMER:
             return False
         during = {write.kind for write in self.between(read.began, read.ended)}
@@ -243,7 +264,7 @@ class _Judge:
                 any(other.kind in NEW_NAME for other in passed)
                 or (write.kind in SWAPS and during & {Kind.ERASE, Kind.REDACT})
                 or during >= {Kind.CORRECT, Kind.ERASE}
-                or (write.kind is Kind.EMPTY and Kind.CORRECT in during)
+                or (write.kind in {Kind.EMPTY, Kind.REDACT} and Kind.CORRECT in during)
             )
         return write.error in {"schema_mismatch", "staged_file_missing"} and Kind.REPLACE in during
 

@@ -402,15 +402,17 @@ class Catalog:
         return [SubscriberRow(*row) for row in self.driver.rows("subscribers")]
 
     @transaction
-    def add_subscriber(self, row: SubscriberRow, cursors: Mapping[int, tuple[int, int]]) -> bool:
-        """Returns False if the name is taken.
+    def add_subscriber(
+        self, row: SubscriberRow, cursors: Mapping[int, tuple[int, int]], topic: str | None = None
+    ) -> bool:
+        """Returns False if the name is taken. Raises TopicDeleted if its topic no longer has the name `topic`.
 
         `cursors` holds (next offset, lineage) by partition. Partitions missing from it start at offset 0.
         """
         with self.driver.write(durable=True) as tx:
             if tx.row("subscriber", name=row.name):
                 return False
-            check_current(tx, row.topic_id, None, self.name_of)
+            check_current(tx, row.topic_id, topic, self.name_of)
             tx.run("add_subscriber", **dataclasses.asdict(row))
             tx.run_many("set_cursor", _cursor_values(row.id, cursors))
             tx.run("fill_cursors", topic_id=row.topic_id)

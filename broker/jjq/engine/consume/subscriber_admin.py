@@ -25,7 +25,7 @@ def create(
     chosen = f"sub-{uuid.uuid4().hex[:16]}" if name is None else name
     row = SubscriberRow(uuid.uuid4().hex, chosen, topic.id, policy, context.now_us(), topic.name)
     known = context.catalog.subscriber(chosen)
-    if known is None and context.catalog.add_subscriber(row, resolve_positions(topic, start, policy)):
+    if known is None and context.catalog.add_subscriber(row, resolve_positions(topic, start, policy), topic.name):
         return EngineSubscriber(context, topic, row)
     known = known or context.catalog.subscriber(chosen)
     if known is not None and known.topic == topic.name and known.topic_id != topic.id:

@@ -1,0 +1,146 @@
+"""Combinations and overlaps of operations that random histories reach only rarely."""
+
+import contextlib
+
+import pytest
+
+import jjq
+from jjq.catalog.base import Catalog
+from jjq.engine.redaction.run import Redaction
+from jjq.engine.swaps.continuation import Handover
+from tests.histories.clients import KEYED, RAW, TOPIC, TYPED
+from tests.histories.operations import OPERATIONS, Writer
+from tests.histories.readers import READERS
+from tests.histories.rules import findings
+from tests.histories.running import connected, history_of, run_script, serving
+
+pytestmark = pytest.mark.slow
+DAYS = "0 push_atomically 1 push_many 0"
+CONSUMERS = ["Subscriber", "Channel", "Pipe", "KafkaGroup"]
+
+
+def check(history):
+    assert [str(finding) for finding in findings(history) if not finding.is_excused] == []
+
+
+def run(writer, names):
+    """Takes no lock, so it can run inside another operation."""
+    for name in names.split():
+        writer.running = name
+        OPERATIONS[name].run(writer)
+
+
+def before_next(monkeypatch, owner, name, action):
+    real = getattr(owner, name)
+
+    def late(*arguments, **options):
+        monkeypatch.setattr(owner, name, real)
+        action()
+        return real(*arguments, **options)
+
+    monkeypatch.setattr(owner, name, late)
+
+
+@contextlib.contextmanager
+def two_writers(site, *readers):
+    owner, other = Writer(0, 0), Writer(1, 0)
+    owner.days, other.days, clients = [0], [2], [owner, other, *readers]
+    with serving(site, readers), connected(site, clients):
+        owner.create_topic()
+        run(owner, "push_atomically")
+        run(other, "push_atomically")
+        yield owner, other
+    check(history_of(site, clients))
+
+
+@pytest.mark.parametrize(
+    ("reader", "steps"),
+    [
+        ("HttpCursor", "read delete_day rename_and_back read"),
+        ("SparkSkippingStream", "bookmark delete_day add_column read restore push read"),
+        ("DeltaExport", f"back_up recreate {DAYS} read roll_back read"),
+    ],
+)
+def test_a_listed_combination_keeps_the_rules(sites, reader, steps):
+    site = sites("directory", shape=TYPED, partitions=2, is_marked=True)
+    check(run_script(site, [READERS[reader](0, False)], f"{DAYS} {steps}"))
+
+
+def test_a_correction_during_a_redaction_keeps_the_rules(sites, monkeypatch):
+    with two_writers(sites("directory", shape=RAW, partitions=2)) as (owner, other):
+        before_next(monkeypatch, Redaction, "_mark", lambda: run(other, "delete_day"))
+        run(owner, "redact")
+
+
+def test_a_new_subscriber_does_not_follow_a_rename(sites, monkeypatch):
+    with sites("directory", shape=RAW, partitions=1).open() as store:
+        store.create_topic(TOPIC)
+        before_next(monkeypatch, Catalog, "add_subscriber", lambda: store.rename_topic(TOPIC, "away"))
+        with pytest.raises(jjq.TopicDeleted):
+            store.create_subscriber(TOPIC, "s").close()
+        assert store.subscribers() == []
+
+
+def after_next_fetch(reader, action):
+    def fetch():
+        del reader.fetch
+        yield from reader.fetch()
+        action()
+
+    reader.fetch = fetch
+
+
+def test_a_commit_after_a_recreation_keeps_the_rules(sites):
+    reader = READERS["KafkaGroup"](0, False)
+    with two_writers(sites("directory", shape=TYPED, partitions=1), reader) as (owner, _):
+        after_next_fetch(reader, lambda: run(owner, "recreate"))
+        reader.step()
+        run(owner, "push_atomically " * 3)
+        reader.close_handle()
+        reader.step()
+
+
+@pytest.mark.parametrize("step", ["__init__", "prepare"])
+@pytest.mark.parametrize("racer", ["erase_replaced", "add_partition", "redact", "empty", "load_day load_day"])
+@pytest.mark.sampled(2)
+def test_an_operation_during_a_load_keeps_the_rules(sites, monkeypatch, racer, step):
+    reader = READERS["Table"](0)
+    with two_writers(sites("directory", shape=TYPED, partitions=2), reader) as (owner, other):
+        before_next(monkeypatch, Handover, step, lambda: run(owner, racer))
+        run(other, "load_day")
+        reader.step()
+
+
+@pytest.mark.parametrize(("shape", "is_marked"), [(TYPED, False), (TYPED, True), (KEYED, True)])
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "bookmark read load_day rename_and_back push read restore",
+        "bookmark swap add_column push read restore",
+        f"back_up recreate {DAYS} read roll_back",
+        f"back_up swap {DAYS} read roll_back",
+        "read revert rename_and_back repair",
+    ],
+)
+@pytest.mark.sampled(2)
+def test_readers_keep_the_rules_through_several_changes(sites, shape, is_marked, steps):
+    site = sites("directory", shape=shape, partitions=2, is_marked=is_marked)
+    kinds = [kind for name, kind in READERS.items() if shape in kind.shapes and name not in CONSUMERS]
+    readers = [kind(0, False) for kind in kinds if is_marked or not kind.keeps_offsets]
+    check(run_script(site, readers, f"{DAYS} {steps} {DAYS} {DAYS} read read read"))
+
+
+@pytest.mark.parametrize("reader", CONSUMERS)
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "delete_day repair",
+        "back_up load_day read roll_back",
+        f"back_up recreate {DAYS} read read read roll_back",
+        "delete_day add_partition migrate",
+    ],
+)
+@pytest.mark.sampled(2)
+def test_consumers_keep_the_rules_through_a_recovery(sites, reader, steps):
+    site = sites("directory", shape=RAW, partitions=2)
+    check(run_script(site, [READERS[reader](0, False)], f"{DAYS} read {steps} {DAYS} read read read delete_day read"))

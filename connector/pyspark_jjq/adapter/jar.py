@@ -93,7 +93,7 @@ def _jar_with(resource: str, jvm: Any) -> Path | None:
 
 
 def outdated_jar(jvm: Any) -> Path | None:
-    """Return the jar from which the driver loads the adapter, if it was written for another version of jjq or Spark."""
+    """Return the driver's adapter jar if it was built for another version of jjq or Spark, and otherwise None."""
     if (installed := _jar_with(CATALOG_ENTRY, jvm)) is None:
         return None
     with zipfile.ZipFile(installed) as archive:

@@ -190,7 +190,7 @@ class _Fetch:
             found = topic.row.swap.continuation
             if not found or cursor.partition >= len(found.starts):
                 return
-            # A marked table never uses an offset again, even if a replacement or rename has begun a new series.
+            # Records of a marked topic only move to higher offsets, so the client can continue without skipping any.
             is_same_table = bool(found.lowest) and served.row.origin == topic.row.origin
             if not is_same_table and cursor.offset > found.starts[cursor.partition]:
                 return

@@ -157,6 +157,22 @@ def test_a_rebuilt_catalog_has_the_base(path, cold, lost):
         assert assert_intact(store).unknown == []
 
 
+def test_a_catalog_rebuilt_from_an_outdated_start_has_the_latest_base(path):
+    base = base_file(path)
+    outdated = {
+        file: file.read_bytes() for file in [*base.parent.glob(f"{base.stem}.*"), *path.glob("topics/*/topic.json")]
+    }
+    with open_store(path) as store:
+        store.topic("t").delete("k0")
+        pass_history(store)
+    for file, content in outdated.items():
+        file.write_bytes(content)
+    for file in path.glob("catalog*.db*"):
+        file.unlink()
+    report = recovery.repair(path)
+    assert (report.lost, report.gone, table(path)) == ([], [], ROWS[1:])
+
+
 @pytest.mark.parametrize("copy", ["store", "cold"])
 def test_repair_keeps_the_intact_copy(path, cold, tmp_path, copy):
     spoil(base_file(tmp_path / copy))

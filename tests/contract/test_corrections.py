@@ -341,8 +341,9 @@ def test_broker_timestamps_of_new_rows_are_checked(store, caplog):
         return [record.levelname for record in caplog.records]
 
     create(store)
-    with pytest.raises(jjq.InvalidArgument):
-        overwrite(1)
+    for hours in [(1,), (-1, 1), (1, -1)]:
+        with pytest.raises(jjq.InvalidArgument):
+            overwrite(*hours)
     assert [overwrite(-2, -1), overwrite(-1, -2), overwrite(-3, where="id = 1")] == [[], ["WARNING"], []]
     assert store.delete_rows("t", f"_timestamp < '{(moment() - timedelta(hours=2.5)).isoformat()}'") == 1
     assert names(store) == {2: "Bob"}

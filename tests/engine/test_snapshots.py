@@ -103,6 +103,14 @@ def test_keys_with_equal_hashes_are_told_apart(store, monkeypatch):
     assert [topic.get(str(n)) for n in range(31)] == [*({"id": str(n), "n": n} for n in range(30)), None]
 
 
+def test_a_snapshot_waits_for_the_minimum_tail_and_for_half_of_the_table(store):
+    topic, built = create(store, partitions=1), []
+    for step, rows in enumerate([1, 19, 9, 1]):
+        topic.push_many([{"id": f"{step} {n}"} for n in range(rows)])
+        built.append(store.maintain().snapshots)
+    assert built == [0, 1, 0, 1]
+
+
 @pytest.mark.slow
 def test_rebuilds_follow_the_size_of_the_table(store):
     topic, written = create(store, partitions=1), 0

@@ -30,6 +30,14 @@ def test_broker_is_set_before_or_after_the_command_or_in_the_environment(cli: Cl
     assert "no store" in cli.error("topic", "list")
 
 
+@pytest.mark.core
+def test_a_command_without_a_timeout_reads_through_a_broker(cli: Cli) -> None:
+    with cli.open() as store:
+        store.create_topic("t").push(b"first")
+        store.create_subscriber("t", "s")
+    assert cli.text("pop", "s", "--timeout", "none") == "first\n"
+
+
 def test_options_override_the_environment_and_conflicts_fail(cli: Cli) -> None:
     cli.run("topic", "create", "in-broker")
     other = cli.directory / "other"

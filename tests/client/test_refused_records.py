@@ -16,7 +16,7 @@ def store(tmp_path_factory):
         yield store
 
 
-@pytest.mark.parametrize("count", [4, 600])
+@pytest.mark.parametrize("count", [pytest.param(4, marks=pytest.mark.core), 600])
 @pytest.mark.parametrize("schema", [None, {"a": str, "b": str}])
 def test_only_the_refused_records_of_a_producer_fail(store, count, schema):
     topic = store.create_topic(f"t{count}-{bool(schema)}", partitions=2, schema=schema)

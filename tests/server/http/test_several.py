@@ -195,6 +195,7 @@ def test_pages_are_shared_among_topics_and_cover_all_records(front: RunningServe
     assert {name: sum(each["topic"] == name for each in first["records"]) for name in "abc"} == dict.fromkeys("abc", 10)
     seen, start, single = [], "earliest", []
     while records := (found := page(front, "a,[bc]", start=start, max=7))["records"]:
+        assert len(records) == min(7, 220 - len(seen))
         seen += [(each["topic"], each["offset"]) for each in records]
         start = found["next"]
     assert sorted(seen) == sorted((name, i) for name, count in (("a", 200), ("b", 10), ("c", 10)) for i in range(count))

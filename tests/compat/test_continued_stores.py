@@ -61,6 +61,7 @@ def test_versions_from_before_the_corrections_can_be_read(store):
 
 
 @pytest.mark.spark
+@pytest.mark.usefixtures("tuned_spark")
 @pytest.mark.sampled(1)
 def test_stream_passes_the_corrections_of_both_versions(store, location, tmp_path):
     store.delete_subscriber("reader")

@@ -45,6 +45,7 @@ def test_only_the_marked_topic_keeps_its_offsets(store):
 
 
 @pytest.mark.spark
+@pytest.mark.usefixtures("tuned_spark")
 @pytest.mark.sampled(1)
 def test_stream_of_commits_resumes_at_the_next_version(release, tmp_path):
     directory = release.unpack("commits_checkpoint", tmp_path / "fixture")

@@ -58,6 +58,7 @@ def test_released_job_keeps_its_attempt_and_rejected_job_can_be_revived(store):
 
 
 @pytest.mark.spark
+@pytest.mark.usefixtures("tuned_spark")
 @pytest.mark.sampled(1)
 def test_update_mode_stream_continues_with_its_state(store, location, tmp_path):
     store.topic("words").push_many([{"word": "a"}, {"word": "c"}])

@@ -94,6 +94,7 @@ def numbers(directory: Path, topic: str) -> list[int]:
 
 
 @pytest.mark.spark
+@pytest.mark.usefixtures("tuned_spark")
 def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> None:
     jobs = {}  # One Spark session serves all releases.
     for state in by_tier(default=["crashed"], full=["crashed", "stopped"]):
@@ -124,6 +125,7 @@ def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> 
 
 
 @pytest.mark.spark
+@pytest.mark.usefixtures("tuned_spark")
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("release", since(V0_6), ids=str)
 def test_ordered_replay_and_feed_resume_from_released_checkpoints(tmp_path: Path, release: Release) -> None:

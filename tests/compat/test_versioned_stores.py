@@ -54,6 +54,7 @@ def test_member_of_a_consumer_group_continues(location):
 
 
 @pytest.mark.spark
+@pytest.mark.usefixtures("tuned_spark")
 @pytest.mark.sampled(1)
 def test_view_default_and_stream_continue(location, tmp_path):
     viewed = run_python("-m", "tests.compat.versioned_fixture", "continue", location, tmp_path / "fixture")

@@ -13,12 +13,12 @@ import pytest
 
 import jjq
 from spark_jobs import demo, nyc2013
-from tests.spark.conftest import JVM
 from tests.support import programs, services
 from tests.support.cluster import wait_until
 from tests.support.hosts import HOME, ROOT, WORK, network, require_namespaces
 from tests.support.kafka_tools import downloaded
 from tests.support.service_fixtures import required
+from tests.support.spark_tuning import JVM
 
 BROKERS, WORKERS = ("broker1", "broker2"), ("worker1", "worker2")
 STORE, PASSWORD = "postgresql://app@servers/events", "dummy-password"

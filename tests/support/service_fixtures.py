@@ -45,7 +45,7 @@ def azurite() -> Iterator[services.Azurite]:
 
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[services.Postgres]:
-    with required(services.Postgres) as server:
+    with required(services.Postgres, max_wal_size="256MB") as server:  # its files may be in memory
         yield server
 
 

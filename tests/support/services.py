@@ -25,6 +25,7 @@ import pyarrow.fs
 from tests.support import programs
 from tests.support.ports import HOST, free_port
 
+MEMORY = Path("/dev/shm")
 REGION = "us-east-1"
 ACCESS_KEY = "dummy-access-key"
 SECRET_KEY = "dummy-secret-key"
@@ -68,8 +69,9 @@ class Server:
         self.process: subprocess.Popen | None = None
         self._user: dict[str, Any] = {}
         drop_root = self.refuses_root and os.geteuid() == 0
-        # The unprivileged user may be unable to enter the usual temporary directory.
-        self.directory = Path(tempfile.mkdtemp(prefix=f"jjq-{self.program}-", dir="/tmp" if drop_root else None))
+        # The unprivileged user may be unable to enter the usual temporary directory. Tests keep theirs in memory.
+        public = MEMORY if Path(tempfile.gettempdir()).is_relative_to(MEMORY) else "/tmp"
+        self.directory = Path(tempfile.mkdtemp(prefix=f"jjq-{self.program}-", dir=public if drop_root else None))
         if drop_root:
             nobody = pwd.getpwnam("nobody")
             self._user = {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
@@ -257,7 +259,7 @@ class Database:
         return self.server.sql(*statements, database=self.name)
 
     def drop(self) -> None:
-        self.server.sql(f"DROP DATABASE IF EXISTS {self.name} WITH (FORCE)")
+        self.server.execute(f"DROP DATABASE IF EXISTS {self.name} WITH (FORCE)")
 
 
 class Postgres(Server):
@@ -284,6 +286,13 @@ class Postgres(Server):
     def sql(self, *statements: str, database: str = "postgres") -> str:
         return self.tool("psql", "-XAtq", "-vON_ERROR_STOP=1", "-d", database, *(f"-c{each}" for each in statements))
 
+    def execute(self, statement: str) -> None:
+        """Run a statement that has no result. This is quicker than `sql`, which forks a large test process."""
+        import psycopg
+
+        with psycopg.connect(f"postgresql://postgres@{HOST}:{self.port}/postgres", autocommit=True) as connection:
+            connection.execute(statement)
+
     def environment(self) -> dict[str, str]:
         return {"PGHOST": HOST, "PGPORT": str(self.port), "PGUSER": "postgres", "PGDATA": "data"}
 
@@ -307,7 +316,7 @@ class Postgres(Server):
 
     def new_database(self) -> Database:
         name = f"jjq_{uuid.uuid4().hex[:12]}"
-        self.sql(f"CREATE DATABASE {name} OWNER jjq")
+        self.execute(f"CREATE DATABASE {name} OWNER jjq")
         return Database(self, name, self.port)
 
 

@@ -26,7 +26,15 @@ from tests.support.ports import free_port
 from tests.support.services import DUMMY_CREDENTIALS
 
 COMMAND = Path(sys.executable).with_name("jjq")
-INHERITED_VARIABLES = ("PATH", "PYTHONPATH", "HOME", "LANG", "TMPDIR", "COVERAGE_PROCESS_CONFIG")
+INHERITED_VARIABLES = (
+    "PATH",
+    "PYTHONPATH",
+    "HOME",
+    "LANG",
+    "TMPDIR",
+    "COVERAGE_PROCESS_CONFIG",
+    "OPENBLAS_NUM_THREADS",
+)
 PRELOADED = ("jjq.server.run", *(protocol.server.partition(":")[0] for protocol in PROTOCOLS))
 
 _forked_environment: dict[str, str] = {}  # brokers with exactly these variables are forked

@@ -96,7 +96,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def environment() -> dict[str, str]:
-    kept = ("PATH", "PYTHONPATH", "HOME", "LANG", "COVERAGE_PROCESS_CONFIG")
+    kept = ("PATH", "PYTHONPATH", "HOME", "LANG", "COVERAGE_PROCESS_CONFIG", "OPENBLAS_NUM_THREADS")
     return (
         {name: os.environ[name] for name in kept if name in os.environ}
         | {"PYTHONWARNINGS": "error"}

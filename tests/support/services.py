@@ -69,7 +69,8 @@ class Server:
         self.process: subprocess.Popen | None = None
         self._user: dict[str, Any] = {}
         drop_root = self.refuses_root and os.geteuid() == 0
-        # The unprivileged user may be unable to enter the usual temporary directory. Tests keep theirs in memory.
+        # The unprivileged user may be unable to enter the usual temporary directory. Use a public one instead,
+        # which is in memory if the usual one is.
         public = MEMORY if Path(tempfile.gettempdir()).is_relative_to(MEMORY) else "/tmp"
         self.directory = Path(tempfile.mkdtemp(prefix=f"jjq-{self.program}-", dir=public if drop_root else None))
         if drop_root:

@@ -90,7 +90,8 @@ V0_8 = Release((0, 8, 0), "b1a710ed")
 V0_9 = Release((0, 9, 0), "05560c1c")
 V0_10 = Release((0, 10, 0), "01234d8d")
 V0_11 = Release((0, 11, 0), "1d8715db")
-RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11)
+V0_12 = Release((0, 12, 0), "96661397")
+RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11, V0_12)
 LATEST = RELEASES[-1]
 
 
@@ -100,6 +101,12 @@ def since(first: Release) -> list[Release]:
 
 def before(first: Release) -> list[Release]:
     return [each for each in RELEASES if each < first]
+
+
+def rotating_release(seed: int) -> Release:
+    """The release that CI runs beside the first and the latest."""
+    between = RELEASES[1:-1]
+    return between[seed % len(between)]
 
 
 def release_named(version: str) -> Release:

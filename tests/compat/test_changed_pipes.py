@@ -20,6 +20,7 @@ with jjq.connect(sys.argv[1]) as store:
 """
 
 
+@pytest.mark.rotated(V0_4)
 def test_released_table_keeps_its_types_until_it_is_rebuilt(tmp_path):
     path, later = tmp_path / "store", '{"x": 0.5, "l": [1], "o": {"n": 2}}'
     V0_4.python("-c", RUN, path)
@@ -40,6 +41,7 @@ def test_released_table_keeps_its_types_until_it_is_rebuilt(tmp_path):
 
 
 @pytest.mark.parametrize("release", [V0_4, V0_5], ids=str)
+@pytest.mark.rotated
 def test_release_leaves_debezium_pipes_alone(tmp_path, release):
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         table = table_of(store)

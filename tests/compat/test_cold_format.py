@@ -42,6 +42,7 @@ def test_reader_of_a_released_store_follows_its_first_eviction(tmp_path: Path) -
 
 
 @pytest.mark.slow
+@pytest.mark.rotated(V0_1)
 def test_release_uses_a_store_until_it_has_a_cold_store_and_then_needs_a_broker(tmp_path: Path) -> None:
     path = tmp_path / "store"
     program = """import jjq, sys

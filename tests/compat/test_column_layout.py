@@ -37,6 +37,7 @@ def rows(store):
 
 
 @pytest.mark.parametrize(("release", "evicted"), [(V0_1, False), (V0_6, False), (V0_6, True)], ids=str)
+@pytest.mark.rotated
 def test_release_reads_and_verifies_new_files(store, rows, tmp_path, release, evicted):
     with pa.ipc.new_file(tmp_path / "rows", rows.schema) as file:
         file.write_table(rows)
@@ -48,6 +49,7 @@ def test_release_reads_and_verifies_new_files(store, rows, tmp_path, release, ev
     assert store.topic("t").read(where="context.n = 7").read_all() == rows.take([7, 7])
 
 
+@pytest.mark.rotated(V0_6)
 def test_nested_filter_finds_its_rows_through_a_broker_without_nested_statistics(store, rows):
     with broker(store.location, release=V0_6) as urls:
         source = DefaultSource({"broker": urls["flight"], "topic": "t", "where": "context.n = 7"})

@@ -38,6 +38,7 @@ store.close()
 
 
 @pytest.mark.parametrize("kind", ["directory", "shared", "broker"])
+@pytest.mark.rotated(V0_9)
 def test_the_release_resumes_at_its_positions_after_reopening(tmp_path, request, kind):
     location = request.getfixturevalue("shared").url if kind == "shared" else tmp_path / "store"
     with jjq.open(location, maintenance=False) as store, contextlib.ExitStack() as stack:
@@ -63,6 +64,7 @@ def test_the_release_resumes_at_its_positions_after_reopening(tmp_path, request,
         assert_intact(store)
 
 
+@pytest.mark.rotated(V0_9)
 def test_a_broker_of_the_release_replaces_the_topic(tmp_path):
     with broker(tmp_path, release=V0_9) as ready, jjq.connect(ready["flight"]) as store:
         (topic := store.create_topic("t")).push_many([b"a", b"b"])
@@ -72,6 +74,7 @@ def test_a_broker_of_the_release_replaces_the_topic(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["directory", "shared"])
+@pytest.mark.rotated(V0_9)
 def test_the_release_leaves_earlier_dead_letters_to_be_revived(tmp_path, request, kind):
     location = request.getfixturevalue("shared").url if kind == "shared" else tmp_path / "store"
     program = "import jjq, sys\nwith jjq.open(sys.argv[1]) as store: assert store.channel('t', 'c').revive() == 0"

@@ -8,6 +8,7 @@ from tests.compat.harness import V0_10, broker
 pytestmark = pytest.mark.exhaustive
 
 
+@pytest.mark.rotated(V0_10)
 def test_versions_that_the_older_release_drops_stay_in_the_feed(tmp_path):
     with jjq.open(tmp_path / "store") as store:
         topic = store.create_topic("t", schema={"id": int}, key="id", sync="none")
@@ -23,6 +24,7 @@ def test_versions_that_the_older_release_drops_stay_in_the_feed(tmp_path):
         assert feed["_commit_version"].to_pylist() == feed["id"].to_pylist() == list(range(1, 1102))
 
 
+@pytest.mark.rotated(V0_10)
 def test_older_broker_gives_a_feed_but_no_commits(tmp_path):
     with broker(tmp_path / "store", release=V0_10) as ready, jjq.connect(ready["flight"]) as store:
         topic = store.create_topic("t", schema={"id": int}, key="id")

@@ -60,8 +60,8 @@ def test_plain_flight_client(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.rotated
 def test_spark_options_and_checkpoint_offsets(tmp_path: Path, release: Release) -> None:
     if shutil.which("openssl") is None:
         stop = pytest.fail if os.environ.get("CI") == "true" else pytest.skip

@@ -10,6 +10,7 @@ from tests.support.continued_topics import create, numbers, rows, stored
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.rotated(V0_10)
 def test_both_releases_correct_one_series_in_turn(tmp_path):
     program = "import jjq, sys; store = jjq.open(sys.argv[1], maintenance=False); store.delete_rows('t', sys.argv[2])"
     with jjq.open(tmp_path, maintenance=False) as store:
@@ -23,6 +24,7 @@ def test_both_releases_correct_one_series_in_turn(tmp_path):
         assert store.verify().ok
 
 
+@pytest.mark.rotated(V0_10)
 def test_an_older_broker_is_not_asked_for_a_mark(tmp_path):
     with broker(tmp_path / "store", release=V0_10) as urls, jjq.connect(urls["flight"]) as store:
         create(store).keep_offsets()
@@ -48,6 +50,7 @@ with jjq.connect(sys.argv[1]) as store:
 """
 
 
+@pytest.mark.rotated(V0_10)
 def test_an_older_client_that_loses_leaves_no_draft(tmp_path):
     with serving(tmp_path / "store") as served, jjq.connect(served.flight) as store:
         create(store)

@@ -19,6 +19,7 @@ with jjq.open(sys.argv[1], maintenance=False) as store:
 
 
 @pytest.mark.parametrize("kind", ["directory", "evicted", "shared"])
+@pytest.mark.rotated(V0_8)
 def test_the_release_maintains_a_store_with_kept_segments(tmp_path, kind, request):
     location = request.getfixturevalue("shared").url if kind == "shared" else tmp_path
     with jjq.open(location, maintenance=False) as store:
@@ -30,6 +31,7 @@ def test_the_release_maintains_a_store_with_kept_segments(tmp_path, kind, reques
     assert_intact(location)
 
 
+@pytest.mark.rotated(V0_8)
 def test_a_correction_through_a_broker_of_the_release_copies_everything(tmp_path):
     with broker(tmp_path, release=V0_8) as ready, jjq.connect(ready["flight"]) as store:
         load(store, 3)

@@ -75,6 +75,7 @@ def assert_refused(release, location):
 
 
 @pytest.mark.parametrize("release", before(V0_3), ids=str)
+@pytest.mark.rotated
 def test_release_refuses_a_keyed_topic_in_a_directory(tmp_path, release):
     create(tmp_path)
     assert_refused(release, tmp_path)
@@ -110,6 +111,7 @@ def test_release_and_its_broker_refuse_a_keyed_topic_in_a_shared_store(shared):
 
 
 @pytest.mark.parametrize("release", before(V0_3), ids=str)
+@pytest.mark.rotated
 def test_released_client_writes_correctly_or_not_at_all(tmp_path, release):
     create(tmp_path)
     with broker(tmp_path, "--no-http") as addresses:

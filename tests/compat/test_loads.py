@@ -11,6 +11,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("release", [V0_6, None], ids=str)
+@pytest.mark.rotated
 def test_a_new_day_copies_the_topic_only_if_the_broker_cannot_append_it(tmp_path, release):
     with broker(tmp_path / "store", release=release) as urls, jjq.connect(urls["flight"]) as store:
         (old := store.create_topic("t", schema={"day": int})).push({"day": 1})
@@ -19,6 +20,7 @@ def test_a_new_day_copies_the_topic_only_if_the_broker_cannot_append_it(tmp_path
         assert (new.id == old.id) == (release is None)
 
 
+@pytest.mark.rotated(V0_6)
 def test_an_older_broker_refuses_a_dynamic_overwrite_and_keeps_the_rows(tmp_path):
     with broker(tmp_path / "store", release=V0_6) as urls, jjq.connect(urls["flight"]) as store:
         (topic := store.create_topic("t", schema={"day": int})).push({"day": 1})

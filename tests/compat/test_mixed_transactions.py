@@ -18,6 +18,7 @@ print(json.dumps(Transaction.from_row(row, 0).begun((1, 0), [("t", 0)], 0).to_ro
 
 
 @pytest.mark.slow
+@pytest.mark.rotated(harness.V0_10)
 def test_older_broker_reads_and_keeps_the_rights_to_an_id():
     value = Transaction(1, 0, 60, writable=("out-*",), sources=("in",))
     changed = harness.V0_10.python("-c", BEGIN, json.dumps(value.to_row(TransactionRow("job"))))

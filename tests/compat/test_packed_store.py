@@ -42,8 +42,8 @@ def packs_in(bucket):
     return [key for key in bucket.sizes() if key.endswith(".pack")]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("release", BEFORE_PACKS, ids=str)
+@pytest.mark.rotated
 def test_only_the_command_adopts_packs_and_then_releases_refuse(release, tmp_path, database, bucket):
     url = release.restore("shared_store", tmp_path, database, bucket)
     with jjq.open(url, maintenance=False) as store:
@@ -79,11 +79,13 @@ def test_the_upgrade_waits_for_released_brokers_and_stops_released_writers(datab
             client.topic("t").push(b"b")
 
 
-def test_released_clients_use_packs_through_a_broker(database, bucket):
+@pytest.mark.rotated
+@pytest.mark.parametrize("release", BEFORE_PACKS, ids=str)
+def test_released_clients_use_packs_through_a_broker(release, database, bucket):
     with jjq.open(database.url, data=bucket.url, maintenance=False) as store:
         store.create_topic("t", partitions=4, schema=IDS.schema)
     with broker(database.url, "--no-http") as addresses:
-        for count, release in enumerate(BEFORE_PACKS, 1):
+        for count in (1, 2):
             assert release.python("-c", CLIENT, addresses["flight"], "write") == f"0 {4950 * count}\n"
         assert len(packs_in(bucket)) == count
         assert run_python("-c", CLIENT, addresses["flight"], "read") == f"{4 * count} {4950 * count}\n"

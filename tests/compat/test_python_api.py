@@ -96,6 +96,7 @@ def test_released_pickles_equal_the_same_values_built_today(release: Release) ->
 
 
 @pytest.mark.slow
+@pytest.mark.rotated(V0_10)
 def test_public_classes_import_from_the_modules_that_defined_them_in_0_10() -> None:
     script = "import jjq; print(*(f'{getattr(jjq, name).__module__}:{name}' for name in jjq.__all__ if name != 'open'))"
     paths = V0_10.python("-c", script).split()
@@ -131,8 +132,8 @@ def test_remote_results(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.rotated
 def test_released_client_with_current_broker(tmp_path: Path, release: Release) -> None:
     with broker(tmp_path / "store", "--no-http") as addresses:
         found = json.loads(release.python("-m", library.__name__, addresses["flight"], release))

@@ -54,6 +54,7 @@ CASES = [
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(("release", "kind"), CASES, ids=str)
+@pytest.mark.rotated
 def test_a_running_release_cannot_write_to_a_replaced_topic(tmp_path, request, release, kind):
     location = url = tmp_path / "store"
     with contextlib.ExitStack() as stack:
@@ -118,6 +119,7 @@ def test_an_older_broker_refuses_the_copies_that_it_cannot_keep_intact(tmp_path)
         assert [topic.describe()["records"] for topic in store.topics()] == [2, 1]
 
 
+@pytest.mark.rotated(V0_6)
 def test_a_topic_that_an_older_version_replaced_outlasts_the_next_replacement(tmp_path):
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         store.create_topic("t").push(b"good")

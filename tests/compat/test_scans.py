@@ -11,12 +11,14 @@ from tests.support.tables import pass_history
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.rotated(V0_4)
 def test_released_names_for_connectors_remain():
     released = V0_4.python("-c", "from jjq import integration; print(*integration.__all__)").split()
     assert "read_latest" in released
     assert [name for name in released if not hasattr(integration, name)] == []
 
 
+@pytest.mark.rotated(V0_4)
 def test_an_older_broker_refuses_filters_and_its_cursors_stay_valid(tmp_path):
     with jjq.open(path := tmp_path / "store", maintenance=False) as store:
         topic = store.create_topic("t", schema={"id": int}, key="id", history="1 day", partitions=3)

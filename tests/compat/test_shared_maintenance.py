@@ -40,6 +40,7 @@ def old_run(shared, mode="all"):
 
 
 @pytest.mark.parametrize(("mode", "outputs"), [("clean", (0, 1)), ("all", (1, 0))])
+@pytest.mark.rotated(V0_6)
 def test_old_cleanup_keeps_unfinished_output_and_only_one_swap_succeeds(shared, mode, outputs):
     store = shared.open()
     topic = needs_sealing(store, "t")
@@ -50,6 +51,7 @@ def test_old_cleanup_keeps_unfinished_output_and_only_one_swap_succeeds(shared, 
     assert (values(topic), store.verify().problems) == (VALUES, [])
 
 
+@pytest.mark.rotated(V0_6)
 def test_old_maintenance_waits_for_a_snapshot(shared):
     store = shared.open()
     needs_snapshot(store, "t")
@@ -58,6 +60,7 @@ def test_old_maintenance_waits_for_a_snapshot(shared):
     assert (running.result().snapshots, store.verify().problems) == (1, [])
 
 
+@pytest.mark.rotated(V0_6)
 def test_records_move_while_the_old_version_builds_a_snapshot(shared):
     store, command = shared.open(), [sys.executable, "-c", MAINTAIN, shared.url, "pause"]
     needs_snapshot(store, "users")

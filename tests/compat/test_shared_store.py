@@ -83,7 +83,7 @@ def test_commands_and_spark_options(tmp_path, database, bucket):
     assert_compatible("shared", found, *since(V0_2))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.rotated
 def test_released_broker_and_program_work_beside_current_ones(release, database, bucket):
     url = database.url
     release.python("-c", "import jjq, sys; jjq.open(sys.argv[1], data=sys.argv[2]).close()", url, bucket.url)

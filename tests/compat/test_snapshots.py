@@ -54,6 +54,7 @@ def location(request, tmp_path):
     return shared.url
 
 
+@pytest.mark.rotated(V0_3)
 def test_the_release_changes_topics_that_have_snapshots(location):
     with jjq.open(location, maintenance=False) as store:
         for name in ("plain", "emptied", "deleted"):
@@ -67,6 +68,7 @@ def test_the_release_changes_topics_that_have_snapshots(location):
         assert assert_intact(store).unknown == []
 
 
+@pytest.mark.rotated(V0_3)
 def test_the_release_refuses_sequence_by_and_bases(tmp_path):
     names = ["sequenced", "keyed", "compact"]
     with jjq.open(tmp_path, maintenance=False) as store:

@@ -34,6 +34,7 @@ with jjq.open(sys.argv[1], maintenance=False) as store, jjq.connect(sys.argv[2])
 
 @pytest.mark.slow
 @pytest.mark.parametrize("altered", [False, True])
+@pytest.mark.rotated(V0_1)
 def test_release_needs_a_broker_after_a_type_is_widened(tmp_path: Path, altered: bool) -> None:
     env, path = V0_1.environment(), tmp_path / "store"
     with jjq.open(path, maintenance=False) as store, broker(path, "--no-http") as addresses:

@@ -16,6 +16,7 @@ with jjq.open(sys.argv[1]) as store:
 """
 
 
+@pytest.mark.rotated(V0_8)
 def test_older_release_receives_a_released_record(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
         store.create_topic("jobs").push_many([b"a", b"b"])
@@ -26,6 +27,7 @@ def test_older_release_receives_a_released_record(tmp_path):
         assert V0_8.python("-c", RECEIVE, tmp_path).strip() == "[(1, 1)]"
 
 
+@pytest.mark.rotated(V0_8)
 def test_worker_of_an_older_broker_takes_only_the_jobs_that_it_starts(tmp_path):
     with broker(tmp_path, release=V0_8) as ready, jjq.connect(ready["flight"]) as store:
         store.create_topic("jobs").push_many([b"job"] * 20)

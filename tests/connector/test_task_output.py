@@ -94,6 +94,7 @@ def test_a_failed_commit_leaves_no_file(store):
 
 
 @pytest.mark.slow
+@pytest.mark.rotated(harness.V0_2)
 def test_a_released_broker_takes_merged_rows(tmp_path):
     with harness.broker(tmp_path, release=harness.V0_2) as ready, jjq.connect(ready["flight"]) as remote:
         source = sink({"broker": ready["flight"]}, partitions=3)

@@ -299,6 +299,7 @@ def test_a_wide_push_completes_after_a_fork_and_at_exit(store, ending):
 
 
 @pytest.mark.slow
+@pytest.mark.rotated(V0_8)
 def test_a_writer_of_release_0_8_writes_at_the_same_time(store):
     topic = store.create_topic("t", partitions=8, segment_bytes=64 << 10)
     program = WRITER + "for number in range(40): topic.push_many(keys, keys=keys, atomic=number % 5 == 0)"

@@ -120,6 +120,7 @@ def test_finer_unit_smaller_range_and_snapshot_need_no_consent(store, reader, ca
 
 
 @pytest.mark.slow
+@pytest.mark.rotated(V0_6)
 def test_pipe_from_a_release_without_saved_types_warns_of_rounding(tmp_path, caplog):
     def run_release():
         V0_6.python("-c", f"import jjq; assert not jjq.open({str(tmp_path / 'old')!r}).run_pipes()[0].problem")

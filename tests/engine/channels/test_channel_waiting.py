@@ -308,7 +308,9 @@ def test_a_change_without_a_notification_is_seen_before_a_wait_ends_empty(store,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("python", [run_python, V0_7.python], ids=["current", "0.7.0"])
+@pytest.mark.parametrize(
+    "python", [run_python, pytest.param(V0_7.python, marks=pytest.mark.rotated(V0_7))], ids=["current", "0.7.0"]
+)
 def test_a_waiting_consumer_sees_the_changes_of_another_process(store, location, python):
     def elsewhere(code):
         opening = "import jjq, sys\nwith jjq.open(sys.argv[1], maintenance=False) as s:"

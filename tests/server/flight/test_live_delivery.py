@@ -377,11 +377,13 @@ with jjq.connect(sys.argv[1]) as store:
 
 @pytest.mark.slow
 @directory_only
+@pytest.mark.rotated(V0_9)
 def test_an_older_client_consumes(server):
     assert V0_9.python("-c", CONSUME, server.url).strip() == "{0: 3} 3"
 
 
 @pytest.mark.slow
+@pytest.mark.rotated(V0_9)
 def test_an_older_broker_serves_consumers(tmp_path):
     with broker(tmp_path, release=V0_9) as ready:
         assert run_python("-c", CONSUME, ready["flight"]).strip() == "{0: 3} 3"

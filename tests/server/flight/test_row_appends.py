@@ -205,6 +205,7 @@ with jjq.connect(sys.argv[1]) as store:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", [V0_1, V0_9], ids=str)
+@pytest.mark.rotated
 def test_small_pushes_work_with_old_clients_and_brokers(tmp_path, release):
     with broker(tmp_path / "new") as ready:
         release.python("-c", PUSHES, ready["flight"])

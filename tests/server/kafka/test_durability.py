@@ -81,8 +81,8 @@ def test_disk_error_at_any_step_leaves_each_batch_once(empty, tmp_path, first):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.rotated
 def test_released_version_shares_a_directory_with_kafka_clients(broker, release):
     broker.store.create_topic("t")
     wire = broker.wire()
@@ -94,6 +94,7 @@ def test_released_version_shares_a_directory_with_kafka_clients(broker, release)
 
 
 @pytest.mark.slow
+@pytest.mark.rotated(V0_2)
 def test_shared_store_of_a_release_has_statistics_before_its_upgrade(database, bucket, serve):
     program = "import jjq, sys\nwith jjq.open(sys.argv[1], data=sys.argv[2]) as s: s.create_topic('t')"
     V0_2.python("-c", program, database.url, bucket.url)

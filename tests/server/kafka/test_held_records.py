@@ -327,6 +327,7 @@ def test_id_is_forgotten_after_seven_days(broker, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("spilling")
+@pytest.mark.rotated(harness.V0_9)
 def test_no_transaction_begins_beside_an_older_broker(shared, serve):
     job = holding(broker := serve(shared.url))
     harness.V0_9.python("-c", "import jjq, sys; jjq.open(sys.argv[1]).maintain(grace_us=0)", shared.url)

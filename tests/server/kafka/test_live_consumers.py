@@ -34,7 +34,9 @@ for line in sys.stdin:
 """
 
 
-@pytest.fixture(scope="module", params=["current", pytest.param("0.7.0", marks=pytest.mark.slow)])
+@pytest.fixture(
+    scope="module", params=["current", pytest.param("0.7.0", marks=[pytest.mark.slow, pytest.mark.rotated(V0_7)])]
+)
 def process(request):
     variables = environment() if request.param == "current" else V0_7.environment()
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}

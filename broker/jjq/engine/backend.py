@@ -11,6 +11,7 @@ from typing import IO, Any
 import pyarrow as pa
 
 from jjq.access import successors
+from jjq.access.by_name import by_name
 from jjq.access.objects import ObjectRecord, Pairs
 from jjq.access.stage import CommitRequest, Stage
 from jjq.access.topic_log import TopicReader
@@ -24,6 +25,7 @@ from jjq.api.topic import Topic
 from jjq.base.patterns import glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
+from jjq.catalog.writers import described_writers, last_batches_of
 from jjq.engine import conditions, topics
 from jjq.engine.awaited_ends import AwaitedEnds
 from jjq.engine.channels import admin as channel_admin
@@ -36,8 +38,7 @@ from jjq.engine.read import WaitingRead
 from jjq.engine.swaps import drafts, hidden_topics, swap
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
 from jjq.engine.transactions.held import HeldTransactions
-from jjq.engine.write import ephemeral, objects, staging, table_writers
-from jjq.errors import TopicDeleted
+from jjq.engine.write import ephemeral, objects, query_writers, staging, table_writers
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
@@ -114,11 +115,12 @@ class Engine(Backend):
         settings: dict[str, Any],
         changed: pa.Schema | None,
     ) -> Topic:
-        def alter() -> Topic:
-            topics.alter(self.context, topic := self.topic(name), partitions, added, settings, changed)
+        def alter(find: Callable[[str], Topic]) -> Topic:
+            topic = find(name)
+            topics.alter(self.context, topic, partitions, added, settings, changed)
             return topic
 
-        topic = topics.by_name(self.context, alter)
+        topic = by_name(self.topic, alter)
         if "retention_waits" in settings:
             from jjq.engine.maintenance.retention import warn_unknown_waits
 
@@ -126,7 +128,7 @@ class Engine(Backend):
         return topic
 
     def delete_topic(self, name: str) -> None:
-        topics.by_name(self.context, lambda: hidden_topics.delete_with_topic(self.context, name))
+        by_name(self.topic, lambda _: hidden_topics.delete_with_topic(self.context, name))
 
     def draft_topic(
         self, name: str, mode: str, partitions: int | None, schema: pa.Schema | None, settings: dict[str, Any]
@@ -136,6 +138,7 @@ class Engine(Backend):
 
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
         batch = table_writers.resolve(self.context, batch, name)
+        batch = query_writers.resolve(self.context, batch)
         return open_topic(self.context, swap.swap_once(self.context, open_topic, name, expected, batch))
 
     def fill_draft(
@@ -156,12 +159,10 @@ class Engine(Backend):
         return erased
 
     def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
-        from jjq.engine.redaction.run import Redaction, await_held
+        from jjq.engine.redaction.restarts import redaction_steps
 
         self.context.check_open(write=True)
-        if not only_count:
-            await_held(self.context, self.topic(name), where, columns)
-        return Redaction(self.context, self.topic(name), where, columns).steps(only_count)
+        return redaction_steps(self.context, name, where, columns, only_count)
 
     def rename_topic(self, name: str, new_name: str) -> Topic:
         return open_topic(self.context, swap.rename(self.context, name, new_name))
@@ -199,7 +200,9 @@ class Engine(Backend):
         return staging.EngineStage(self.context, default_partition, owner, inline_bytes=inline_bytes)
 
     def commit(self, request: CommitRequest) -> Commit:
-        return conditions.commit(self.context, table_writers.resolve(self.context, request))
+        request = table_writers.resolve(self.context, request)
+        request = query_writers.resolve(self.context, request)
+        return conditions.commit(self.context, request)
 
     def discard(self, staged: list[StagedFile]) -> None:
         self.context.sink.discard(staged)
@@ -208,7 +211,11 @@ class Engine(Backend):
         return [] if self.context.cluster is None else self.context.cluster.brokers()
 
     def writers(self) -> list[WriterInfo]:
-        return self.context.catalog.writers()
+        return described_writers(self.context.catalog.driver)
+
+    def last_run(self, writer_id: str) -> str | None:
+        last = last_batches_of(self.context.catalog.driver, writer_id, writer_id).get(writer_id)
+        return None if last is None else str(last.run)
 
     def reset_writer(self, writer_id: str) -> bool:
         return table_writers.reset(self.context, writer_id)
@@ -222,9 +229,9 @@ class Engine(Backend):
     def create_subscriber(
         self, topic: str, name: str | None, start: Any, on_data_loss: str | None, exist_ok: bool
     ) -> Subscriber:
-        return topics.by_name(
-            self.context,
-            lambda: subscriber_admin.create(self.context, self.topic(topic), name, start, on_data_loss, exist_ok),
+        return by_name(
+            self.topic,
+            lambda find: subscriber_admin.create(self.context, find(topic), name, start, on_data_loss, exist_ok),
         )
 
     def subscriber(self, name: str) -> Subscriber:
@@ -265,7 +272,7 @@ class Engine(Backend):
         return groups.find(self.context, name)
 
     def reset_group(self, name: str, start: Any, topic: str | None, create: bool) -> GroupInfo:
-        return topics.by_name(self.context, lambda: groups.reset(self.context, name, start, topic, create))
+        return by_name(self.topic, lambda _: groups.reset(self.context, name, start, topic, create))
 
     def abort_transaction(self, name: str) -> bool:
         return HeldTransactions(self.context).abort(name)
@@ -278,11 +285,12 @@ class Engine(Backend):
 
     def publish(self, name: str, data: bytes | str) -> int:
         count = sum(each.matches(name) for each in self.context.coordinator.subscriptions())
-        while True:
-            topic = self.topic_on_first_use(name, lambda dry_run: dry_run.push(data), ephemeral=True)
-            with contextlib.suppress(TopicDeleted):  # its last holder has just left, so create it again
-                topic.push(data)
-                return count
+
+        def open_or_create(name: str) -> Topic:  # an ephemeral topic is deleted when its last holder leaves
+            return self.topic_on_first_use(name, lambda dry_run: dry_run.push(data), ephemeral=True)
+
+        by_name(open_or_create, lambda find: find(name).push(data), follows_replacements=True)
+        return count
 
     def pubsub_channels(self, pattern: str) -> list[str]:
         names = {name for each in self.context.coordinator.subscriptions() for name in each.names}

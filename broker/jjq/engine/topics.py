@@ -7,7 +7,7 @@ import logging
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 import pyarrow as pa
@@ -36,7 +36,6 @@ from jjq.reports import COPY_LOSES
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange, TopicLock
 
-Result = TypeVar("Result")
 DEFAULT_MAX_RECORDS = 10_000  # of an ephemeral topic
 _SEGMENTS = 10  # a bounded topic drops entire segments, so it stays within a tenth of its bound
 _log = logging.getLogger("jjq.topic")
@@ -54,17 +53,6 @@ def find(context: Context, name: str) -> TopicRow:
         hint = which(name, context.catalog.topic_names())
         raise TopicNotFound(f"there is no topic {name!r} in {context.location}{hint and f'; {hint}'}")
     return row
-
-
-def by_name(context: Context, operation: Callable[[], Result]) -> Result:
-    """Runs an operation that looks its topics up by name, and repeats it if a correction replaces one meanwhile."""
-    while True:
-        try:
-            return operation()
-        except TopicDeleted as error:
-            row = context.catalog.topic(error.details.get("topic") or "")
-            if row is None or not row.continues(error.details.get("topic_id") or ""):
-                raise
 
 
 def state_of(context: Context, row: TopicRow) -> TopicState:

@@ -12,6 +12,7 @@ from typing import IO, TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
 
+from jjq.access.by_name import by_name
 from jjq.access.data_loss import check_on_data_loss
 from jjq.access.objects import digest_of
 from jjq.access.read_point import ReadPoint
@@ -42,7 +43,7 @@ from jjq.base.suggestions import keywords, suggest_keywords
 from jjq.columns.definitions import to_schema
 from jjq.columns.evolution import reordered_structs
 from jjq.config import HOT_BYTES, Duration, check_partitions
-from jjq.errors import Forbidden, InvalidArgument, StoreError, TopicDeleted, TopicNotFound
+from jjq.errors import Forbidden, InvalidArgument, StoreError, TopicNotFound
 from jjq.format.sealed import BATCH_BYTES
 from jjq.history.continuation import CORRECT
 from jjq.model import (
@@ -285,21 +286,18 @@ class Store(AsyncClosing, HidesInternals):
 
     def pause_topic(self, topic: Topic | str, paused: bool) -> None:
         """Pauses or resumes the channels of a topic, given as a handle or a name; see `Topic.pause`."""
-        self._topic_to_change(topic)._log.set_paused(paused)
+        self._change_topic(topic, lambda handle: handle._log.set_paused(paused))
 
     def empty_topic(self, topic: Topic | str) -> None:
         """Removes all records of a topic, given as a handle or a name; see `Topic.empty`."""
-        while True:
-            handle = self._topic_to_change(topic)
-            try:
-                return handle.empty()
-            except TopicDeleted:
-                if isinstance(topic, Topic) or handle.successor_row() is None:
-                    raise
+        self._change_topic(topic, Topic.empty)
 
-    def _topic_to_change(self, topic: Topic | str) -> Topic:
+    def _change_topic(self, topic: Topic | str, change: Callable[[Topic], None]) -> None:
         backend = self._open(write=True)
-        return backend.topic_by_id(topic.id, topic.name) if isinstance(topic, Topic) else self.topic(topic)
+        if isinstance(topic, Topic):
+            change(backend.topic_by_id(topic.id, topic.name))
+        else:
+            by_name(self.topic, lambda find: change(find(topic)))
 
     def alter_topic(
         self,

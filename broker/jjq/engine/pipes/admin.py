@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import asdict, replace
 from typing import Any
 
+from jjq.access.by_name import by_name
 from jjq.api.pipes import not_found
 from jjq.api.topic import Topic
 from jjq.catalog.pipes import BLOCKED, Overtaken, PipeCatalog, PipeRow, Progress
@@ -21,7 +22,7 @@ from jjq.decoding.protobuf_settings import with_compiled_proto
 from jjq.engine import topics
 from jjq.engine.channels.dead_letter_topics import used_by_channels
 from jjq.engine.pipes.source import source_offsets, start_positions
-from jjq.engine.topic_log import open_topic
+from jjq.engine.topic_log import find_topic, open_topic
 from jjq.errors import Hint, InvalidArgument, PipeExists
 from jjq.model import Place, TopicOffsets, TopicRow, check_name
 from jjq.pipe_settings import Decoding, PipeInfo, PipeSettings
@@ -46,7 +47,10 @@ class EnginePipes:
         check_dead_letter: Callable[[str, bool], None] = lambda *_: None,
     ) -> PipeInfo:
         """`check_dead_letter` gets that topic's name, and whether it is a new one that is named after the target."""
-        return topics.by_name(self._context, lambda: self._create(settings, name, start, exist_ok, check_dead_letter))
+        return by_name(self._topic, lambda _: self._create(settings, name, start, exist_ok, check_dead_letter))
+
+    def _topic(self, name: str) -> Topic:
+        return find_topic(self._context, name)
 
     def _create(
         self,
@@ -182,9 +186,7 @@ class EnginePipes:
     def rebuild(self, name: str, changes: dict[str, Any], accept_loss: bool) -> None:
         from jjq.engine.pipes import rebuild
 
-        topics.by_name(
-            self._context, lambda: rebuild.begin(self._context, self._without_rebuild(name), changes, accept_loss)
-        )
+        by_name(self._topic, lambda _: rebuild.begin(self._context, self._without_rebuild(name), changes, accept_loss))
 
     def cancel_rebuild(self, name: str) -> None:
         if hidden := self._rebuild_of(self._find(name)):

@@ -15,9 +15,9 @@ from urllib.parse import SplitResult, parse_qsl, urlsplit
 from starlette.requests import cookie_parser
 from starlette.responses import Response
 
+from jjq.access.by_name import by_name
 from jjq.api.topic import Topic
 from jjq.base.checks import unique
-from jjq.errors import TopicDeleted
 from jjq.server.auth.guard import Caller
 from jjq.server.http import tickets
 from jjq.server.http.bodies import Body, check, parse_json
@@ -158,17 +158,8 @@ class Request:
 
     async def read_topic(self, read: Callable[[Topic], Result]) -> Result:
         """Call `read` with that topic in a thread, and again if a correction replaces it meanwhile."""
-
-        def until_current() -> Result:
-            while True:
-                topic = self.topic().stay()
-                try:
-                    return read(topic)
-                except TopicDeleted:
-                    if topic.successor_row() is None:
-                        raise
-
-        return await self.run(until_current)
+        name = self.arguments["topic"]
+        return await self.run(lambda: by_name(self.store.topic, lambda find: read(find(name).stay())))
 
     def visible_damage(self, damaged: Damaged) -> Damaged:
         return [each | {"error": without_paths(each["error"], self.store.location)} for each in damaged]

@@ -9,10 +9,11 @@ from typing import Any
 import pyarrow as pa
 from starlette.responses import Response
 
+from jjq.access.by_name import by_name
 from jjq.api.topic import Topic
 from jjq.base.checks import short_repr
 from jjq.columns.type_names import data_type
-from jjq.errors import DamagedSegment, InvalidArgument, StoreError, TopicDeleted
+from jjq.errors import DamagedSegment, InvalidArgument, StoreError
 from jjq.model import SegmentInfo, TopicOffsets
 from jjq.server.auth.guard import ANY
 from jjq.server.http.bodies import NewTopic, TopicChanges, Trim
@@ -232,11 +233,9 @@ async def list_segments(request: Request) -> dict[str, Any]:
 
 
 def _segments(store: Store, name: str) -> list[dict[str, Any]]:
-    topic = store.topic(name)
-    hot = {str(each["id"]) for each in store.hot.stats().get("segments", ())}
-    with contextlib.suppress(TopicDeleted):
-        return [_segment(each, hot) for each in topic.segments()]
-    return []
+    segments = by_name(store.topic, lambda find: find(name).segments(), follows_replacements=True)
+    hot = {str(segment["id"]) for segment in store.hot.stats().get("segments", ())}
+    return [_segment(segment, hot) for segment in segments]
 
 
 def _segment(each: SegmentInfo, hot: set[str]) -> dict[str, Any]:

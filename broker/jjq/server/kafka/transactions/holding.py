@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 
+from jjq.access.by_name import by_name
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted
 from jjq.format.requests import Append
@@ -20,11 +21,10 @@ Write = tuple[Topic, int, Append]
 
 def hold(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError | None]:
     """Return each write's error, or give it the offset that it gets unless another writer commits first."""
+    topics = [topic for topic, _, _ in writes]
     try:
         with client.translated(Code.INVALID_RECORD):
-            with contextlib.suppress(TopicDeleted):  # a correction may have ended meanwhile
-                return _hold(client, name, writes)
-            return _hold(client, name, writes)
+            return by_name(client.state.store.topic, lambda _: _hold(client, name, writes), also_uses=topics)
     except KafkaError as error:
         for topic, _, _ in writes:
             client.state.forget_topic(topic.name)

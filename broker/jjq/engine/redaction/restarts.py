@@ -1,0 +1,49 @@
+"""Starts a redaction, and starts it again if its topic is corrected before it ends."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator
+
+from jjq.access.by_name import by_name
+from jjq.api.backend import RedactionStep
+from jjq.api.topic import Topic
+from jjq.engine.redaction.run import Redaction, await_held
+from jjq.engine.topic_log import find_topic
+from jjq.storage.context import Context
+
+
+def redaction_steps(
+    context: Context, name: str, where: str, columns: list[str] | None, only_count: bool
+) -> Iterator[RedactionStep]:
+    """Checks the request, and returns the steps that carry it out.
+
+    A restart finds only the records that still have values, so the steps count each record once.
+    """
+    open_topic = functools.partial(find_topic, context)
+
+    def start(find: Callable[[str], Topic]) -> Iterator[RedactionStep]:
+        if not only_count:
+            await_held(context, find(name), where, columns)
+        return Redaction(context, find(name), where, columns).steps(only_count)
+
+    if "_offset" in where.lower():  # in a corrected topic, the same offsets may belong to other records
+        return start(open_topic)
+    first_steps = by_name(open_topic, start)
+    if only_count:  # a restart would count the same records again
+        return first_steps
+    running: Iterator[RedactionStep] | None = first_steps
+
+    def next_step(find: Callable[[str], Topic]) -> RedactionStep | None:
+        nonlocal running
+        steps = running or start(find)
+        running = None  # stays so if the step fails
+        step = next(steps, None)
+        running = steps
+        return step
+
+    def all_steps() -> Iterator[RedactionStep]:
+        while (step := by_name(open_topic, next_step)) is not None:
+            yield step
+
+    return all_steps()

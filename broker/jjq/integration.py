@@ -53,6 +53,7 @@ from jjq.filters.pruning import Filter, intersect
 from jjq.format.fields import leaf_paths, name_of, narrowed
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
+from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic, topics_in
 from jjq.history.run_ids import PER_TABLE, RunId, run_with_call
 from jjq.history.versions import ANY_VERSION, Change
 from jjq.history.versions import UNKNOWN as UNKNOWN_REPLACEMENT
@@ -153,6 +154,8 @@ __all__ = [
     "Predicate",
     "Probe",
     "Provenance",
+    "QueryInfo",
+    "QueryRecord",
     "Rules",
     "RunId",
     "Scan",
@@ -162,6 +165,7 @@ __all__ = [
     "TableSnapshot",
     "WritePlan",
     "WriterBatch",
+    "WrittenTopic",
     "as_version",
     "behind",
     "cast",
@@ -248,6 +252,7 @@ __all__ = [
     "tail",
     "to_us",
     "topic_to_read_at",
+    "topics_in",
     "translate",
     "unique",
     "version_of",

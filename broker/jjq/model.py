@@ -25,6 +25,7 @@ from jjq.base.names import visible_name as visible_name
 from jjq.base.pickling import loads_older_pickles
 from jjq.classes.instances import to_instance
 from jjq.errors import InvalidArgument
+from jjq.history.queries import QueryInfo
 from jjq.history.swap_record import SwapRecord
 
 EPHEMERAL = "#ephemeral"
@@ -422,6 +423,7 @@ class Commit:
         return sum(end - start for topic in self.positions.values() for start, end in topic.values())
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class WriterInfo:
     """An exactly-once writer, with its Spark query (if any) and its last batch. `updated_at` is in microseconds."""
@@ -430,6 +432,7 @@ class WriterInfo:
     query_id: str | None
     last_batch: int
     updated_at: int
+    query: QueryInfo | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

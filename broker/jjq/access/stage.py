@@ -151,6 +151,7 @@ class CommitRequest(NamedTuple):
     read_at: Sequence[ReadPoint] = ()
     is_per_table: bool = False  # the engine has chosen the writer that belongs to the written table
     change: Change | None = None
+    is_new_batch: bool = False  # the engine has just looked the batch up, and not found it
 
 
 def check_commit(

@@ -29,6 +29,7 @@ class Features(NamedTuple):
     resumes_parts: bool = True  # a batch for several partitions can be resent, given `since` for each
     appends_rows: bool = True  # one message can append a few rows to each of several topics
     feed_versions: bool = True  # change feeds have commits
+    queries: bool = True  # commits describe their streaming query, and a new query can resume a writer
 
     @classmethod
     def announced(cls, hello: Mapping[str, Any]) -> Features:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from jjq.catalog.rows import Driver, Positions, Statements, unpack_positions
 from jjq.errors import Hint, WriterConflict
 from jjq.history.run_ids import RunId
+from jjq.model import WriterInfo
 
 KEPT_BATCHES = 100  # batches remembered per writer
 
@@ -28,6 +29,48 @@ class BatchRecord(NamedTuple):
     def targets(self) -> set[str]:
         """The IDs of the topics that the batch went to, and the origin of a micro-batch's target."""
         return {self.run.topic_id, *self.topic_ids.values()} - {""}
+
+    @property
+    def first_batch(self) -> int:
+        """The writer's number for its query's micro-batch 0. It is above 0 if the query has resumed the writer."""
+        return 0 if self.run.query is None else self.run.query.first_batch
+
+    @property
+    def last_micro_batch(self) -> int:
+        """The query's own number for the writer's last batch."""
+        return self.last_batch - self.first_batch
+
+
+def described_writers(reads: Statements | Driver) -> list[WriterInfo]:
+    """Return all writers with the descriptions of their queries, in one statement."""
+    writers = []
+    for writer, query_id, last, updated_at, run_id in reads.rows("writers_with_runs"):
+        record = RunId.parse(run_id).query
+        info = None if record is None else record.info
+        writers.append(WriterInfo(writer, query_id, last, updated_at, info))
+    return writers
+
+
+def last_batches_of(reads: Statements | Driver, first: str, second: str) -> dict[str, BatchRecord]:
+    """Return the last batches of two writers by name, leaving out a writer that does not exist."""
+    rows = reads.rows("last_batches_of_two_writers", first=first, second=second)
+    records = {}
+    for writer, query_id, last, updated_at, run_id, positions in rows:
+        topic_ids = topic_ids_in(positions or "{}")
+        records[writer] = BatchRecord(writer, last, query_id, last, updated_at, RunId.parse(run_id), topic_ids)
+    return records
+
+
+def has_committed(reads: Driver, owner: str, batch: int, origin: str) -> bool:
+    """Return whether the owner of a staged file has committed its batch to the table `origin`.
+
+    A stream's files have the owner `spark:QUERY` and Spark's number, whichever writer and number the commit then gets.
+    """
+    records = last_batches(reads, owner.removeprefix("spark:")) if owner.startswith("spark:") else []
+    if records:
+        return any(record.last_micro_batch >= batch and record.run.topic_id in ("", origin) for record in records)
+    last = last_batch(reads, owner)
+    return last is not None and last >= batch
 
 
 def last_batch(reads: Driver, writer_id: str) -> int | None:

@@ -31,6 +31,7 @@ from jjq.client.subscriber import RemoteSubscriber
 from jjq.client.topic import RemoteReader, RemoteTopicLog, unpack_topic
 from jjq.client.views import RemoteViews
 from jjq.errors import InvalidArgument
+from jjq.history.queries import QueryInfo
 from jjq.model import (
     Commit,
     ObjectInfo,
@@ -135,7 +136,9 @@ class Client(Backend):
             given |= {"staged": [file.to_json() for file in batch.staged], "answer_s": _COPY_S}
         if batch.change and self._session.features.versions:
             given["change"] = list(batch.change)
-        return self._topic(self._name_action("swap_topic", name=name, run_id=batch.run_id, **given))
+        return self._topic(
+            self._name_action("swap_topic", name=name, run_id=self._session.run_id(batch.run_id), **given)
+        )
 
     def fill_draft(
         self,
@@ -254,7 +257,18 @@ class Client(Backend):
         return [BrokerInfo(**each) for each in found]
 
     def writers(self) -> list[WriterInfo]:
-        return [WriterInfo(*each) for each in self.connection.ask("writers")]
+        if not self.features().queries:
+            return [WriterInfo(*row) for row in self.connection.ask("writers")]
+        writers = []
+        for writer, query_id, last_batch, updated_at, query in self.connection.ask("writers", queries=True):
+            info = None if query is None else QueryInfo.from_dict(query)
+            writers.append(WriterInfo(writer, query_id, last_batch, updated_at, info))
+        return writers
+
+    def last_run(self, writer_id: str) -> str | None:
+        require(self.features().queries, "resume a writer")
+        run_id: str | None = self.connection.ask("last_run", writer_id=writer_id)
+        return run_id
 
     def reset_writer(self, writer_id: str) -> bool:
         return bool(self.connection.act("reset_writer", once=True, writer_id=writer_id))

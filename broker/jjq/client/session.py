@@ -16,7 +16,7 @@ from jjq.client.connection import Connection
 from jjq.client.direct_read import DirectReader
 from jjq.client.log import Streams
 from jjq.errors import InvalidArgument, JjqError, StoreReadOnly
-from jjq.history.run_ids import PER_TABLE
+from jjq.history.run_ids import PER_TABLE, RunId
 
 
 class Session:
@@ -72,6 +72,15 @@ class Session:
     def writer_name(self, name: str) -> str:
         """An older broker knows the batches of a `txnAppId` only under its plain name."""
         return name if self.features.table_writers else name.partition(PER_TABLE)[0]
+
+    def run_id(self, text: str | None) -> str | None:
+        """Leave a query's description out for an older broker, which would take each change of it for a new run."""
+        if self.features.queries:
+            return text
+        run = RunId.parse(text)
+        if run.query is None:
+            return text
+        return str(run._replace(query=None))
 
     def _close_abandoned(self) -> None:
         while self.abandoned:

@@ -157,7 +157,7 @@ def commit(session: Session, request: CommitRequest) -> Commit:
         writer_id=writer_id and session.writer_name(writer_id),
         batch_id=batch_id,
         query_id=query_id,
-        run_id=request.run_id,
+        run_id=session.run_id(request.run_id),
         rows_may_differ=request.rows_may_differ,
         **condition,
     )

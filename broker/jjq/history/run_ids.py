@@ -7,8 +7,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from jjq.history.queries import QueryRecord
+
 PER_TABLE = ":table:"  # in a writer's name; see engine/write/table_writers.py
 _FIRST, _MICRO_BATCH, _CALL = " jjq.first", " jjq.batch=", " jjq.call="
+_QUERY = " jjq.query="
 
 
 class RunId(NamedTuple):
@@ -20,17 +23,25 @@ class RunId(NamedTuple):
     topic_id: str = ""  # the origin of the target of a micro-batch, even if it has no rows
     source: str = ""  # a digest of a micro-batch's source offsets
     is_first: bool = False  # the run's first micro-batch, before which the target may have been renamed or dropped
+    query: QueryRecord | None = None
 
     @classmethod
     def parse(cls, text: str | None) -> RunId:
         rest, _, call = (text or "").partition(_CALL)
         run, found, batch = rest.partition(_MICRO_BATCH)
         topic_id, _, source = batch.partition("/")
-        return cls(run.removesuffix(_FIRST), call, bool(found), topic_id, source, run.endswith(_FIRST))
+        is_first = run.endswith(_FIRST)
+        run = run.removesuffix(_FIRST)
+        plain_run, _, described = run.partition(_QUERY)
+        query = QueryRecord.from_text(described) if described else None
+        if query is not None:
+            run = plain_run
+        return cls(run, call, bool(found), topic_id, source, is_first, query)
 
     def __str__(self) -> str:
         batch = f"{_MICRO_BATCH}{self.topic_id}/{self.source}" if self.is_micro_batch else ""
-        return f"{self.run}{_FIRST if self.is_first else ''}{batch}{self.call and _CALL}{self.call}"
+        query = "" if self.query is None else _QUERY + self.query.to_text()
+        return f"{self.run}{query}{_FIRST if self.is_first else ''}{batch}{self.call and _CALL}{self.call}"
 
 
 def run_with_call(run_id: str, call: str | None) -> str:

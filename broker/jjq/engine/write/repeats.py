@@ -24,17 +24,19 @@ def find_repeat(context: Context, request: CommitRequest) -> Commit | None:
     known = None if request.writer is None else context.catalog.find_batch(*request.writer)
     if known is not None:
         return skip_repeat(context, request, known)
-    return _resume(context, request) if RunId.parse(request.run_id).is_first else None
+    return find_renamed_repeat(context, request)
 
 
-def _resume(context: Context, request: CommitRequest) -> Commit | None:
+def find_renamed_repeat(context: Context, request: CommitRequest) -> Commit | None:
     """Compares the target of a run's first micro-batch with those of the query's earlier runs."""
+    if not RunId.parse(request.run_id).is_first:
+        return None
     if request.writer is None or (query_id := request.writer[2]) is None:
         return None
     writer, batch, _ = request.writer
     records = last_batches(context.catalog.driver, query_id)
     if not writer.startswith(f"spark:{query_id}:"):
-        if any(each.writer == writer and each.targets and not _is_same_target(request, each) for each in records):
+        if any(each.writer == writer and each.targets and not is_same_target(request, each) for each in records):
             raise WriterConflict(
                 f"the earlier micro-batches of writer {writer!r} went to another table, which may have been dropped or "
                 "renamed, and this empty one lacks their rows; nothing was written",
@@ -48,14 +50,14 @@ def _resume(context: Context, request: CommitRequest) -> Commit | None:
         return None
     # The writers of `write_batches` are `spark:QUERY:NUMBER:TOPIC`, so a renamed topic's batch is under its former name.
     for record in records:
-        if record.writer.split(":")[:3] == writer.split(":")[:3] and _is_same_target(request, record):
+        if record.writer.split(":")[:3] == writer.split(":")[:3] and is_same_target(request, record):
             former = (record.writer, batch, query_id)
             known = context.catalog.find_batch(*former)
             return None if known is None else skip_repeat(context, request._replace(writer=former), known)
     return None
 
 
-def _is_same_target(request: CommitRequest, record: BatchRecord) -> bool:
+def is_same_target(request: CommitRequest, record: BatchRecord) -> bool:
     """Whether a micro-batch goes to a recorded batch's table, which may have been renamed or corrected since."""
     origin = RunId.parse(request.run_id).topic_id
     return bool(origin) and not record.targets.isdisjoint({origin, *(file.topic_id for file in request.staged)})
@@ -112,7 +114,7 @@ def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
         reason = f"and so was batch {record.last_batch}, but Spark repeats only the last one"
     elif _differ(before.source, now.source):
         reason = "with other source offsets"
-    elif _differ(before.topic_id, now.topic_id) and not _is_same_target(request, record):
+    elif _differ(before.topic_id, now.topic_id) and not is_same_target(request, record):
         reason = "to another topic; if that was renamed, restart the query with its new name"
     else:
         return
@@ -130,7 +132,7 @@ def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
 def _under_current_names(context: Context, request: CommitRequest, record: BatchRecord, known: Positions) -> Positions:
     """The positions by the names that the topics have now. Raises WriterConflict if a name has a different topic."""
     names = {file.topic_id: file.topic for file in request.staged}
-    if len(names) == len(known) == 1 and _is_same_target(request, record):
+    if len(names) == len(known) == 1 and is_same_target(request, record):
         return dict(zip(names.values(), known.values(), strict=True))
     run = RunId.parse(request.run_id)
     for topic_id, name in list(names.items()):

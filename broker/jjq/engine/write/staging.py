@@ -19,7 +19,7 @@ from jjq.columns.evolution import merge_schemas, schema_to_text
 from jjq.columns.frames import check_arrays
 from jjq.config import TopicConfig
 from jjq.engine import topics
-from jjq.engine.write.repeats import find_repeat, skip_repeat
+from jjq.engine.write.repeats import find_renamed_repeat, find_repeat, skip_repeat
 from jjq.errors import JjqError, StagedFileMissing, TopicDeleted
 from jjq.history.versions import Change
 from jjq.model import DRAFT, Commit, MergingFile, StagedFile, StagedRows, TopicRow, is_replaced, visible_name
@@ -159,7 +159,11 @@ def commit(
 ) -> Commit:
     """See `Store.commit`, and `CommitBatch` for the other arguments. `engine.conditions` applies `read_at`."""
     staged, writer, run_id = request.staged, request.writer, request.run_id
-    if (repeated := find_repeat(context, request)) is not None:
+    if request.is_new_batch:
+        repeated = find_renamed_repeat(context, request)
+    else:
+        repeated = find_repeat(context, request)
+    if repeated is not None:
         return repeated
     changes = {file.topic_id: request.change or Change("append") for file in staged} | dict(changes or {})
     if not changes and writer is None:
@@ -176,7 +180,7 @@ def commit(
         again = functools.partial(
             commit, context, also=also, scope=scope, check=check, changes=changes, versioned=versioned
         )
-        return commit_moved(context, request, successors, again)
+        return commit_moved(context, request._replace(is_new_batch=False), successors, again)
     return (
         skip_repeat(context, request, positions) if transaction is None else Commit(positions, transaction=transaction)
     )

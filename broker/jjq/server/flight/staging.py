@@ -4,24 +4,41 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
 from typing import Any
 
 from jjq.access.read_point import OverwritePoint, ReadPoint
 from jjq.access.stage import Stage
 from jjq.base.checks import check_int
 from jjq.errors import InvalidArgument, JjqError, StoreError, TopicDeleted
-from jjq.model import Slice, StagedFile
+from jjq.model import Slice, StagedFile, check_name
 from jjq.server.flight.actions import Call, action, listed
 from jjq.server.operations import staging
 from jjq.server.operations.internals import internals, successor_of
+from jjq.server.operations.rights import check_may_resume
 
 MAX_INLINE_BYTES = 8 << 20  # of one stage, whose rows are in the reply that finishes it
 
 
 @action
-def writers(call: Call) -> list[Any]:
+def writers(call: Call, queries: bool = False) -> list[Any]:
     call.caller.authorize("writer.list", None)
-    return [[each.id, each.query_id, each.last_batch, each.updated_at] for each in call.store.writers()]
+    rows = []
+    for writer in call.store.writers():
+        row: list[Any] = [writer.id, writer.query_id, writer.last_batch, writer.updated_at]
+        if queries:
+            row.append(None if writer.query is None else asdict(writer.query))
+        rows.append(row)
+    return rows
+
+
+@action
+def last_run(call: Call, writer_id: Any) -> str | None:
+    """Return the run ID of a writer's last batch, from which a new query resumes."""
+    run_id = internals(call.store).last_run(check_name(writer_id, "writer"))
+    if run_id is not None:
+        check_may_resume(call.caller, writer_id, run_id)
+    return run_id
 
 
 @action

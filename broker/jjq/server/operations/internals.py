@@ -163,6 +163,9 @@ class Internals(Protocol):
     def subscription(self) -> Registration:
         """Let a caller that reads topics by itself count as a subscription."""
 
+    def last_run(self, writer_id: str) -> str | None:
+        """The run ID of a writer's last batch, or None if there is no such writer."""
+
     def writer_topics(self, writer_id: str) -> Iterable[str]:
         """The names of the topics that a writer has committed to."""
 

@@ -11,6 +11,7 @@ from jjq.api.consume.channel import Channel
 from jjq.api.topic import Topic
 from jjq.base.checks import flag
 from jjq.errors import Forbidden, TopicDeleted
+from jjq.history.run_ids import RunId
 from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import TopicRow, check_name, is_replaced
 from jjq.server.auth.guard import NEEDS, Caller
@@ -59,6 +60,19 @@ def check_may_write_as(store: Store, caller: Caller, writer_id: Any) -> None:
         raise Forbidden(
             f"token {caller.name!r} lacks write permission for topics of writer {writer_id!r}; use another writer_id"
         )
+
+
+def check_may_resume(caller: Caller, writer_id: str, run_id: str) -> None:
+    """Require read permission on all the topics of which a writer's last commit has offsets.
+
+    A commit without offsets has only IDs, and the reader needs it in order to explain why it cannot resume.
+    """
+    record = RunId.parse(run_id).query
+    if record is None or caller.can(NEEDS["writer.list"], None):
+        return
+    sources = record.info.sources
+    if not sources or not all(caller.can(NEEDS["read"], topic.name) for topic in sources):
+        raise Forbidden(f"token {caller.name!r} lacks read permission for the sources of writer {writer_id!r}")
 
 
 def check_former_name(caller: Caller, operation: str, topic: TopicRow) -> None:

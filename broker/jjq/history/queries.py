@@ -1,0 +1,142 @@
+"""What a streaming query commits with the rows of each micro-batch: its name, its topics and its sources' offsets."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Any, TypeVar
+
+Value = TypeVar("Value")
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenTopic:
+    """A topic, with the name and ID that it had at the commit. Its `origin` outlasts renames and corrections."""
+
+    name: str
+    id: str
+    origin: str
+
+
+@dataclass(frozen=True, slots=True)
+class ReadTopic:
+    """A topic that a query reads, with the next offset of each partition. It may be in another store."""
+
+    name: str
+    id: str
+    offsets: Mapping[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class QueryInfo:
+    """A streaming query as of its last commit.
+
+    `source_offsets` has the JSON at which each source ended, as `startingOffsets` takes it. It is empty if the sink could
+    not read the checkpoint. `dead_letters` counts all the rows that the writer has sent to a dead-letter topic.
+    """
+
+    name: str | None = None
+    application: str | None = None
+    application_id: str | None = None
+    source_offsets: tuple[str, ...] = ()
+    targets: tuple[WrittenTopic, ...] = ()
+    dead_letter: WrittenTopic | None = None
+    dead_letters: int = 0
+
+    @property
+    def sources(self) -> list[ReadTopic]:
+        """The topics of the query's jjq sources. A topic that two sources read is listed twice."""
+        return [topic for offsets in self.source_offsets for topic in topics_in(offsets) or ()]
+
+    @classmethod
+    def from_dict(cls, values: Mapping[str, Any]) -> QueryInfo:
+        """Reverse `asdict`, and ignore the fields of later versions. Raises LookupError or TypeError."""
+        dead_letter = None
+        if values["dead_letter"] is not None:
+            dead_letter = _written_topic(values["dead_letter"])
+        return cls(
+            name=_optional(values["name"], str),
+            application=_optional(values["application"], str),
+            application_id=_optional(values["application_id"], str),
+            source_offsets=_texts(values["source_offsets"]),
+            targets=tuple(_written_topic(topic) for topic in values["targets"]),
+            dead_letter=dead_letter,
+            dead_letters=_typed(values["dead_letters"], int),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class QueryRecord:
+    """A query's description, with what the store needs in order to tell it from a copy or a successor.
+
+    A sink describes one micro-batch, and `engine/write/query_writers.py` adds what the earlier ones have recorded.
+    """
+
+    info: QueryInfo
+    is_sink: bool = False  # the commit is the micro-batch's whole output, and not one write in foreachBatch
+    checkpoint: str = ""  # a digest of its location, if that is known
+    has_state: bool = False
+    resumed_at: tuple[str, ...] = ()  # in a first micro-batch: the source offsets that it took from the writer
+    first_batch: int = 0  # the writer's number for this query's micro-batch 0
+
+    def to_text(self) -> str:
+        """Return printable JSON without spaces."""
+        return json.dumps(asdict(self), separators=(",", ":")).replace(" ", "\\u0020")
+
+    @classmethod
+    def from_text(cls, text: str) -> QueryRecord | None:
+        """Return None for any other text, because a run ID is the client's own choice."""
+        try:
+            values = json.loads(text)
+            return cls(
+                info=QueryInfo.from_dict(values["info"]),
+                is_sink=_typed(values["is_sink"], bool),
+                checkpoint=_typed(values["checkpoint"], str),
+                has_state=_typed(values["has_state"], bool),
+                resumed_at=_texts(values["resumed_at"]),
+                first_batch=_typed(values["first_batch"], int),
+            )
+        except (ValueError, LookupError, TypeError, RecursionError):
+            return None
+
+
+def topics_in(source_offsets: str) -> list[ReadTopic] | None:
+    """Return the topics in one source's offsets, except deleted ones. Returns None unless it is a jjq source."""
+    try:
+        parsed = json.loads(source_offsets)
+        _typed(parsed["v"], int)
+        return [_read_topic(name, topic) for name, topic in parsed["topics"].items() if not topic.get("gone")]
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return None
+
+
+def _read_topic(name: str, values: Mapping[str, Any]) -> ReadTopic:
+    offsets = {}
+    for key, place in values.items():
+        if key.isdigit():
+            offset, _lineage = place
+            offsets[int(key)] = _typed(offset, int)
+    return ReadTopic(_typed(name, str), _typed(values["id"], str), offsets)
+
+
+def _written_topic(values: Mapping[str, Any]) -> WrittenTopic:
+    return WrittenTopic(_typed(values["name"], str), _typed(values["id"], str), _typed(values["origin"], str))
+
+
+def _texts(values: Any) -> tuple[str, ...]:
+    return tuple(_typed(value, str) for value in values)
+
+
+def _optional(value: object, kind: type[Value]) -> Value | None:
+    if value is None:
+        return None
+    return _typed(value, kind)
+
+
+def _typed(value: object, kind: type[Value]) -> Value:
+    if not isinstance(value, kind):
+        raise TypeError(value)
+    if isinstance(value, str):
+        value.encode()  # JSON allows lone surrogates, which no listing could print
+    return value

@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from jjq.base.extras import install_advice
 from jjq.base.urls import is_database_url
 from jjq.directory import layout
 from jjq.directory import root as directory
@@ -72,9 +73,7 @@ def migrate(
     try:
         from jjq.postgres.importing import Import
     except ImportError as error:
-        raise InvalidArgument(
-            "a shared store needs the `postgres` extra: in a jjq checkout, run pip install '.[postgres]'"
-        ) from error
+        raise InvalidArgument(f"a shared store needs the `postgres` extra; {install_advice('postgres')}") from error
     with files.translated("migrate", root):
         directory.prepare(root, create=False, read_only=False)
         retired = _read_retired(root)

@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 import jjq
+from jjq.base.extras import install_advice
 from jjq.errors import JjqError, TooManyRequests
 from jjq.server.auth.certificates import warn_if_expiring
 from jjq.server.settings import ServerSettings
@@ -102,7 +103,7 @@ def test_protocol_with_missing_packages_names_what_to_install(store: Path, tmp_p
     (tmp_path / "missing" / "uvicorn.py").write_text("raise ModuleNotFoundError('gone', name='uvicorn')")
     code, said = refused(store, PYTHONPATH=str(tmp_path / "missing"))
     assert code == 2
-    assert "http needs the `server` extra: in a jjq checkout, run pip install '.[server]' (uvicorn is missing)" in said
+    assert f"http needs the `server` extra: {install_advice('server')} (uvicorn is missing)" in said
     with serving(store, "--no-http", PYTHONPATH=str(tmp_path / "missing")) as broker:
         assert broker.flight
 

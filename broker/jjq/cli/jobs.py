@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from jjq.base.extras import install_advice
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Choice, Command, option
 from jjq.cli.usage import UsageError
@@ -101,7 +102,7 @@ def _script(name: str) -> Path:
 def _require(extras: str, *modules: str) -> None:
     if missing := [name for name in modules if importlib.util.find_spec(name) is None]:
         raise UsageError(
-            f"this command needs {', '.join(missing)}; run pip install '.[{extras}]' in a jjq checkout, or put the wheel's path in place of the dot"
+            f"this command needs {', '.join(missing)} from jjq[{extras}]; {install_advice(*extras.split(','))}"
         )
 
 

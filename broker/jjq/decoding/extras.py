@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 
+from jjq.base.extras import install_advice
 from jjq.errors import InvalidArgument
 
 _MODULES = {"avro": ["fastavro"], "protobuf": ["ptars", "google.protobuf", "google.type", "grpc_tools"]}
@@ -18,4 +19,6 @@ def require(extra: str) -> None:
         try:
             importlib.import_module(module)
         except ImportError as error:
-            raise MissingExtra(f"the format {extra} needs {module}; install jjq with the extra `{extra}`") from error
+            raise MissingExtra(
+                f"the format {extra} needs {module} from the extra `{extra}`; {install_advice(extra)}"
+            ) from error

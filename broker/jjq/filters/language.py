@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from jjq.base.extras import install_advice
 from jjq.errors import InvalidArgument
 from jjq.filters.columns import Fields
 from jjq.filters.predicates import Predicate
@@ -29,7 +30,7 @@ def parse_where(
         from jjq.filters.parser import parse
     except ModuleNotFoundError as error:
         raise InvalidArgument(
-            "where needs the `filters` extra in the process that opens the store or corrects rows, or on Spark's driver: in a jjq "
-            "checkout, run pip install '.[filters]'"
+            "where needs the `filters` extra in the process that opens the store or corrects rows, or on Spark's driver; "
+            + install_advice("filters")
         ) from error
     return parse(sql, fields, max_characters if limited else None, doubled_quotes, strict, exact)

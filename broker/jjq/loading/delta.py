@@ -9,6 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.base.extras import install_advice
 from jjq.base.imports import late_import
 from jjq.errors import InvalidArgument
 from jjq.loading.options import InputError
@@ -23,9 +24,7 @@ def require_deltalake() -> Any:
         with late_import():
             import deltalake
     except ModuleNotFoundError as error:
-        raise InvalidArgument(
-            "a Delta table needs the `delta` extra: in a jjq checkout, run pip install '.[delta]'"
-        ) from error
+        raise InvalidArgument(f"a Delta table needs the `delta` extra; {install_advice('delta')}") from error
     return deltalake
 
 

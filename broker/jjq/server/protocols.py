@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from jjq.base.checks import check_int
+from jjq.base.extras import install_advice
 from jjq.errors import InvalidArgument
 from jjq.server.counters import Requests
 
@@ -74,6 +75,7 @@ class Protocol:
     scheme: str
     tls_scheme: str | None = None  # if TLS changes the scheme
     requires: str = "a complete installation of jjq"  # shown if the server cannot be imported
+    extra: str | None = None  # shown instead of `requires`, with the command that installs it
     result_label: str = "code"  # the label of a request's result in /metrics
     http_routes: tuple[str, ...] = ()  # route tables that the HTTP server adds, even if this protocol is off
 
@@ -96,8 +98,11 @@ class Protocol:
             return typing.cast("Callable[..., ProtocolServer]", pkgutil.resolve_name(self.server))
         except ModuleNotFoundError as error:
             off = f"--no-{self.name}" if hasattr(ProtocolSettings, self.name) else f"--{self.name}-port none"
+            needed = self.requires
+            if self.extra is not None:
+                needed = f"the `{self.extra}` extra: {install_advice(self.extra)}"
             raise InvalidArgument(
-                f"{self.name} needs {self.requires} ({error.name} is missing); or disable it with {off}"
+                f"{self.name} needs {needed} ({error.name} is missing); or disable it with {off}"
             ) from error
 
 
@@ -120,14 +125,14 @@ PROTOCOLS = (
         name="kafka",
         server="jjq.server.kafka.server:KafkaServer",
         scheme="kafka",
-        requires="the `kafka` extra: in a jjq checkout, run pip install '.[kafka]'",
+        extra="kafka",
     ),
     Protocol(
         name="http",
         server="jjq.server.http.server:HttpServer",
         scheme="http",
         tls_scheme="https",
-        requires="the `server` extra: in a jjq checkout, run pip install '.[server]'",
+        extra="server",
         result_label="status",
     ),
 )

@@ -12,6 +12,7 @@ from jjq.access.read_point import ReadPoint
 from jjq.api import table_names
 from jjq.api.topic import Topic
 from jjq.api.views import Views, find_view
+from jjq.base.extras import install_advice
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import Forbidden, InvalidArgument, InvalidName, TopicDeleted, TopicNotFound
 from jjq.model import TopicOffsets
@@ -30,14 +31,17 @@ _KAFKA_COLUMNS = (
 )
 
 
+def _missing_duckdb() -> InvalidArgument:
+    return InvalidArgument(f"sql needs DuckDB 2 from the `sql` extra; {install_advice('sql')}")
+
+
 def require_duckdb() -> Any:
-    problem = "sql needs DuckDB 2 from the `sql` extra: in a jjq checkout, run pip install '.[sql]'"
     try:
         import duckdb
     except ModuleNotFoundError as error:
-        raise InvalidArgument(problem) from error
+        raise _missing_duckdb() from error
     if int(duckdb.__version__.partition(".")[0]) < 2:
-        raise InvalidArgument(problem)
+        raise _missing_duckdb()
     return duckdb
 
 

@@ -1,0 +1,37 @@
+"""Tells users how to install an extra, whether jjq came from a checkout, a wheel or a git URL."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+from jjq.base.imports import late_import
+
+_EXTRA_MARKER = re.compile(r"""(?: and )?extra == ["'](?P<name>[\w-]+)["']""")
+
+
+def install_advice(*extras: str) -> str:
+    """Returns a clause with the command that installs the packages of these extras.
+
+    The command does not name jjq itself, because its source may no longer be at hand.
+    """
+    requirements = _requirements(extras)
+    if not requirements:  # jjq is on the path without being installed
+        return f"in a jjq checkout, run pip install '.[{','.join(extras)}]'"
+    return f"run pip install {shlex.join(requirements)}"
+
+
+def _requirements(extras: tuple[str, ...]) -> list[str]:
+    with late_import():
+        from importlib import metadata
+    try:
+        declared = metadata.requires("jjq") or []
+    except metadata.PackageNotFoundError:
+        return []
+    requirements = set()
+    for line in declared:
+        marker = _EXTRA_MARKER.search(line)
+        if marker is not None and marker["name"] in extras:
+            requirement = line.replace(marker[0], "").rstrip("; ")
+            requirements.add(requirement.replace("'", '"'))  # so that single quotes can enclose it
+    return sorted(requirements)

@@ -129,3 +129,10 @@ def test_negative_zero_keeps_its_sign(read):
 def test_large_floats_load_as_they_are_exported(read, kind):
     values = pa.array([1.2345678901234567 * 10.0**power for power in range(30)]).cast(pa.type_for_alias(kind))
     assert read("|".join(values.cast(pa.string()).to_pylist()), kind) == values.to_pylist()
+
+
+@pytest.mark.parametrize(("middle", "kind"), [(50_000_000_000_000_000, float), (50_000_000_000_000_001, str)])
+def test_large_integers_among_fractions_are_doubles_only_if_all_are_exact(tmp_path, middle, kind):
+    cells = ["2.5e-22", "40000000000000000", str(middle), "60000000000000000", "1.5e+30"]
+    table = load(tmp_path / "numbers.csv", "\n".join(["seconds", *cells]))
+    assert table["seconds"].to_pylist() == [kind(cell) for cell in cells]

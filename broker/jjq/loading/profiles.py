@@ -81,6 +81,7 @@ class Profile:
         self._items: Profile | None = None
         self._digits = self._scale = 0  # before and after the decimal mark
         self._fits_double = self._fits_int64 = self._knows_scale = True
+        self._has_large_integer = False  # beyond the range in which a double has every integer
 
     def add_cells(self, cells: pa.Array, parser: ColumnParser, line_of: Callable[[int], int]) -> None:
         if "text" in self.kinds:
@@ -143,8 +144,10 @@ class Profile:
     def _add_integers(self, integers: pa.Array) -> None:
         self.kinds.add("integer")
         self._group_counts.add(0)
-        for each in pc.min_max(integers).values():
-            self._measure(Decimal(each.as_py()), whole=True)
+        for extreme in pc.min_max(integers).values():
+            self._measure(Decimal(extreme.as_py()), whole=True)
+        if self._has_large_integer and self._fits_double:  # exact extremes say nothing about the values between them
+            self._fits_double = all(float(number) == number for number in integers.drop_null().to_pylist())
 
     def _add_fractions(self, texts: pa.Array) -> None:
         self.kinds.add("fraction")
@@ -230,7 +233,8 @@ class Profile:
             return
         if whole:
             self._fits_int64 &= -(1 << 63) <= number < 1 << 63
-            self._fits_double &= -(1 << 53) <= number <= 1 << 53
+            self._fits_double &= Decimal(float(number)) == number
+            self._has_large_integer |= not -(1 << 53) <= number <= 1 << 53
         else:
             self._fits_double = self._fits_double and fits_double(str(number))
 
@@ -302,10 +306,15 @@ class Profile:
         return True
 
     @property
+    def _prefers_double(self) -> bool:
+        """Whether a double keeps all values. Large integers prefer a decimal, since later ones may not be exact."""
+        return self._fits_double and not self._has_large_integer
+
+    @property
     def lacks_digits(self) -> bool:
         """Whether this or a nested field needs a decimal type, after `add_parsed` discarded the digits of fractions."""
         nested = [*self._fields.values(), *filter(None, [self._items])]
-        return not (self._fits_double or self._knows_scale) or any(each.lacks_digits for each in nested)
+        return not (self._prefers_double or self._knows_scale) or any(each.lacks_digits for each in nested)
 
     def report(self, notify: Notify) -> None:
         """Report the guesses behind the type of this column and its nested fields."""
@@ -379,8 +388,10 @@ class Profile:
         if kinds == {"integer"} and self._fits_int64:
             return pa.string() if self._may_be_codes() else pa.int64()
         if kinds <= _NUMBERS and ("fraction" in kinds or kinds - {"non-finite"} == {"integer"}):
-            if self._fits_double:
+            if self._prefers_double:
                 return pa.float64()
             if "non-finite" not in kinds and self._digits + self._scale <= _MAX_DECIMAL_DIGITS:
                 return pa.decimal128(_MAX_DECIMAL_DIGITS, self._scale)
+            if self._fits_double and "fraction" in kinds:
+                return pa.float64()
         return pa.string()

@@ -27,6 +27,7 @@ from jjq.integration import (
     short_repr,
     without_password,
 )
+from pyspark_jjq import trust
 from pyspark_jjq.options.boundaries import EARLIEST, Boundary, Instant, Version, parse_boundary
 from pyspark_jjq.options.selection import Selection, parse_selection
 from pyspark_jjq.options.values import LONG_MAX, names_in, number, suggest_name
@@ -159,6 +160,7 @@ TOPIC_SETTINGS = {"retention": "retention", "retentionBytes": "retention_bytes",
 _SPARK_OPTIONS = frozenset(
     {"checkpointlocation", "queryname", "outputmode", "includeheaders", "partitionoverwritemode"}
 )
+_CHECKPOINT = "checkpointLocation"
 _BROKER_SCHEMES = ("jjq://", "jjq+tls://")
 _KAFKA_PREFIXES = ("kafka.", "kafkaconsumer.", "fetchoffset.", "groupidprefix")
 
@@ -195,19 +197,22 @@ class BrokerUrl(str):  # noqa: SLOT000 - a str subclass cannot have non-empty sl
     """A broker URL with its connection settings, usable wherever a store path is expected."""
 
     access: Access
+    authorities: bytes  # the contents of `tlsCa` that last worked in the process that sent this
 
-    def __new__(cls, url: str, access: Access) -> BrokerUrl:
+    def __new__(cls, url: str, access: Access, authorities: bytes = b"") -> BrokerUrl:
         created = super().__new__(cls, url)
         created.access = access
+        created.authorities = authorities
         return created
 
-    def __reduce__(self) -> tuple[type[BrokerUrl], tuple[str, Access]]:
-        return BrokerUrl, (str(self), self.access)
+    def __reduce__(self) -> tuple[type[BrokerUrl], tuple[str, Access, bytes]]:
+        authorities = trust.last_working(self, self.access.tls_ca) or self.authorities
+        return BrokerUrl, (str(self), self.access, authorities)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceOptions:
-    """Parsed read options. `starting` and `ending` are None by default; `ignored` lists Kafka-only options."""
+    """Parsed read options. `starting` and `ending` are None by default; `ignored` lists options without effect."""
 
     path: str
     selection: Selection
@@ -403,7 +408,7 @@ def _topic_settings(given: Mapping[str, str]) -> dict[str, Any]:
 def _known(
     options: Mapping[str, str], supported: tuple[Option, ...], others: tuple[Option, ...], operation: str
 ) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Return the supported options by lower-case name, and the names of ignored Kafka options."""
+    """Return the supported options by lower-case name, and the names of those that have no effect."""
     known = {each.name.lower() for each in supported}
     elsewhere = {each.name.lower(): each.name for each in others}
     given: dict[str, str] = {}
@@ -414,6 +419,8 @@ def _known(
             given[lowered] = str(value).strip()
         elif lowered.startswith(_KAFKA_PREFIXES):
             ignored.append(name)
+        elif lowered == _CHECKPOINT.lower() and operation == "read":
+            ignored.append(_CHECKPOINT)
         elif lowered in elsewhere and lowered not in _SPARK_OPTIONS:
             side = "read" if operation == "write" else "write"
             raise InvalidArgument(f"{elsewhere[lowered]} is an option for a {side}, not a {operation}; remove it")
@@ -447,8 +454,13 @@ _warned: set[str] = set()
 
 def warn_ignored(ignored: Sequence[str]) -> None:
     """Warn once per process. Spark parses options in several processes, so call this from only one."""
-    text = ", ".join(ignored)
-    if ignored and text not in _warned:
+    if _CHECKPOINT in ignored and _CHECKPOINT not in _warned:
+        _warned.add(_CHECKPOINT)
+        log.warning(
+            "checkpointLocation has no effect on a read; set it on writeStream, or the query cannot resume from it"
+        )
+    text = ", ".join(name for name in ignored if name != _CHECKPOINT)
+    if text and text not in _warned:
         _warned.add(text)
         log.warning("ignoring Kafka client options: %s", text)
 

@@ -15,7 +15,7 @@ from jjq.access.read_point import last_redacted
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
-from jjq.catalog.writers import last_batch
+from jjq.catalog.writers import has_committed
 from jjq.config import GRACE_US, TopicConfig
 from jjq.directory import catalog_backup, layout, sidecars, topic_file
 from jjq.directory.archive.archiver import Archiver
@@ -205,7 +205,7 @@ class DirectoryHousekeeping:
         elif sidecars.is_torn_note(path, note) and self._is_old(path):
             self._remove(path)
             self._report.leftovers += 1
-        elif is_staged and self._is_abandoned(path, note or {}):
+        elif is_staged and self._is_abandoned(topic, path, note or {}):
             if note is None and self._lacks_files(topic, partition, path.parent):
                 return  # this may be a damaged sidecar, and the catalog outdated
             with self._logs[topic.id, partition].exclusive():  # excludes a concurrent commit
@@ -220,12 +220,12 @@ class DirectoryHousekeeping:
         names += [row.active + layout.STREAM] if row.active else []
         return not all((directory / name).exists() for name in names)
 
-    def _is_abandoned(self, path: Path, note: dict[str, Any]) -> bool:
+    def _is_abandoned(self, topic: TopicRow, path: Path, note: dict[str, Any]) -> bool:
         """Whether a staged file has expired, or its writer has already committed that batch."""
         owner = note.get("owner")
         if isinstance(owner, list) and len(owner) == 2:
-            last = last_batch(self._catalog.driver, str(owner[0]))
-            if last is not None and last >= int(owner[1]):
+            writer, batch = owner
+            if has_committed(self._catalog.driver, str(writer), int(batch), topic.origin):
                 return True
         newest = 0
         for each in (path, path.with_suffix(layout.SEALED)):

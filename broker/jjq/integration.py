@@ -86,6 +86,7 @@ from jjq.scans.feed_commits import (
     whole_version_ends,
     with_closed_end,
 )
+from jjq.scans.feed_removals import RemovalWatch
 from jjq.scans.history import check_feed_start, check_history, emptied_at, warn_of_inexact_feed
 from jjq.scans.latest import check_placement, read_before, warn_of_ordinary_marker
 from jjq.scans.past import topic_to_read_at, version_of
@@ -158,6 +159,7 @@ __all__ = [
     "QueryRecord",
     "Rules",
     "RunId",
+    "RemovalWatch",
     "Scan",
     "Swap",
     "TablePart",

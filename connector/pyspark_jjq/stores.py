@@ -241,7 +241,8 @@ def open_topics(path: str, selection: Selection) -> list[Topic]:
     if selection.ending_time is None:
         return found
     end_us = Instant(selection.ending_time).at_us(store_time_us(store))
-    return [topic_to_read_at(topic, end_us - 1) for topic in found]
+    is_pattern = selection.pattern is not None  # it may match topics that were created later
+    return [topic_to_read_at(topic, end_us - 1, may_be_newer=is_pattern) for topic in found]
 
 
 @dataclass(frozen=True, slots=True)

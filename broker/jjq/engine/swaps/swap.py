@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from jjq.access.read_point import ReadPoint, inherit_redaction_time
 from jjq.access.stage import CommitRequest
-from jjq.catalog import continuations, versions
+from jjq.catalog import continuations, renames, versions
 from jjq.catalog.pipes import PipeRow, inherit_positions
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import Driver, Statements, topic_row, update_topic
@@ -511,7 +511,7 @@ def _take_name(
         new = reverted_copies.take_over(tx, original, new, ends)
     after = versions.State.of(new, ends)
     if label is None:
-        versions.record_rename(tx, new, versions.State.of(source, offsets(source.id)), after)
+        new = renames.record(tx, source, new, versions.State.of(source, offsets(source.id)), after)
     else:
         before = (old, versions.State.of(old, offsets(old.id))) if old else None
         change = label.change or Change(source.swap.mode or "replace")

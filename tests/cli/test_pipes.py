@@ -1,5 +1,6 @@
 """`jjq pipe ...`."""
 
+import re
 import shlex
 
 import pytest
@@ -20,7 +21,8 @@ def test_life_of_a_pipe(cli: Cli) -> None:
     assert "offset 1" in text
     assert "\x1b" not in text
     assert "offset 1" in cli.text("stats")
-    cli.run("pipe", "resume", "table", "--skip")
+    [advised] = re.findall(r"`jjq ([^`]+ --skip)`", cli.text("pipe", "list"))
+    cli.run(*advised.split())
     [pipe] = cli.json("pipe", "run", "table")
     assert (pipe["state"], pipe["lag"], pipe["rows"], pipe["dead"]) == ("running", 0, 2, 1)
     assert cli.json("pipe", "pause", "table")["state"] == "paused"

@@ -75,6 +75,15 @@ def blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Block]:
     ]
 
 
+def _remedies(pipe: str) -> str:
+    """The ways to restart a stopped pipe."""
+    return (
+        f"to restart {pipe}, remove the cause, for example with `jjq pipe alter {pipe}`, and run `jjq pipe resume {pipe}`; "
+        f"`jjq pipe resume {pipe} --skip` continues without a bad or lost record, and `jjq pipe rebuild {pipe}` "
+        "decodes the source again"
+    )
+
+
 def pipe_blocks(pipes: Sequence[Stats], empty: str = "") -> list[output.Block]:
     """A table of pipes, and the reason for each one that is stopped or delayed."""
     rows = [
@@ -83,6 +92,7 @@ def pipe_blocks(pipes: Sequence[Stats], empty: str = "") -> list[output.Block]:
         for each in pipes
     ]
     problems = [f"pipe {each['name']} is {each['state']}: {each['problem']}" for each in pipes if each["problem"]]
+    problems += [_remedies(pipe["name"]) for pipe in pipes if pipe["state"] == "stopped"]
     problems += [f"warning: pipe {each['name']}: {text}" for each in pipes for text in each.get("warnings", ())]
     for name, rebuild in ((each["name"], each["rebuild"]) for each in pipes if each.get("rebuild")):
         detail = rebuild["problem"] or f"its lag is {output.number(rebuild['lag'])}"

@@ -60,7 +60,9 @@ def test_a_live_read_sees_new_records_and_topics(store):
 
 @pytest.mark.slow
 def test_a_relative_time_does_not_move_after_the_first_use(store):
-    store.create_topic("t", schema={"n": int, "m": int}, key="m").push({"n": 1, "m": 1})
+    topic = store.create_topic("t", schema={"n": int, "m": int}, key="m")
+    time.sleep(2)  # a time before its creation is refused
+    topic.push({"n": 1, "m": 1})
     frame = Frame(store, topic="t", latestByKey=True, endingTimestamp="-2 seconds")
     assert frame.rows() == []
     time.sleep(2)

@@ -21,6 +21,20 @@ def test_a_delete_follows_a_delete_of_other_rows(store, before_swap):
     assert "drafts" not in store.topic("t").describe()
 
 
+def test_a_repeated_delete_also_removes_the_matches_that_were_appended(store, before_swap):
+    topic = create(store, partitions=3)
+    topic.push_many(rows(2, 5), partition=2)
+
+    def append_and_delete_others():
+        for partition in range(3):
+            topic.push_many(rows(2), partition=partition)
+        store.delete_rows("t", "n = 0")
+
+    before_swap(append_and_delete_others)
+    assert store.delete_rows("t", "n = 2") == 5
+    assert numbers(store) == [1, 3, 5]
+
+
 @pytest.mark.parametrize("where", ["n < 2", "_offset = 2"])
 def test_a_delete_conflicts_if_its_condition_now_selects_other_rows(store, before_swap, where):
     create(store)

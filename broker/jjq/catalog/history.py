@@ -151,12 +151,16 @@ class HistoryCatalog:
         return floors(self._driver, waits, pipes=True)
 
     @transaction
-    def expire(self, topic_id: str, ends: Mapping[int, int], waits: Waits, due_at: int) -> list[tuple[int, Segment]]:
+    def expire(
+        self, topic_id: str, ends: Mapping[int, int], waits: Waits, due_at: int, is_due: Callable[[Statements], bool]
+    ) -> list[tuple[int, Segment]]:
         """Drops the segments that end at or before `ends`, and that pipes and the consumers in `waits` have read.
 
-        Returns them with their partitions.
+        Returns them with their partitions. It drops nothing unless `is_due` confirms the limits within the transaction.
         """
         with self._write(topic_id) as tx:
+            if not is_due(tx):
+                return []
             return expire_in(tx, topic_id, ends, waits, due_at, self._driver.now_us())
 
     @transaction

@@ -6,7 +6,7 @@ Earlier caches stay for a while, for change feeds and other reads of the recent 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from jjq.catalog.history import expire_in
 from jjq.catalog.retention import Waits
@@ -64,14 +64,17 @@ class SnapshotCatalog:
         references: dict[str, bool],
         waits: Waits,
         due_at: int,
+        is_due: Callable[[Statements], bool],
     ) -> list[tuple[int, Segment]] | None:
         """Drops the segments below new bases of a topic, and returns them with their partitions.
 
-        Returns None, without changes, if a log no longer begins at its offset in `starts`, or a consumer in `waits`
-        needs those segments. `references` says which references to large objects the bases keep.
+        Returns None, without changes, if a log no longer begins at its offset in `starts`, a consumer in `waits`
+        needs those segments, or `is_due` fails. `references` says which references to large objects the bases keep.
         """
         topic_id, ends = bases[0].topic_id, {each.partition: each.end for each in bases}
         with contextlib.suppress(_Overtaken), self._write(topic_id) as tx:
+            if not is_due(tx):
+                return None
             _check_starts(tx, topic_id, {partition: starts[partition] for partition in ends})
             dropped = expire_in(tx, topic_id, ends, waits, due_at, self._driver.now_us())
             _check_starts(tx, topic_id, ends)

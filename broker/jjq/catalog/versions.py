@@ -122,8 +122,10 @@ def record_swap(
     _record(tx, topic, before, after, summary, topic.named_at)
 
 
-def record_rename(tx: Statements, topic: TopicRow, before: State, after: State) -> None:
-    _record(tx, topic, before, after, Summary("rename"), topic.named_at)
+def record_rename(tx: Statements, topic: TopicRow, before: State, after: State, lowest: int = 0) -> int:
+    """Returns the number of the new version, which is at least `lowest`."""
+    last = latest(tx, topic.origin)
+    return _add(tx, topic, last, before, after, Summary("rename"), topic.named_at, lowest=lowest)
 
 
 def record_found(
@@ -183,12 +185,15 @@ def _add(
     summary: Summary,
     now: int,
     update: dict[str, Any] | None = None,
-) -> None:
+    lowest: int = 0,
+) -> int:
     rows = []
     if before is not None and (last is None or last.state != before):
         rows.append(last := _found_row(topic, last, before, now - 1))
     number, earliest = (last.number + 1, last.recorded_at) if last else (0, 0)
+    number = max(number, lowest)
     _save(tx, topic, [*rows, VersionRow(number, max(earliest, now), summary, after)], update)
+    return number
 
 
 def _found_row(topic: TopicRow, last: VersionRow | None, found: State, now: int) -> VersionRow:

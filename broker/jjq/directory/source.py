@@ -83,8 +83,10 @@ class DirectorySource:
             self._recover(row.partition)
             return None
         try:
+            if until_us is None:
+                return self.live.last_entry(row)
             with self.live.reader(row) as reader:
-                return reader.last() if until_us is None else reader.last_until(until_us)
+                return reader.last_until(until_us)
         except FileNotFoundError:
             self._check_moved_on(row)
             return None

@@ -216,6 +216,13 @@ class StreamReader:
             raise empty_index(self.index_path)
         return self.entries(count - 1, count)[0]
 
+    def has_data_at(self, position: int) -> bool:
+        """Whether anything other than preallocated zeros starts at a byte of the stream file."""
+        try:
+            return files.pread(self._fd, len(NOTHING), position) not in (b"", NOTHING)
+        except OSError as error:
+            raise files.translate(error, "read", self.path) from error
+
     def last_until(self, time_us: int) -> Entry:
         """The last entry that was appended up to a time, or else the first entry."""
         later = self._find(time_us + 1, self.count(), lambda entry: entry.appended_at)

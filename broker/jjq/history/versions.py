@@ -12,6 +12,9 @@ from jjq.errors import InvalidArgument
 LOAD = "load"  # an overwrite of a topic without a key that only appended
 UNKNOWN = "unknown"  # a replacement that recorded no version, and any writes after it
 ANY_VERSION = 1 << 62  # as the upper limit of a listing, it keeps the listing from recording a version
+# Entries beside a topic's stored settings; see `catalog/renames.py`.
+FORMER_NAMES = "former_names"
+TOOK_NAME_AT = "took_name_at"
 _NAMED_BY_WRITERS = ("append", "delete", "update", "merge", "overwrite", "restore", "revert")
 
 

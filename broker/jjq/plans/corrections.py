@@ -77,7 +77,8 @@ class Correction:
 
         # After another correction, the same offsets may belong to other rows.
         may_repeat = not (self.topic.key or self._provenance.is_strict or "_offset" in where.stored.values())
-        return repeating(self.store, self.point, where.predicate if may_repeat else None, attempt)
+        compared = where.predicate if may_repeat else None
+        return repeating(self.store, self.point, compared, attempt, accepts_appends=True)
 
     def _delete(self, where: Filter, progress: Progress, batch: WriterBatch | None) -> int:
         if not self.topic.key and not self._rows().has_match(where):

@@ -12,24 +12,32 @@ from jjq.api.topic import Topic
 from jjq.columns.casting import conform
 from jjq.errors import DataLoss, OffsetOutOfRange, SchemaMismatch, TopicDeleted
 from jjq.filters.predicates import Predicate, paths
-from jjq.plans.copies import CARRIED, Records, filter_of
+from jjq.plans.copies import CARRIED, Records, by_partition, filter_of
 from jjq.plans.preconditions import was_trimmed
 
 
 def rebase(
-    topic: Topic, points: Sequence[ReadPoint], where: Predicate, now: ReadPoint | None = None
+    topic: Topic,
+    points: Sequence[ReadPoint],
+    where: Predicate,
+    now: ReadPoint | None = None,
+    *,
+    accepts_appends: bool = False,
 ) -> ReadPoint | None:
-    """Return the topic's current point if the rows that match `where` are the same as at each of the earlier points."""
+    """Return the topic's current point if the rows that match `where` are the same as at each of the earlier points.
+
+    With `accepts_appends`, further matching rows may follow those in each partition.
+    """
     if topic.key or not points:  # the commit of a keyed topic compares the keys itself
         return None
     with contextlib.suppress(TopicDeleted, DataLoss, OffsetOutOfRange, SchemaMismatch):
         now = now or ReadPoint.of(topic)
-        if all(_is_unchanged(topic, point, now, where) for point in points):
+        if all(_is_unchanged(topic, point, now, where, accepts_appends) for point in points):
             return now
     return None
 
 
-def _is_unchanged(topic: Topic, point: ReadPoint, now: ReadPoint, where: Predicate) -> bool:
+def _is_unchanged(topic: Topic, point: ReadPoint, now: ReadPoint, where: Predicate, accepts_appends: bool) -> bool:
     old = topic.pinned(point.topic_id)
     old.refresh()
     # The new rows may have been computed from any of the erased ones.
@@ -39,22 +47,28 @@ def _is_unchanged(topic: Topic, point: ReadPoint, now: ReadPoint, where: Predica
     types = [{field.name: field.type for field in source.select(None)} for source in (old, topic)]
     if any(types[0].get(path[0]) != types[1].get(path[0]) for path in paths(where)):
         return False
-    return point == now or _same_rows(_matching(old, point, where), _matching(topic, now, where))
+    return point == now or _same_rows(_matching(old, point, where), _matching(topic, now, where), accepts_appends)
 
 
 def _matching(topic: Topic, point: ReadPoint, where: Predicate) -> Iterator[pa.Table]:
-    return map(pa.table, Records.at(topic, point).matching(filter_of(where), (*topic.select(None).names, *CARRIED)))
+    """Yield the matching rows, in tables of one partition each."""
+    for batch in Records.at(topic, point).matching(filter_of(where), (*topic.select(None).names, *CARRIED)):
+        for _, rows in by_partition(batch):
+            yield pa.table(rows)
 
 
-def _same_rows(before: Iterator[pa.Table], after: Iterator[pa.Table]) -> bool:
+def _same_rows(before: Iterator[pa.Table], after: Iterator[pa.Table], accepts_appends: bool) -> bool:
     """The two sides may be divided differently. A column that was added in between must be null."""
     old, new = next(before, None), next(after, None)
     while old and new:
+        if accepts_appends and new["_partition"][0] != old["_partition"][0]:
+            new = next(after, None)
+            continue
         count = min(len(old), len(new))
         if not all(map(_same_values, conform(old[:count], new.schema).columns, new[:count].columns)):
             return False
         old, new = old[count:] or next(before, None), new[count:] or next(after, None)
-    return not old and not new
+    return not old and (accepts_appends or not new)
 
 
 def _same_values(old: pa.ChunkedArray, new: pa.ChunkedArray) -> bool:

@@ -62,17 +62,21 @@ def repeating(
     where: Predicate | None,
     attempt: Callable[[ReadPoint], Result],
     draft: str | None = None,
+    *,
+    accepts_appends: bool = False,
 ) -> Result:
     """Calls `attempt` with a point, and again after a conflict that leaves the rows matching `where` as they were.
 
     With None for `where`, only a first reader with its own offsets causes a repeat. `draft` holds the new rows.
+    A delete `accepts_appends`: its repeat also removes the matching rows that were appended meanwhile.
     """
     for _ in range(_ATTEMPTS - 1):
         try:
             with losing_as_conflict(draft or point.topic):
                 return attempt(point)
         except CommitConflict as error:
-            if (later := _next_point(store, point, where, error)) is None or not _exists(store, draft):
+            later = _next_point(store, point, where, error, accepts_appends)
+            if later is None or not _exists(store, draft):
                 raise
             point = later
     with losing_as_conflict(draft or point.topic):
@@ -80,7 +84,7 @@ def repeating(
 
 
 def _next_point(
-    store: WriteStore, point: ReadPoint, where: Predicate | None, error: CommitConflict
+    store: WriteStore, point: ReadPoint, where: Predicate | None, error: CommitConflict, accepts_appends: bool
 ) -> ReadPoint | None:
     if Precondition.SAME_READERS.has_failed(error):
         return point
@@ -95,7 +99,7 @@ def _next_point(
             topic.config,
         )
         if is_same and now != point:
-            return rebase(topic.pinned(), [point], where, now)
+            return rebase(topic.pinned(), [point], where, now, accepts_appends=accepts_appends)
     return None
 
 

@@ -31,6 +31,7 @@ from jjq.scans.feed_commits import (
     whole_version_ends,
     with_closed_end,
 )
+from jjq.scans.feed_removals import Seen, warn_of_removals
 from jjq.scans.past import Gap, locate
 from jjq.scans.reading import base_ends, check_base_stays, in_order_of, read_parts
 from jjq.scans.scan import Part, Scan
@@ -76,7 +77,10 @@ def _with_positions(scan: Scan, log: LogAccess, first: int | None, last: int | N
     if first is not None:
         scan = replace(scan, start=starting_offsets(log, first), from_point=True)
     elif isinstance(scan.start, ReadPoint):
-        scan = replace(scan, start=_offsets_at(topic, scan.start, log), from_point=True)
+        start = _offsets_at(topic, scan.start, log)
+        if isinstance(start, dict) and not topic.key:
+            warn_of_removals(topic, topic.offsets(), start, Seen.at(scan.start))
+        scan = replace(scan, start=start, from_point=True)
     if last is not None:
         return replace(scan, end=ending_offsets(log, last))
     return replace(scan, end=_offsets_at(topic, scan.end, log.strict())) if isinstance(scan.end, ReadPoint) else scan

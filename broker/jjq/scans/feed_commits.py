@@ -23,8 +23,9 @@ from jjq.base.clock import iso
 from jjq.columns import compute as pc
 from jjq.columns.schema import TIMESTAMP
 from jjq.errors import DamagedSegment, DataLoss, Hint, InvalidArgument
-from jjq.history.versions import ANY_VERSION, FeedPage, FeedVersion
+from jjq.history.versions import ANY_VERSION, TOOK_NAME_AT, FeedPage, FeedVersion
 from jjq.scans import history, latest
+from jjq.scans.feed_removals import Seen, warn_of_removals
 from jjq.scans.scan import Scan
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import At, parse_for
@@ -168,7 +169,11 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
             f"topic {topic.name!r} has no version {number} to start at; its latest is {newest.number}", topic=topic.name
         )
     before, later, _ = topic._log.feed_versions(number - 1, 1)
-    starts = {at.partition: at.start for at in topic.offsets()}
+    current = topic.offsets()
+    starts = {at.partition: at.start for at in current}
+    if _may_be_another_tables(topic, before):
+        log.lost(_not_kept(topic, f"version {number}", "was renamed into the place of another since then"))
+        return "earliest"
     if not _continues(topic, before):
         log.lost(
             _not_kept(topic, f"version {number}", "was emptied, corrected or replaced since then, without deletes")
@@ -178,7 +183,16 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
     is_known = _is_known(topic, number - 1, before, later)
     if not is_known or any(offsets[p] < start for p, start in starts.items()):
         log.lost(_not_kept(topic, f"version {number}", "no longer has the changes of that version"))
+    elif before is not None:
+        warn_of_removals(topic, current, offsets, Seen(time=before.time))
+        if before.time < topic.row.swap.at:
+            history.warn_of_later_name(topic)
     return {p: max(offsets[p], start) for p, start in starts.items()}
+
+
+def _may_be_another_tables(topic: TableSource, version: FeedVersion | None) -> bool:
+    """Whether a reader may have saved a version's number from the table that had this topic's name before it."""
+    return version is not None and version.time < topic.row.config.get(TOOK_NAME_AT, 0)
 
 
 def _is_known(topic: TableSource, number: int, last: FeedVersion | None, later: Sequence[FeedVersion]) -> bool:
@@ -214,7 +228,8 @@ def _not_kept(topic: TableSource, what: str, reason: str, hint: Hint | None = _S
         previous = before
         for version in later:
             is_intact = previous.includes(starts) if previous else not any(starts.values())
-            if not (is_intact and version.is_exact and _continues(topic, previous)):
+            is_own = _continues(topic, previous) and not _may_be_another_tables(topic, previous)
+            if not (is_intact and version.is_exact and is_own):
                 earliest = None
             elif earliest is None:
                 earliest = version.number

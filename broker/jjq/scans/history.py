@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from jjq.access import rollbacks
 from jjq.access.read_point import last_emptied
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import counted
@@ -87,6 +88,15 @@ def check_replaced(topic: TopicState, ends: Iterable[object]) -> None:
         )
 
 
+def check_rollbacks(topic: TopicState, positions: Iterable[object]) -> None:
+    """Raises DataLoss if a parsed position is a time between a backup and its restore."""
+    for position in positions:
+        if isinstance(position, At):
+            loss = rollbacks.loss_at(topic.row, topic.name, position.us)
+            if loss is not None:
+                raise loss
+
+
 def feed_gap(topic: TopicState, event: str, partition: int = 0) -> DataLoss:
     return DataLoss(
         f"topic {topic.name!r} {event}, and its change feed has no deletes for the removed rows; discard what was "
@@ -116,13 +126,17 @@ def warn_of_inexact_feed(topic: TopicState, start: Any) -> None:
         )
     # A deleted topic leaves no lasting trace. A time before a replacement is a loss, which `check_feed_start` reports.
     if any(isinstance(at, At) and at.us < named and not (replaced and at.us <= replaced) for at in starts):
-        _log.warning(
-            "topic %r was created or got its name at %s, after the start of this feed. If another topic had that name, "
-            "the feed lacks the change from its rows to these: discard what was computed, and start at 'earliest'; %s",
-            topic.name,
-            iso(named),
-            _EVERY_CHANGE,
-        )
+        warn_of_later_name(topic)
+
+
+def warn_of_later_name(topic: TopicState) -> None:
+    _log.warning(
+        "topic %r was created or got its name at %s, after the start of this feed. If another topic had that name, "
+        "the feed lacks the change from its rows to these: discard what was computed, and start at 'earliest'; %s",
+        topic.name,
+        iso(topic.row.named_at),
+        _EVERY_CHANGE,
+    )
 
 
 def is_first_load(topic: TableSource, since: int | None = None) -> bool:
@@ -146,6 +160,7 @@ def is_first_load(topic: TableSource, since: int | None = None) -> bool:
 def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) -> None:
     """Raises DataLoss if `start` is a time, and rows were removed after it without delete records."""
     starts, since = parse_for(start, topic.partitions, "start", topic._source.now_us()), topic.row.swap.last_replaced_at
+    check_rollbacks(topic, starts.values())
     early = [at.us for at in starts.values() if isinstance(at, At) and at.us <= since]
     if since and early and not is_first_load(topic, min(early)):
         raise feed_gap(topic, f"was corrected or replaced at {iso(since)}")

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
+from jjq.access import rollbacks
 from jjq.access.read_point import ReadPoint, last_emptied
 from jjq.base.checks import check_version
 from jjq.base.clock import iso
@@ -40,6 +41,7 @@ class Gap(enum.Enum):
     TRIMMED = "had records removed"
     EXPIRED = "had records removed beyond the end of that state"
     LOST = "lost records in a failover, restore or power cut"
+    ROLLED_BACK = "was restored from an earlier backup"
     UNREADABLE = "no longer has all records of that version"
     FORGOTTEN = "has dropped that version from its list"
 
@@ -118,14 +120,44 @@ def version_of(topic: Source, version: object) -> Past[Source]:
     return locate(topic.pinned(), check_version(version)).require(f"read as of version {version}")
 
 
-def topic_to_read_at(topic: Source, time_us: int) -> Source:
+def topic_to_read_at(topic: Source, time_us: int, *, skip: bool = False, may_be_newer: bool = False) -> Source:
     """The topic that had a table's rows at a time. Raises DataLoss.
 
-    With producer timestamps, a time selects among the current records.
+    With producer timestamps, a time selects among the current records. With `skip`, a time before the topic's creation
+    or between a backup and its restore only logs a warning. `may_be_newer` accepts the former silently.
     """
     if topic.config.timestamps == "producer":
         return topic
-    return locate(topic, At(time_us), _OF_TOPIC).require(f"read as it was at {iso(time_us)}").topic
+    source = locate(topic, At(time_us), _OF_TOPIC).require(f"read as it was at {iso(time_us)}").topic
+    loss = rollbacks.loss_at(source.row, topic.name, time_us)
+    if loss is None and not may_be_newer:
+        loss = _loss_before_creation(source, time_us)
+    if loss is not None:
+        if not skip:
+            raise loss
+        _log.warning("%s", loss.message)
+    return source
+
+
+def _loss_before_creation(topic: TableSource, time_us: int) -> DataLoss | None:
+    """Returns the error for a time before a topic existed. An earlier topic with its name may have had rows then."""
+    swap = topic.row.swap
+    created_at = min([topic.row.created_at, *(start for start, _ in swap.current_during)])
+    if time_us >= created_at:
+        return None
+    # Records can be older than their topic, if they were copied or an older release renamed it.
+    ends = topic.resolve(iso(max(time_us + 1, 0)), end=True)
+    if any(ends[bounds.partition] > bounds.start for bounds in topic.offsets()):
+        return None
+    return DataLoss(
+        f"topic {topic.name!r} cannot be read as it was at {iso(time_us)}, because it was created at "
+        f"{iso(created_at)}; use a later time",
+        topic=topic.name,
+        partition=0,
+        asked=0,
+        earliest=0,
+        lost=0,
+    )
 
 
 def resolve_scan(scan: Scan) -> Scan:
@@ -145,7 +177,7 @@ def _resolved(scan: Scan) -> Scan:
     ends = set(parse_for(scan.end, topic.partitions, "end", topic._log.now_us()).values())
     if len(ends) != 1 or not isinstance(at := ends.pop(), At):
         return scan
-    topic = topic_to_read_at(topic, at.us - 1)
+    topic = topic_to_read_at(topic, at.us - 1, skip=scan.skip)
     if scan.current or not scan.exact:  # the planner checks the history of a read by key
         return replace(scan, topic=topic)
     starts = [bounds.start for bounds in topic.offsets()]
@@ -233,6 +265,9 @@ def _at_time(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Source]
         swap = source.row.swap
         if swap.current_during and not swap.was_current(time_us):  # an overwrite from an empty result would erase it
             return Past(topic, gap=Gap.NOT_CREATED)
+    rolled_back = rollbacks.loss_at(source.row, topic.name, time_us)
+    if Gap.ROLLED_BACK in gaps and rolled_back is not None:
+        return Past(source, gap=Gap.ROLLED_BACK, loss=rolled_back)
     if _OF_OFFSETS.isdisjoint(gaps):
         return Past(source)
     try:

@@ -24,6 +24,7 @@ from jjq.filters.predicates import Column, IsNull, OneOf
 from jjq.filters.pruning import Filter
 from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
 from jjq.scans import feed_commits, history, latest
+from jjq.scans.feed_removals import Seen, warn_of_removals
 from jjq.scans.scan import Part, Scan
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import At, Edge, check_order, parse_for
@@ -100,7 +101,8 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
         except DataLoss as error:
             log.lost(error)
     if scan.changes:
-        history.warn_of_inexact_feed(topic, "earliest" if scan.from_point else scan.start)
+        if not scan.from_point:
+            _warn_of_feed_start(scan, offsets, firsts)
         try:
             history.check_bases(topic, [each for p, each in bases.items() if p in own], scan.start, scan.end)
             _check_feed(
@@ -116,6 +118,16 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
         start = min(first, starts[p]) if scan.current and topic.config.sequence_by else first
         ranges[p] = TablePart(p, start, end, lineage, ((first, end),) if first < end else (), times.get(p))
     return ranges, bases
+
+
+def _warn_of_feed_start(scan: Scan, offsets: Sequence[PartitionOffsets], firsts: Mapping[int, int]) -> None:
+    """Warns of the changes that a feed from a time or from offsets lacks."""
+    topic = scan.topic
+    history.warn_of_inexact_feed(topic, scan.start)
+    asked = parse_for(scan.start, topic.partitions, "start", topic._source.now_us())
+    time = min((at.us for at in asked.values() if isinstance(at, At)), default=None)
+    resumed = {partition: first for partition, first in firsts.items() if isinstance(asked[partition], At | int)}
+    warn_of_removals(topic, offsets, resumed, Seen(time=time))
 
 
 def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from jjq.catalog.rows import MAX_OFFSET
 from jjq.directory import layout, provenance
+from jjq.directory.backup import rollback
 from jjq.directory.backup.contents import Contents, capture, damaged_source, locked
 from jjq.directory.backup.losses import refuse_losses
 from jjq.directory.backup.target import NEXT_CATALOG, Target, fingerprints, mark_unused
@@ -29,7 +30,7 @@ def restore(backup: Path, path: Path, progress: Progress | None) -> BackupReport
             "or stop this one's users and move it aside"
         )
     try:
-        return back_up(backup, path, progress)
+        return back_up(backup, path, progress, is_restore=True)
     except DamagedSegment as error:
         raise DamagedSegment(
             f"{error.path} is missing or damaged, so the restore is unfinished. Restore another backup, or give up the "
@@ -40,13 +41,21 @@ def restore(backup: Path, path: Path, progress: Progress | None) -> BackupReport
 
 
 def back_up(
-    root: Path, path: Path, progress: Progress | None, *, check: bool = False, accept_loss: bool = False
+    root: Path,
+    path: Path,
+    progress: Progress | None,
+    *,
+    check: bool = False,
+    accept_loss: bool = False,
+    is_restore: bool = False,
 ) -> BackupReport:
     target, report = Target(path, root, check=check), BackupReport(str(path))
     with DirectoryStorage(root, create=False, read_only=True) as source, target.claimed(source.id):
         for problem in [*source.catalog.problems(), *(each.message for each in newer_files(root, source.catalog))]:
             raise StoreFormat(f"{root} was not copied: {problem}; run `jjq repair`", path=str(root / layout.CATALOG))
-        contents, obsolete = _with_retries(root, lambda: _copy(source, target, report, progress, accept_loss))
+        contents, obsolete = _with_retries(
+            root, lambda: _copy(source, target, report, progress, accept_loss, is_restore)
+        )
         target.commit()
         target.finish(contents, obsolete)
     report.removed, report.replaced = len(obsolete), len(target.damaged)
@@ -67,7 +76,12 @@ def _with_retries(root: Path, copy: Callable[[], _Copied]) -> _Copied:
 
 
 def _copy(
-    source: DirectoryStorage, target: Target, report: BackupReport, progress: Progress | None, accept_loss: bool
+    source: DirectoryStorage,
+    target: Target,
+    report: BackupReport,
+    progress: Progress | None,
+    accept_loss: bool,
+    is_restore: bool,
 ) -> _Copied:
     root = source.path
     target.remove_temporary_files()
@@ -75,7 +89,10 @@ def _copy(
         target.remove_leftovers(previous, source.catalog)
         index_sizes = capture(root, target.path / NEXT_CATALOG)
         catalog = stack.enter_context(target.catalog(NEXT_CATALOG))
+        backed_up_at = rollback.current_until(root, catalog, is_restore=is_restore)
         provenance.record_copy(root, catalog)
+        if backed_up_at is not None:
+            rollback.record(catalog, backed_up_at)
         for topic_id, _ in catalog.driver.rows("retired_topics", count=MAX_OFFSET):  # only running reads need them
             if (topic := catalog.topic_by_id(topic_id)) is not None and is_replaced(topic.name):
                 catalog.drop_topic(topic_id, [], 0)

@@ -12,11 +12,14 @@ import pyarrow as pa
 
 from jjq.catalog.rows import PartitionRow
 from jjq.columns.schema import SYSTEM_COLUMNS
+from jjq.directory.log.recovery import lacks_entries, truncated_index
 from jjq.errors import JjqError
+from jjq.format.codec import CLOSE, Entry
 from jjq.format.projection import output_schema, project
 from jjq.format.sealed import rebatch
 from jjq.format.stream import StreamReader
 from jjq.model import Segment, Slice
+from jjq.system import files
 from jjq.system.descriptors import READERS
 
 _TAIL_BATCHES = 64  # maximum messages per read
@@ -37,6 +40,7 @@ class LiveFiles:
         self._open_stream = open_stream
         self._mutex = threading.Lock()
         self._readers: dict[int, StreamReader] = {}
+        self._checked: dict[int, Entry] = {}  # by partition, an entry that was followed by only one unindexed write
 
     @contextlib.contextmanager
     def reader(self, row: PartitionRow) -> Iterator[StreamReader]:
@@ -53,6 +57,21 @@ class LiveFiles:
                 self._readers[row.partition] = reader
                 READERS.add(self, row.partition)
             yield reader
+
+    def last_entry(self, row: PartitionRow) -> Entry:
+        """Return the last index entry of an active file. Raises DamagedSegment if later ones have been cut off."""
+        with self.reader(row) as reader:
+            last = reader.last()
+            if last.kind == CLOSE or reader.surveyed or self._checked.get(row.partition) == last:
+                return last
+            if reader.has_data_at(last.end_position):
+                with files.reading(reader.path):
+                    has_later_writes = lacks_entries(reader.path, last.end_position)
+                if has_later_writes and reader.last() == last:  # otherwise they were appended during the check
+                    raise truncated_index(reader.index_path, last.end)
+                if not has_later_writes:
+                    self._checked[row.partition] = last
+            return last
 
     def open_path(self, partition: int) -> Path | None:
         return None if (reader := self._readers.get(partition)) is None else reader.path

@@ -12,7 +12,7 @@ from jjq.catalog.retention import Floor
 from jjq.columns import compute as pc
 from jjq.config import TopicConfig
 from jjq.engine.bases import BaseReplaced
-from jjq.engine.maintenance import moved_keys
+from jjq.engine.maintenance import moved_keys, retention
 from jjq.engine.maintenance.snapshots import TAIL_SHARE, Snapshots
 from jjq.engine.maintenance.tombstones import Tombstones
 from jjq.engine.snapshots.files import SnapshotFile
@@ -135,7 +135,9 @@ class History:
 
     def _commit(self, topic: TopicRow, starts: dict[int, int], bases: list[TableSnapshot]) -> None:
         waits, references = TopicConfig.from_dict(topic.config).retention_waits, dict(self._references(topic, bases))
-        dropped = self._catalog.snapshots.add_bases(bases, starts, references, waits, self._snapshots.due_at()) or []
+        is_due = partial(retention.has_same_limits, topic)
+        due_at = self._snapshots.due_at()
+        dropped = self._catalog.snapshots.add_bases(bases, starts, references, waits, due_at, is_due) or []
         self._report.expired += len(dropped)
         self._report.expired_records += sum(each.rows for _, each in dropped if each.kind != LOST)
         self._report.expired_bytes += sum(each.length for _, each in dropped)

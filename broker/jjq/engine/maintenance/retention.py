@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -9,8 +10,10 @@ from collections.abc import Mapping, Sequence
 from jjq.base.checks import counted
 from jjq.catalog.base import Catalog
 from jjq.catalog.retention import Floor, awaited_groups
+from jjq.catalog.rows import Statements, topic_row
 from jjq.config import TopicConfig
-from jjq.model import TopicRow
+from jjq.engine.swaps.inherited_retention import may_expire
+from jjq.model import TopicRow, visible_name
 from jjq.reports import MaintenanceReport
 from jjq.storage.reader import LOST
 from jjq.storage.upkeep import Expired
@@ -20,6 +23,18 @@ log = logging.getLogger("jjq.topics")
 
 def has_limit(config: TopicConfig) -> bool:
     return (config.retention_us, config.retention_bytes, config.retention_segments) != (None, None, None)
+
+
+def has_same_limits(planned: TopicRow, tx: Statements) -> bool:
+    """Whether a topic still has the settings under which its expired records were chosen.
+
+    If it has not, the next pass chooses again. A replaced topic also depends on the limits of the current one.
+    """
+    names = dict.fromkeys([planned.name, visible_name(planned.name)])
+    rows = tx.row_each("topic_by_name", [{"name": name} for name in names])
+    expiring = may_expire([topic_row(row) for row in rows if row is not None])
+    settings = TopicConfig.from_dict(planned.config)
+    return any(topic.id == planned.id and TopicConfig.from_dict(topic.config) == settings for topic in expiring)
 
 
 def drop(
@@ -38,7 +53,8 @@ def drop(
         if each.partition not in slowest or each.first_end <= slowest[each.partition].offset
     }
     waits = TopicConfig.from_dict(topic.config).retention_waits
-    dropped = catalog.history.expire(topic.id, ends, waits, due_at) if ends else []
+    is_due = functools.partial(has_same_limits, topic)
+    dropped = catalog.history.expire(topic.id, ends, waits, due_at, is_due) if ends else []
     report.expired += len(dropped)
     report.expired_records += sum(each.rows for _, each in dropped if each.kind != LOST)
     report.expired_bytes += sum(each.length for _, each in dropped)

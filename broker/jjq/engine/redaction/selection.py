@@ -12,6 +12,7 @@ from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
 from jjq.config import has_bases
 from jjq.decoding.names import SOURCE
+from jjq.engine.redaction.json_escapes import in_any_spelling
 from jjq.engine.redaction.own_headers import only_own
 from jjq.errors import InvalidArgument
 from jjq.filters.language import parse_where
@@ -35,7 +36,7 @@ class Selection:
         self._schema = topic.select(None)
         fields = {field.name: field for field in output_schema(self._schema, tuple(METADATA_TYPES))}
         predicate = parse_where(where, fields, strict=True, exact=True, max_characters=_MAX_CHARACTERS)
-        self.filter = Filter(predicate, {path[0]: path[0] for path in paths(predicate)})
+        self.filter = Filter(in_any_spelling(predicate), {path[0]: path[0] for path in paths(predicate)})
         check_offsets_unmoved(topic.row, self.filter)
         # Without its rows' positions in the source, a pipe would write those rows again.
         kept = {*METADATA_TYPES, *SOURCE.names}.difference(_METADATA)

@@ -1,0 +1,48 @@
+"""The periods between a backup and its restore. The restored store does not know what its tables held then."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from jjq.base.clock import iso
+from jjq.errors import DataLoss
+from jjq.model import TopicRow
+
+ROLLBACKS = "rollbacks"  # an entry beside a topic's stored settings
+
+
+class Rollback(NamedTuple):
+    backed_up_at: int
+    restored_at: int
+
+
+def _rollbacks(topic: TopicRow) -> list[Rollback]:
+    return [Rollback(*times) for times in topic.config.get(ROLLBACKS, ())]
+
+
+def with_rollback(topic: TopicRow, added: Rollback) -> TopicRow:
+    """Adds a period to a topic, and joins it with those that it touches."""
+    periods = _rollbacks(topic)
+    while periods and periods[-1].restored_at >= added.backed_up_at:
+        earlier = periods.pop()
+        added = added._replace(backed_up_at=min(earlier.backed_up_at, added.backed_up_at))
+    stored = [list(period) for period in (*periods, added)]
+    return replace(topic, config=topic.config | {ROLLBACKS: stored})
+
+
+def loss_at(topic: TopicRow, name: str, time_us: int) -> DataLoss | None:
+    """Returns the error for a time between a backup and its restore, or None for any other time."""
+    for period in _rollbacks(topic):
+        if period.backed_up_at < time_us < period.restored_at:
+            return DataLoss(
+                f"the state of topic {name!r} at {iso(time_us)} is lost, because a backup from "
+                f"{iso(period.backed_up_at)} was restored at {iso(period.restored_at)}; use a time outside that "
+                "period, and discard whatever was computed from the topic during it",
+                topic=name,
+                partition=0,
+                asked=0,
+                earliest=0,
+                lost=0,
+            )
+    return None

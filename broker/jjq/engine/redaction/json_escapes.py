@@ -1,0 +1,112 @@
+r"""Lets a redaction's condition match every way in which JSON spells a text.
+
+JavaScript writes `Zoë`, Python `Zo\u00eb` and .NET `Zo\u00EB`; PHP writes a slash as `\/`. The condition and the values
+are both converted to one spelling, which escapes only what JSON requires. An escaped quote therefore stays different
+from the quotes around a string.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+from dataclasses import dataclass, field, replace
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.filters.predicates import Column, Junction, Matches, OneOf, Predicate
+from jjq.format.statistics import Bounds
+
+# JSON inside a JSON string doubles the backslashes. The lookbehind keeps the search linear in a long run of them.
+_ESCAPE = re.compile(rb"(?<!\\)\\+(?:u(?i:d[89ab][0-9a-f]{2})\\+u(?i:d[c-f][0-9a-f]{2})|u[0-9a-fA-F]{4}|/)")
+_BACKSLASHES = re.compile(rb"\\+")
+_NEVER_ESCAPED = re.compile(rb'[\w ":,.{}\[\]-]*')
+
+
+def _unescaped(text: bytes) -> bytes:
+    return _ESCAPE.sub(lambda match: _plain_spelling(match[0]), text)
+
+
+@functools.lru_cache(maxsize=1 << 14)
+def _plain_spelling(escape: bytes) -> bytes:
+    """Returns the character of an escape, as an encoder writes it that escapes as little as possible."""
+    backslashes = len(escape) - len(escape.lstrip(b"\\"))
+    before = b""
+    if backslashes % 2:  # all but the last are escaped backslashes of the text itself
+        before = b"\\" * (backslashes - 1)
+    character = json.loads(b'"%s"' % _BACKSLASHES.sub(rb"\\", escape))
+    quoted = json.dumps(character, ensure_ascii=False)
+    return before + quoted[1:-1].encode(errors="backslashreplace")
+
+
+@dataclass
+class _LastBatch:
+    batch: pa.RecordBatch | None = None
+    values: pa.Array | None = None
+
+
+@dataclass(frozen=True)
+class _UnescapedColumn(Column):
+    """A column's values without optional escapes. All terms of a condition share the conversion of a batch."""
+
+    last: _LastBatch = field(default_factory=_LastBatch, compare=False)
+
+    def values(self, batch: pa.RecordBatch) -> pa.Array:
+        if self.last.batch is not batch:
+            values = super().values(batch).cast(self.type)
+            has_escapes = pc.match_substring_regex(values, r"\\[u/]").fill_null(False)
+            if has_escapes.true_count:
+                converted = [_unescaped(value) for value in values.filter(has_escapes).to_pylist()]
+                values = pc.replace_with_mask(values, has_escapes, pa.array(converted, self.type))
+            self.last.batch = batch
+            self.last.values = values
+        return self.last.values
+
+
+class _IgnoresStatistics:
+    """The minimum and maximum of the stored spellings say nothing about the converted ones."""
+
+    def may_hold(self, bounds: Bounds) -> bool:
+        return bounds.nulls < bounds.rows
+
+
+class _UnescapedMatches(_IgnoresStatistics, Matches):
+    pass
+
+
+class _UnescapedOneOf(_IgnoresStatistics, OneOf):
+    pass
+
+
+def in_any_spelling(predicate: Predicate) -> Predicate:
+    """Extends the searches for text, and the comparisons with JSON, to the other spellings of their constants."""
+
+    @functools.cache
+    def unescaped_column(path: tuple[str, ...]) -> Column:
+        return _UnescapedColumn(path, pa.large_binary())
+
+    def extend(term: Predicate) -> Predicate:
+        if isinstance(term, Junction):
+            return replace(term, parts=tuple(map(extend, term.parts)))
+        other: Predicate
+        if isinstance(term, Matches) and _has_other_spellings(term.text):
+            column = unescaped_column(term.column.path)
+            other = _UnescapedMatches(column, term.function, _unescaped(term.text), term.negated)
+        elif isinstance(term, OneOf) and any(map(_is_json_with_other_spellings, term.constants)):
+            column = unescaped_column(term.column.path)
+            other = _UnescapedOneOf(column, tuple(map(_unescaped, term.constants)), term.negated)
+        else:
+            return term
+        return Junction(every=term.negated, parts=(term, other))
+
+    return extend(predicate)
+
+
+def _has_other_spellings(text: bytes) -> bool:
+    return _NEVER_ESCAPED.fullmatch(text) is None
+
+
+def _is_json_with_other_spellings(constant: object) -> bool:
+    """Only a quoted string can have escapes, so a comparison with a plain name or key still uses statistics."""
+    return isinstance(constant, bytes) and b'"' in constant and _has_other_spellings(constant)

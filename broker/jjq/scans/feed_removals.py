@@ -1,0 +1,103 @@
+"""Warns the reader of a change feed of redactions, trims and retention, which change a table without any row in its feed.
+
+Only topics without a key are concerned. A keyed one cannot be redacted or trimmed, and its feed fails after retention.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from jjq.access.read_point import ReadPoint, last_redacted
+from jjq.base.clock import iso
+from jjq.config import has_bases
+from jjq.errors import DamagedSegment
+from jjq.model import PartitionOffsets
+from jjq.scans.history import emptied_at
+from jjq.scans.source import TableSource
+
+_log = logging.getLogger("jjq.topic")
+
+
+class Seen(NamedTuple):
+    """What is known about a reader's previous read, besides its offsets."""
+
+    time: int | None = None
+    removed: int | None = None  # the sum of the first offsets
+    redacted_at: int | None = None
+
+    @classmethod
+    def at(cls, point: ReadPoint) -> Seen:
+        return cls(removed=point.removed, redacted_at=point.redacted_at)
+
+
+class RemovalWatch:
+    """Warns a stream once of each removal that it passes."""
+
+    def __init__(self) -> None:
+        self._seen: dict[str, Seen] = {}  # by topic ID
+
+    def check(self, topic: TableSource, offsets: Mapping[int, PartitionOffsets], starts: Mapping[int, int]) -> None:
+        """Checks a batch. `starts` lacks the partitions in which it has no records."""
+        seen = self._seen.get(topic.id)
+        reached = {partition: starts.get(partition, bounds.end) for partition, bounds in offsets.items()}
+        if seen is None and all(reached[partition] <= bounds.start for partition, bounds in offsets.items()):
+            reached = {}  # the stream begins at the earliest records
+        self._seen[topic.id] = warn_of_removals(topic, list(offsets.values()), reached, seen)
+
+
+def warn_of_removals(
+    topic: TableSource, offsets: Sequence[PartitionOffsets], starts: Mapping[int, int], seen: Seen | None = None
+) -> Seen:
+    """Warns if records before `starts` may have been changed since they were read. Returns `seen` for the next read.
+
+    `offsets` are the topic's current ones.
+    """
+    seen = seen or Seen()
+    redacted_at = last_redacted(topic.row)
+    now = Seen(removed=sum(bounds.start for bounds in offsets), redacted_at=redacted_at)
+    has_read = {p: start for p, start in starts.items() if start > emptied_at(topic.row, p)}
+    if topic.key or not has_read or not topic._log.has_feed_versions():
+        return now
+
+    def may_have_read_before(time: int) -> bool:
+        if seen.time is not None:
+            return seen.time <= time
+        ends = topic.past_state(time).ends
+        return all(start <= ends[partition] for partition, start in has_read.items())
+
+    with contextlib.suppress(DamagedSegment):  # the read reports any damage within its own range
+        if seen.redacted_at is not None:
+            is_redacted = redacted_at > seen.redacted_at
+        else:
+            is_redacted = redacted_at > 0 and may_have_read_before(redacted_at)
+        if is_redacted:
+            _log.warning(
+                "topic %r was redacted at %s, and its change feed has no rows for that; erase the same values in "
+                "whatever was computed from the feed before then",
+                topic.name,
+                iso(redacted_at),
+            )
+        if seen.removed != now.removed:
+            own = [bounds for bounds in offsets if bounds.partition in has_read]
+            _warn_of_trim(topic, own, seen, may_have_read_before)
+    return now
+
+
+def _warn_of_trim(
+    topic: TableSource, offsets: Sequence[PartitionOffsets], seen: Seen, may_have_read_before: Callable[[int], bool]
+) -> None:
+    is_trimmed = any(bounds.start > emptied_at(topic.row, bounds.partition) for bounds in offsets)
+    if not is_trimmed or has_bases(topic.row.config):
+        return
+    if seen.removed is None:
+        removed_at = topic.past_state(topic._source.now_us()).removed_at
+        if not removed_at or not may_have_read_before(removed_at):
+            return
+    _log.warning(
+        "the oldest records of topic %r were trimmed or have expired, and its change feed has no deletes for them; "
+        "if you keep a replica, remove them there too",
+        topic.name,
+    )

@@ -79,7 +79,7 @@ _SETTINGS = (
         "none",
     ),
     ("--timestamps", "Source of record timestamps.", ("broker", "producer"), "broker"),
-    ("--compression", "Compression of sealed segments.", ("none", "lz4", "zstd"), "none; zstd in a shared store"),
+    ("--compression", "Compression of sealed segments.", ("none", "lz4", "zstd"), "zstd"),
     ("--max-record-bytes SIZE", "Maximum record size.", size, "64MB"),
     ("--max-batch-bytes SIZE", "Maximum batch size.", size, "1GB"),
 )

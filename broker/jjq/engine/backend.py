@@ -32,6 +32,7 @@ from jjq.engine.channels import admin as channel_admin
 from jjq.engine.channels.channel import EngineChannel, all_channels
 from jjq.engine.consume import feed, groups, subscriber_admin, warming
 from jjq.engine.consume.pubsub import EnginePubSub
+from jjq.engine.maintenance.reclaiming import reclaimer
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler, is_attended, reduce_backlog, release_files_while_open
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import WaitingRead
@@ -72,6 +73,8 @@ class Engine(Backend):
         self.listen, self.probe, self.temporary_file = context.listen, storage.probe, storage.temporary_file
         self._awaited_ends = AwaitedEnds(context)
         storage.set_maintainer(lambda: reduce_backlog(context), lambda: is_attended(context))
+        if storage.space is not None:
+            storage.space.reclaim = reclaimer(context)
         if not context.read_only:
             ephemeral.forget_other_boots(context)
 

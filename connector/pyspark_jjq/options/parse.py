@@ -146,7 +146,7 @@ SINK_OPTIONS = (
     Option("timestampColumn", "-", "the timestamp column that supplies the record time"),
     Option("retention", "-", "how long a new topic keeps records, such as 7 days"),
     Option("retentionBytes", "-", "how much a new topic keeps per partition, such as 10GB"),
-    Option("compression", "none", "the compression of a new topic: none, lz4 or zstd (the default in a shared store)"),
+    Option("compression", "zstd", "the compression of a new topic: none, lz4 or zstd"),
     Option("writerId", "-", "the name under which batches are deduplicated, across checkpoints"),
     Option("batchId", "-", "batch writes: the number of this batch of writerId"),
     Option("txnAppId", "-", "like writerId, but batch writes are counted separately for each topic"),

@@ -19,11 +19,13 @@ SYNC_MODES = ("always", "interval", "none")
 TIMESTAMPS = ("broker", "producer")
 WHEN_FULL = ("drop_oldest", "drop_newest", "refuse")
 COMPRESSIONS = (None, "lz4", "zstd")
+DEFAULT_COMPRESSION = "zstd"  # of new topics
 MAX_PARTITIONS = 1024
 MAX_RECORD_BYTES = (1 << 31) - (1 << 20)
 HOT_BYTES = 256 << 20  # the default size of a store's cache
 DAY_US = 86_400_000_000
 GRACE_US = 600_000_000  # how long a file outlives its catalog row, so that planned reads can finish
+REWRITTEN_GRACE_US = 10_000_000  # the same for a local file that maintenance has rewritten; its readers plan again
 EMPTIED = "emptied"  # an entry beside a topic's stored settings: the time and end offsets of its last `empty`
 HAD_HISTORY = "had_history"  # an entry beside a topic's stored settings
 _TYPES_CHANGED = "upgrade jjq (column types changed): "  # refused by 0.1.0
@@ -55,7 +57,7 @@ class TopicConfig:
     local_retention_us, local_retention_bytes: archived segments beyond these limits leave the local disk and are read
         from the cold store. With 0 bytes, they leave as soon as they are archived.
     timestamps: `broker` (append time, never decreasing) or `producer` (supplied with each record).
-    compression: `lz4` or `zstd`, applied to sealed segments. New topics of a shared store default to `zstd`.
+    compression: `lz4`, `zstd` or None, applied to sealed segments and snapshots. New topics default to `zstd`.
     cleanup_policy: `compact` declares, as in Kafka, that no key may expire. The topic cannot have retention limits,
         and keeps every record unless it has a history.
     ephemeral: the topic is never synced, and is deleted when its last holder leaves or the machine reboots.

@@ -15,6 +15,7 @@ from jjq.directory.log.active import AppendObserver
 from jjq.directory.log.partition import PartitionLog
 from jjq.directory.log.together import WideAppends, append_to_free, lock_and_run
 from jjq.directory.outdated import WriteGuard
+from jjq.directory.space import Disk, DiskSpace
 from jjq.directory.syncer import Syncer
 from jjq.errors import JjqError
 from jjq.format.requests import Append, Request, TopicAppend
@@ -29,7 +30,10 @@ class DirectoryAppender:
     `append` can run under `without_blocking`. After WouldBlock, the requests without an offset were not attempted.
     """
 
-    def __init__(self, root: Path, catalog: Catalog, metadata: TopicCache, boot_id: str, lifecycle: Lifecycle) -> None:
+    def __init__(
+        self, root: Path, catalog: Catalog, metadata: TopicCache, boot_id: str, lifecycle: Lifecycle, space: DiskSpace
+    ) -> None:
+        self._space = space
         self._root, self._catalog, self._metadata = root, catalog, metadata
         self._boot_id, self._lifecycle = boot_id, lifecycle
         self._guard = WriteGuard(root, catalog)
@@ -54,11 +58,13 @@ class DirectoryAppender:
                 GRACE_US,
                 lambda: self._guard.check(*key),
                 self._unsynced,
+                self._space.disk_of(self._root / directory),
             )
             log.observers = self.observers
             return self.partitions.setdefault(key, log)
 
     def append(self, topic_id: str, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
+        self._admit(topic_id, requests)
         by_partition: dict[int, list[Request]] = {}
         for partition, request in requests:
             by_partition.setdefault(partition, []).append(request)
@@ -87,8 +93,36 @@ class DirectoryAppender:
         parts = {self.partitions[topic_id, partition]: group for partition, group in groups[number:]}
         (self._wide.get(topic_id) or self._wide.setdefault(topic_id, WideAppends())).append(parts, partition_count)
 
+    def _admit(self, topic_id: str, requests: Sequence[tuple[int, Append]]) -> None:
+        """Refuses all of the requests unless their disks have room for them."""
+        sizes: dict[Disk, int] = {}
+        directories: dict[Disk, Path] = {}
+        for partition, request in requests:
+            log = self.partitions[topic_id, partition]
+            sizes[log.disk] = sizes.get(log.disk, 0) + request.size
+            directories[log.disk] = log.directory
+        try:
+            for disk, size in sizes.items():
+                disk.admit(directories[disk], size)
+        except JjqError as error:
+            for _, request in requests:
+                request.error = error
+            raise
+
+    def _admitted(self, writes: Sequence[TopicAppend]) -> list[TopicAppend]:
+        """Returns the writes that have room, and gives the others their errors."""
+        admitted = []
+        for write in writes:
+            with write.keeping_error():
+                self._admit(write.topic_id, write.requests)
+                admitted.append(write)
+        return admitted
+
     def append_topics(self, writes: Sequence[TopicAppend]) -> None:
-        done = append_to_free(writes, self.partitions) if len(writes) > 1 else ()
+        done: set[TopicAppend] = set()
+        if len(writes) > 1:
+            writes = self._admitted(writes)
+            done = append_to_free(writes, self.partitions)
         for write in writes:
             if write not in done:
                 with write.keeping_error():

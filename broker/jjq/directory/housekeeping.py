@@ -6,6 +6,7 @@ Only files that jjq certainly created are removed. The caller holds the maintena
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -24,6 +25,7 @@ from jjq.directory.log.check import has_no_records
 from jjq.directory.manifests import ManifestSweep
 from jjq.directory.outdated import is_newer, newer_definition
 from jjq.directory.partitions import Logs
+from jjq.directory.plain_lengths import PlainLengths
 from jjq.errors import StoreError, TopicDeleted
 from jjq.model import DRAFT, EPHEMERAL, ChannelRow, TopicRow
 from jjq.storage.retention import expired
@@ -80,6 +82,7 @@ class DirectoryHousekeeping:
             yield "catalog log", self._erase_held_records
         if thorough:
             yield from ((topic.name, partial(self._remove_leftovers, topic)) for topic in topics)
+            yield "plain lengths", PlainLengths(self._root, self._catalog.driver).update_catalog
             yield "deleted topics", self._mark_deleted_topics
             yield "incomplete topics", self._remove_incomplete_topics
         manifests = ManifestSweep(self._root, self._catalog, self._logs, self._report)
@@ -118,6 +121,19 @@ class DirectoryHousekeeping:
         self._report.backup |= catalog_backup.refresh(self._root, self._catalog, redacted_at)
 
     # Garbage
+
+    def was_staged(self, key: str) -> bool:
+        path = self._root / key
+        if path.suffix != layout.SEALED or not os.path.exists(path):
+            return False
+        note = layout.read_json(path.with_suffix(layout.NOTE))
+        sidecar = sidecars.read_sidecar(note)
+        if sidecar is not None:  # archiving gives a committed file one
+            return not sidecar.replaces
+        return note is None or sidecars.is_staged(note)
+
+    def begin_collection(self) -> None:
+        self._saved_topics.clear()
 
     def remove_garbage(self, key: str) -> bool:
         """Removes a garbage entry's files. Returns False if unknown files remain. Raises StoreError."""

@@ -36,6 +36,7 @@ TOPIC_FILE = "topic.json"
 PARTITION_FILES = ("lock", "waiting")
 CATALOG = "catalog.db"
 CATALOG_FILES = (CATALOG, f"{CATALOG}-wal", f"{CATALOG}-shm")
+RESERVE = f"{CATALOG}-reserve"  # every release accepts a file with this prefix
 BACKUP = "catalog.backup.db"
 JOURNAL = "-journal"  # beside a database in which a transaction is open or was interrupted
 BACKUP_MARKER, BACKUP_PART = "backup.json", "backup.part"  # in a directory that `jjq backup` writes
@@ -67,6 +68,11 @@ TOPIC_METADATA_PATH = re.compile(rf"{_TOPIC}/({_one_of(TOPIC_FILE)}|\d+/{_one_of
 
 def is_segment_file(name: str) -> bool:
     return re.fullmatch(_SEGMENT, name) is not None
+
+
+def may_be_linked(key: str) -> bool:
+    """Whether a key names one of the store's own directories, which may be symbolic links."""
+    return re.fullmatch(_DIRECTORY, key) is not None
 
 
 def is_subscriber_lock(key: str) -> bool:
@@ -147,7 +153,7 @@ def walk(directory: Path, prefix: str = "") -> Iterator[str]:
     """
     for path in entries(directory):
         key = prefix + path.name
-        if not path.is_dir() or (path.is_symlink() and not re.fullmatch(_DIRECTORY, key)):
+        if not path.is_dir() or (path.is_symlink() and not may_be_linked(key)):
             yield key
         elif key not in (QUARANTINE, LOST_AND_FOUND):
             yield from walk(path, f"{key}/")

@@ -10,6 +10,7 @@ from typing import IO, Any
 
 from jjq.catalog.base import Catalog
 from jjq.directory import layout
+from jjq.directory.space import DiskSpace
 from jjq.errors import JjqError
 from jjq.storage.objects import Upload, open_verified
 from jjq.system import files
@@ -20,7 +21,8 @@ class ObjectFiles:
 
     keeps_local_copy = True
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, space: DiskSpace | None = None) -> None:
+        self._space = space
         self._directory = root / layout.OBJECTS
 
     def location(self, digest: str) -> Path:
@@ -47,11 +49,15 @@ class ObjectFiles:
             files.make_dirs(self._directory, within=self._directory.parent)
             fd = files.create(path)
         try:
-            yield Upload(path, fd, self._keep)
+            yield Upload(path, fd, self._keep, self._admit)
         finally:
             files.close(fd)
             with contextlib.suppress(OSError):
                 files.unlink(path)
+
+    def _admit(self, size: int) -> None:
+        if self._space is not None:
+            self._space.disk_of(self._directory).admit(self._directory, size)
 
     def _keep(self, upload: Upload) -> None:
         path = self.location(upload.digest)

@@ -11,18 +11,21 @@ import logging
 import uuid
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pyarrow as pa
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
-from jjq.catalog.rows import PartitionRow, Positions, Statements, staged_segment
+from jjq.catalog.rows import PartitionRow, Positions, Statements, committed_before, staged_segment
 from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.commit_versions import CommitVersions
 from jjq.directory.log import linking
 from jjq.directory.partitions import LockedPartitions, Logs
+from jjq.directory.space import DiskSpace, admit_rewrite
 from jjq.errors import JjqError, StagedFileMissing
+from jjq.format.local_files import LocalWriter
 from jjq.format.sealed import SealedWriter, file_crc, sealed_path
 from jjq.format.stream import missing_directory
 from jjq.model import Segment, StagedFile, TableSnapshot, TopicRow, segment_to_json
@@ -42,7 +45,10 @@ class DirectorySink:
 
     takes_rows = False
 
-    def __init__(self, root: Path, catalog: Catalog, metadata: TopicCache, logs: Logs, boot_id: str) -> None:
+    def __init__(
+        self, root: Path, catalog: Catalog, metadata: TopicCache, logs: Logs, boot_id: str, space: DiskSpace
+    ) -> None:
+        self._space = space
         self._root, self._catalog, self._metadata, self._logs = root, catalog, metadata, logs
         self._versions = CommitVersions(root, catalog, logs, boot_id)
 
@@ -60,6 +66,8 @@ class DirectorySink:
         name, directory = uuid.uuid4().hex, self.location(topic_id, partition)
         note = {"staged": name, "topic": topic_id, "partition": partition, "owner": owner}
         note_path = directory / f"{name}{layout.NOTE}"
+        admit = partial(self._space.disk_of(directory).admit, directory)
+        admit(0)
         try:
             fd = files.create(note_path)
         except FileNotFoundError as error:
@@ -71,7 +79,7 @@ class DirectorySink:
                 files.pwrite(fd, json.dumps(note).encode(), 0)
             finally:
                 files.close(fd)
-            return SealedWriter(directory, name, schema, compression)
+            return LocalWriter(directory, name, schema, compression, admit)
         except BaseException:
             for made in (sealed_path(directory, name), note_path):  # the note last, as it identifies the file
                 with contextlib.suppress(OSError):
@@ -107,6 +115,9 @@ class DirectorySink:
             if not checksum or file_crc(path) == (file.length, file.crc):
                 return
             problem = "has changed since it was written"
+        key = str(path.relative_to(self._root))
+        if self._catalog.is_garbage(key):  # compaction has replaced it
+            raise committed_before(file.uuid, key)
         raise StagedFileMissing(f"{path}: the staged file {problem}; write the batch again", path=str(path))
 
     def are_committed(self, staged: Sequence[StagedFile]) -> bool:
@@ -245,7 +256,7 @@ class DirectorySink:
         name, directory = uuid.uuid4().hex, self.location(topic_id, partition)
         try:
             sidecars.write_note(directory / f"{name}{layout.NOTE}", topic_id, partition)
-            return SealedWriter(directory, name, schema, compression)
+            return LocalWriter(directory, name, schema, compression, partial(admit_rewrite, directory))
         except BaseException:
             with contextlib.suppress(OSError):
                 self.discard_rewrite(topic_id, partition, [name])

@@ -35,6 +35,7 @@ MIN_SQLITE = (3, 24, 0)  # for INSERT ... ON CONFLICT
 # Statistics and held records have values that may be erased later. A transaction is useless without its records.
 NOT_BACKED_UP = ("file_statistics", "held_chunks", "held_offsets", "held_topics", "transactional_ids")
 _BUSY_S = 30.0
+_LOG_PAGES = 1000  # the write-ahead log is reused from this size on
 _FIRST_WAIT_MS = 1000
 _PARAMETER = re.compile(r":(\w+)")
 Row = tuple[Any, ...]
@@ -59,7 +60,11 @@ def check_sqlite_version() -> None:
         raise error
 
 
-_ADDITIONS = re.sub(r"--[^\n]*", "", "\n".join(additions().values()))
+_PLAIN_LENGTHS = """
+CREATE TABLE IF NOT EXISTS plain_lengths (
+    length INTEGER NOT NULL, meta_crc INTEGER NOT NULL, plain_length INTEGER NOT NULL, PRIMARY KEY (length, meta_crc)
+);"""  # a shared store has no such table
+_ADDITIONS = re.sub(r"--[^\n]*", "", "\n".join([*additions().values(), _PLAIN_LENGTHS]))
 # Refuses writes to a replaced topic, also those of older versions, which report any such error as damage. A swap closes
 # the active files, so every later write has to start a file or move a partition's end.
 _REPLACED = "the topic was replaced, so nothing was written; open it again by its name"
@@ -194,6 +199,8 @@ class SqliteDriver:
         self._opened: tuple[int, int] | None = None  # device and inode of the opened file
         self._copy: tempfile.TemporaryDirectory[str] | None = None
         self._closed = False
+        self.make_room: Callable[[], bool] = lambda: False  # see `Reserve.make_room`
+        self._log_pages = _LOG_PAGES
         _drivers.add(self)
 
     def now_us(self) -> int:
@@ -283,6 +290,10 @@ class SqliteDriver:
         """Takes the writer lock. The caller releases it, even if this call is interrupted."""
         files.lock(self._lock_fd)
         self.check_not_replaced()
+        log_pages = 1 if self.make_room() else _LOG_PAGES  # on a full disk, the log must not grow
+        if log_pages != self._log_pages:
+            connection.execute(f"PRAGMA wal_autocheckpoint = {log_pages}")
+            self._log_pages = log_pages
         if self._full is not durable:
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
             self._full = durable
@@ -424,7 +435,7 @@ class SqliteDriver:
                         connection.execute("PRAGMA journal_mode = WAL")
                     finally:
                         files.set_lock(self._lock_fd, files.FREE)
-                    connection.execute("PRAGMA wal_autocheckpoint = 1000")
+                    connection.execute(f"PRAGMA wal_autocheckpoint = {self._log_pages}")
                     connection.execute("PRAGMA secure_delete = ON")  # a file's statistics may hold an erased value
                 self._opened = self._file_id()
                 self._full = None

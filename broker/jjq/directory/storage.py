@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Self
 
@@ -16,19 +16,24 @@ from jjq.directory.appender import DirectoryAppender
 from jjq.directory.coordinator import LocalCoordinator
 from jjq.directory.copier import DirectoryCopier
 from jjq.directory.objects import ObjectFiles
+from jjq.directory.plain_lengths import PlainLengths
+from jjq.directory.reserve import Reserve
 from jjq.directory.segments import PartitionFiles
 from jjq.directory.sink import DirectorySink
 from jjq.directory.source import DirectorySource
+from jjq.directory.space import DiskSpace
 from jjq.directory.sqlite import SqliteDriver
 from jjq.directory.topics import DirectoryTopics
+from jjq.directory.usage import DiskUsage
 from jjq.directory.watch import DirectoryWatch
 from jjq.errors import InvalidArgument, JjqError
-from jjq.model import TopicRow
+from jjq.model import Segment, TopicRow
 from jjq.reports import VerifyReport
 from jjq.storage.bucket import object_url
 from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.following.followers import Followers
 from jjq.storage.lifecycle import Lifecycle
+from jjq.storage.space import StoreUsage, bucket_usage
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Housekeeping, Inspection, MaintenanceRun
 from jjq.system import files
@@ -42,7 +47,6 @@ class DirectoryStorage:
     """
 
     cluster = None
-    default_compression: str | None = None
 
     def __init__(
         self,
@@ -54,15 +58,21 @@ class DirectoryStorage:
     ) -> None:
         self.path = root.directory_of(path)
         self.identity = str(self.path)
+        self._reserve = Reserve(self.path)
         self._open(create, read_only, lock_fd)
+        self.space = DiskSpace(self.path, self._reserve)
+        self._plain_lengths = PlainLengths(self.path, self.catalog.driver)
+        self._disk_usage = DiskUsage(self.path, self.catalog)
         self.metadata = TopicCache(self.catalog)
         self.cold = ColdStore(self.catalog, self.id, functools.partial(root.home, self.path))
-        self.appender = DirectoryAppender(self.path, self.catalog, self.metadata, self.boot_id, self.lifecycle)
+        self.appender = DirectoryAppender(
+            self.path, self.catalog, self.metadata, self.boot_id, self.lifecycle, self.space
+        )
         self.logs = self.appender.partitions
         self.topics = DirectoryTopics(self.path, self.catalog, self.metadata, self.logs, self.boot_id, self.source)
-        self.sink = DirectorySink(self.path, self.catalog, self.metadata, self.logs, self.boot_id)
+        self.sink = DirectorySink(self.path, self.catalog, self.metadata, self.logs, self.boot_id, self.space)
         self.copier = DirectoryCopier(self.path, self.catalog, self.sink, self.cold)
-        self.objects = ObjectFiles(self.path)
+        self.objects = ObjectFiles(self.path, self.space)
         self.coordinator = LocalCoordinator(self.path, self.catalog.check_not_replaced)
         self.followers = Followers(self._watch)
 
@@ -79,6 +89,9 @@ class DirectoryStorage:
                 root.share(self.path, self._lock_fd)
             self.boot_id = boot_id()
             driver = SqliteDriver(self.path / layout.CATALOG, self.path / layout.CATALOG_LOCK, read_only=read_only)
+            if not read_only:
+                self._reserve.make_room()  # the first connection creates files
+                driver.make_room = self._reserve.make_room
             self.catalog = Catalog(driver)
             self.id = str(root.read_identity(self.path)["id"])
             with files.translated("open", self.path):
@@ -117,8 +130,10 @@ class DirectoryStorage:
                 self._lock_fd = -1
             stack.callback(self.catalog.close)
             stack.callback(self.appender.close)
+            stack.callback(self.space.close)
 
     def after_fork(self) -> None:
+        self.space.after_fork()
         self.appender.after_fork()
         if not self.lifecycle.closed:
             with contextlib.suppress(OSError):
@@ -157,6 +172,7 @@ class DirectoryStorage:
         from jjq.directory.archive.archiver import Archiver  # these load on first use, to keep `import jjq` fast
         from jjq.directory.housekeeping import DirectoryHousekeeping
 
+        self._reserve.make_room()
         archiver = Archiver(self.path, self.catalog, self.cold, self.objects, run)
         return DirectoryHousekeeping(self.path, self.catalog, self.logs, run, archiver)
 
@@ -181,6 +197,13 @@ class DirectoryStorage:
         with root.settings_lock(self.path):
             self.cold.configure(url, adopt=adopt)
             root.record_cold_store(self.path, self.catalog)
+
+    def counted_bytes(self, topic_id: str, partition: int, segments: Sequence[Segment]) -> list[int]:
+        return self._plain_lengths.of(topic_id, partition, segments)
+
+    def usage(self) -> StoreUsage:
+        bucket = None if self.cold.settings() is None else bucket_usage(self.catalog.driver)
+        return StoreUsage(self._disk_usage.measure(), bucket)
 
     def free_bytes(self) -> int:
         with files.translated("inspect", self.path):

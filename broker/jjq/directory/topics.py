@@ -16,6 +16,7 @@ from jjq.directory import layout, topic_file
 from jjq.directory.ends import consistent_ends
 from jjq.directory.log import linking
 from jjq.directory.partitions import LockedPartitions, Logs
+from jjq.directory.reserve import Reserve
 from jjq.directory.source import DirectorySource
 from jjq.errors import DamagedSegment, JjqError, TopicDeleted
 from jjq.format.codec import NO_TS, Entry
@@ -68,6 +69,7 @@ class DirectoryTopics:
     @contextlib.contextmanager
     def lock(self, topic_id: str, *, deleting: bool = False) -> Iterator[_TopicLock]:
         metadata = self._metadata.of(topic_id)
+        Reserve(self._root).make_room()  # closing the active files comes before any transaction
         if deleting:  # a missing directory cannot be locked
             _add_partitions(self._root, self._catalog, topic_id, range(metadata.row().partitions))
         with LockedPartitions(self._logs) as locks:

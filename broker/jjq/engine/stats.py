@@ -57,7 +57,7 @@ def stats(context: Context, topic: str | None = None, retries: int = 2) -> dict[
     ]
     return {
         "at": context.now_us(),
-        "store": {"path": context.location, "id": context.id, "disk_free_bytes": context.storage.free_bytes()},
+        "store": _store(context),
         "topics": topics,
         **hidden_topics.statistics(context, topic),
         "cold": _cold(context, cold, topics, large_objects=topic is None),
@@ -78,6 +78,18 @@ def save_small_batches(context: Context, rates: Mapping[str, int]) -> None:
     with contextlib.suppress(JjqError):
         notice = json.dumps({"at": context.now_us(), "rates": rates})
         context.catalog.set_meta(Meta.SMALL_BATCHES.key(), notice, durable=False)
+
+
+def _store(context: Context) -> dict[str, Any]:
+    found: dict[str, Any] = {
+        "path": context.location,
+        "id": context.id,
+        "disk_free_bytes": context.storage.free_bytes(),
+    }
+    for medium, usage in context.storage.usage()._asdict().items():
+        found[f"{medium}_bytes"] = None if usage is None else sum(usage)
+        found[medium] = None if usage is None else usage._asdict()
+    return found
 
 
 def _cold(

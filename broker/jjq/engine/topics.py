@@ -19,7 +19,7 @@ from jjq.catalog.garbage import segment_keys
 from jjq.catalog.views import check_no_view
 from jjq.columns.declared_key import declare, declare_sequence, without_deleted
 from jjq.columns.evolution import add_columns, change_columns, has_fields
-from jjq.config import EMPTIED, GRACE_US, TopicConfig, normalise, written
+from jjq.config import DEFAULT_COMPRESSION, EMPTIED, GRACE_US, TopicConfig, normalise, written
 from jjq.decoding.names import with_declarations
 from jjq.engine.early_closes import close_early
 from jjq.errors import (
@@ -84,7 +84,7 @@ def create(
     """See `Store.create_topic`. `stored` has further entries to keep beside the settings."""
     if name.endswith(EPHEMERAL):
         settings = {"ephemeral": True, **settings}
-    defaults = defaults or TopicConfig(compression=context.storage.default_compression)
+    defaults = defaults or TopicConfig(compression=DEFAULT_COMPRESSION)
     config = _ephemeral_defaults(defaults.changed(settings, ("partitions", "schema", "exist_ok")), context.boot_id)
     given = schema
     if config.key and (schema is not None or not (exist_ok and context.catalog.topic(name))):
@@ -114,7 +114,13 @@ def create(
         wanted, versions = list(own(given)), context.catalog.schemas(known.id).values()
         if any(old is not None and has_fields(old, wanted) for old in versions):
             given = None  # the program that created the topic keeps working after schema changes
-    _check_same(known, partitions, given, {each: getattr(config, each) for each in normalise(settings)})
+    requested = {setting: getattr(config, setting) for setting in normalise(settings)}
+    asks_for_plain_files = "compression" in requested and config.compression is None
+    if asks_for_plain_files and known.config.get("compression") == DEFAULT_COMPRESSION:
+        # None used to be the default, so a program may name it for a topic that was created without the setting.
+        del requested["compression"]
+        _log.warning("topic %r exists, and keeps its zstd compression; alter the topic to turn that off", name)
+    _check_same(known, partitions, given, requested)
     return known
 
 

@@ -111,9 +111,19 @@ class SealedWriter:
             files.close(self._fd)
             raise
 
+    @property
+    def counted_bytes(self) -> int:
+        """The size that counts towards the topic's `segment_bytes`."""
+        return self.length
+
     def write(self, batch: pa.RecordBatch) -> None:
+        self._write_message(batch, self._encode(batch, self._options))
+
+    def _encode(self, batch: pa.RecordBatch, options: pa.ipc.IpcWriteOptions) -> fmt.Encoded:
         stamps = pc.min_max(batch.column(0).view(pa.int64())).as_py()
-        message = fmt.encode(batch, stamps["min"], stamps["max"], self._placeholder, self._options)
+        return fmt.encode(batch, stamps["min"], stamps["max"], self._placeholder, options)
+
+    def _write_message(self, batch: pa.RecordBatch, message: fmt.Encoded) -> None:
         fmt.fill_sealed_field(message, self.rows, self._layout.column_buffers)
         head = bytes(message.head)
         body = message.body[-1]
@@ -123,9 +133,10 @@ class SealedWriter:
         self.crc = fmt.crc32c(body, fmt.crc32c(head, self.crc))
         self._blocks.append((self.length, len(head), len(body)))
         self.length += len(head) + len(body)
-        self._summaries += _SUMMARY.pack(batch.num_rows, self.rows, stamps["min"], stamps["max"])
+        self._summaries += _SUMMARY.pack(batch.num_rows, self.rows, message.min_ts, message.max_ts)
         self.rows += batch.num_rows
-        self.min_ts, self.max_ts = min(self.min_ts, stamps["min"]), max(self.max_ts, stamps["max"])
+        self.min_ts = min(self.min_ts, message.min_ts)
+        self.max_ts = max(self.max_ts, message.max_ts)
         self._entries.append(self._layout.entry(head, body))
         self._bounds.add(batch)
         self._types.add(batch)

@@ -19,7 +19,7 @@ from jjq.postgres.url import DatabaseUrl
 from jjq.storage.bucket.cold import ColdStore
 
 _RECEIPT = Meta.MIGRATION.key()
-_NOT_COPIED = ("meta", "garbage", "uploads")  # they describe the directory and its cold store
+_NOT_COPIED = ("meta", "garbage", "uploads", "plain_lengths")  # they describe the directory and its cold store
 _ADJUSTMENTS = """
 UPDATE partitions SET active = NULL, boot_id = 'shared';
 UPDATE topics SET config = regexp_replace(config, '"boot_id": "[^"]+"', '"boot_id": "shared"');

@@ -90,6 +90,12 @@ class PostgresHousekeeping:
     def save_topic(self, topic: TopicRow) -> None:
         """There is no topic file."""
 
+    def was_staged(self, key: str) -> bool:
+        return False
+
+    def begin_collection(self) -> None:
+        """There is nothing to prepare."""
+
     def remove_garbage(self, key: str) -> bool:
         """These rows only reject a repeated commit. The uploads table decides which objects are deleted."""
         return True

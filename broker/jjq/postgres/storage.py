@@ -6,14 +6,14 @@ import contextlib
 import os
 import tempfile
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO
 
 from jjq.catalog.base import Catalog
 from jjq.catalog.meta_keys import Meta
 from jjq.errors import Hint, InvalidArgument, StoreError, StoreNotFound, StoreReadOnly
-from jjq.model import TopicRow
+from jjq.model import Segment, TopicRow
 from jjq.postgres.appender import PostgresAppender
 from jjq.postgres.bulk_reads import PostgresBulkReads
 from jjq.postgres.commits import Commits
@@ -39,6 +39,7 @@ from jjq.storage.bucket.object_url import check_url
 from jjq.storage.cluster import Cluster
 from jjq.storage.following.followers import Followers
 from jjq.storage.lifecycle import Lifecycle
+from jjq.storage.space import StoreUsage, bucket_usage
 from jjq.storage.statistics import Figures
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import MaintenanceRun
@@ -55,7 +56,7 @@ class PostgresStorage:
     """Implements `Storage`."""
 
     boot_id = BOOT_ID
-    default_compression: str | None = "zstd"
+    space = None
 
     def __init__(self, url: str, data: str | os.PathLike[str] | None, *, create: bool, read_only: bool) -> None:
         self.database = Database(DatabaseUrl.parse(url))
@@ -165,6 +166,12 @@ class PostgresStorage:
     def partition_dir(self, topic_id: str, partition: int) -> Path:
         location = self.lifecycle.location
         raise InvalidArgument(f"the store at {location} has no directory; Topic.segments lists its objects")
+
+    def counted_bytes(self, topic_id: str, partition: int, segments: Sequence[Segment]) -> list[int]:
+        return [segment.length for segment in segments]
+
+    def usage(self) -> StoreUsage:
+        return StoreUsage(disk=None, bucket=bucket_usage(self.driver))
 
     def free_bytes(self) -> int:
         """The room left for records that await compaction."""

@@ -31,6 +31,7 @@ from jjq.storage.following.followers import Followers
 from jjq.storage.kept_files import SegmentCopier
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.objects import Upload
+from jjq.storage.space import Space, StoreUsage
 from jjq.storage.statistics import Figures
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Batches, Housekeeping, Inspection, MaintenanceRun, PartitionSegments, Rewrite
@@ -402,7 +403,6 @@ class Storage(Protocol):
     id: str
     identity: str  # equal for all handles of one store in a process
     boot_id: str  # ephemeral topics end when it changes
-    default_compression: str | None  # of new topics
     lifecycle: Lifecycle
     catalog: Catalog
     metadata: TopicCache
@@ -452,6 +452,19 @@ class Storage(Protocol):
 
     def partition_dir(self, topic_id: str, partition: int) -> Path:
         """Raises InvalidArgument if the store has no directory."""
+
+    def counted_bytes(self, topic_id: str, partition: int, segments: Sequence[Segment]) -> list[int]:
+        """The sizes by which reads and merges of some ordered segments are planned.
+
+        A directory counts bytes before compression. A shared store counts stored bytes, because its cost is the transfer.
+        """
+
+    def usage(self) -> StoreUsage:
+        """The space that the store takes."""
+
+    @property
+    def space(self) -> Space | None:
+        """The free space on the store's disks, if it has a directory."""
 
     def free_bytes(self) -> int:
         """How much more can be pushed before pushes fail for lack of room."""

@@ -16,12 +16,17 @@ from jjq.system import files
 class Upload:
     """An object that is being written and hashed in the temporary file `path`."""
 
-    def __init__(self, path: Path, fd: int, keep: Callable[[Upload], None]) -> None:
+    def __init__(
+        self, path: Path, fd: int, keep: Callable[[Upload], None], admit: Callable[[int], None] | None = None
+    ) -> None:
+        self._admit = admit  # raises an error if a chunk of this size does not fit
         self.path, self.fd, self._keep = path, fd, keep
         self._hash = hashlib.sha256()
         self.size = 0
 
     def add(self, chunk: bytes) -> None:
+        if self._admit is not None:
+            self._admit(len(chunk))
         self._hash.update(chunk)
         with files.translated("write", self.path):
             files.pwrite(self.fd, chunk, self.size)

@@ -63,6 +63,7 @@ class LogReader:
         self.topic_id, self.topic, self.source = topic_id, topic, storage.source(topic_id, topic)
         self.live = self.source.live
         self._catalog, self._metadata = storage.catalog, storage.metadata.of(topic_id)
+        self._counted_bytes = storage.counted_bytes
         self._cache = cache  # the default
         self._cold = storage.cold.objects  # called only for segments that have a key
         self._statistics = FileStatistics(self._catalog.driver, self._metadata.physical, is_remote=self.is_remote)
@@ -261,7 +262,8 @@ class LogReader:
             )
         slices = []
         url = cold().url if any(each.key for each in segments) else None
-        for segment in segments:
+        sizes = self._counted_bytes(self.topic_id, partition, segments)
+        for segment, size in zip(segments, sizes, strict=True):
             first, last = max(start, segment.base), min(end, segment.end)
             if first >= last:
                 continue
@@ -277,7 +279,7 @@ class LogReader:
                     first,
                     last,
                     offsets.lineage,
-                    estimate_bytes(segment, first, last),
+                    size * (last - first) // segment.rows,
                     segment,
                     self.source.planned_on,
                     segment.key and url,

@@ -47,6 +47,7 @@ class SegmentWriter:
         self._inputs: list[Segment] = []
         self._pending = 0  # bytes read but not yet written
         self.segments: list[Segment] = []
+        self.counted_bytes = 0  # of the finished outputs
 
     def write(self, inputs: Iterable[Segment], scan: Scan, *, persist: bool = True) -> list[Segment]:
         """Rewrites inputs in order and returns those that it consumed. With `persist`, the outputs are then durable.
@@ -88,7 +89,7 @@ class SegmentWriter:
                 raise _incomplete(self._locate(segment), segment, at)
             self._inputs.append(segment)
             # Sealed inputs were planned to fit. Stopping early would produce small files again, indefinitely.
-            taken = (self._writer.length if self._writer else 0) + self._pending
+            taken = (self._writer.counted_bytes if self._writer else 0) + self._pending
             if segment.kind == "arrows" and taken >= self._max_bytes // 2:
                 return
 
@@ -98,7 +99,7 @@ class SegmentWriter:
             self._created.append(self._writer.uuid)
         self._writer.write(batch)
         self._pending -= min(self._pending, batch.nbytes)
-        if self._writer.length >= self._max_bytes:
+        if self._writer.counted_bytes >= self._max_bytes:
             self._end()
 
     def _end(self) -> None:
@@ -126,6 +127,7 @@ class SegmentWriter:
             )
         )
         self._base += writer.rows
+        self.counted_bytes += writer.counted_bytes
 
     def _appended_at(self, segment: Segment) -> int:
         return max(each.appended_at for each in self._inputs if each.base < segment.end)

@@ -63,7 +63,7 @@ class PartitionWriter:
                     )
                 self._writer.write(batch)
                 self._writer.suspend()  # a stage may write to thousands of partitions
-            if self._writer.length >= self._config.segment_bytes:
+            if self._writer.counted_bytes >= self._config.segment_bytes:
                 self._end()
                 self._sink.offload(self._done[-1:])
 

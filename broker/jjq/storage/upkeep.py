@@ -143,6 +143,12 @@ class Housekeeping(Protocol):
     def save_topic(self, topic: TopicRow) -> None:
         """Updates any copy of a topic's definition that is kept outside the catalog."""
 
+    def was_staged(self, key: str) -> bool:
+        """Whether a garbage row names a local file that a writer has committed, and that still exists."""
+
+    def begin_collection(self) -> None:
+        """Precedes the calls of `remove_garbage` for each new list of rows, since which topics may have changed."""
+
     def remove_garbage(self, key: str) -> bool:
         """Removes the files of a due garbage row. Returns False if the row must stay. Raises StoreError."""
 

@@ -30,6 +30,7 @@ from jjq.directory.archive.duplicates import archived_duplicates
 from jjq.directory.archive.topic_files import TopicFiles
 from jjq.directory.objects import ObjectFiles
 from jjq.directory.outdated import newer_definition
+from jjq.directory.plain_lengths import PlainLengths
 from jjq.errors import DamagedSegment, JjqError, ObjectStoreUnavailable, StoreClosed, TopicDeleted
 from jjq.format.sealed import file_crc
 from jjq.format.stream import damaged
@@ -241,12 +242,14 @@ class Archiver:
         for each in (local := self._uploads.local_objects()):
             by_topic.setdefault(each.topic_id, []).append(each)
         released: set[LocalObject] = set()
+        lengths = PlainLengths(self._root, self._catalog.driver)
         for topic, config in self._topics().values():
             if not policy.evicts(config):
                 continue
             released.update(policy.to_evict(by_topic.get(topic.id, []), config, now))
             for partition in range(topic.partitions):
                 for segment in policy.to_evict(self._uploads.local_segments(topic.id, partition), config, now):
+                    lengths.save_before_eviction(topic.id, partition, segment)
                     yield self._segment_eviction(topic, partition, segment)
         retained = {each.digest for each in local if each not in released}  # by any topic
         for each in {each.digest: each for each in local if each.digest not in retained}.values():

@@ -19,6 +19,7 @@ from jjq.directory.log.active import ActiveFile, EntriesCallback
 from jjq.directory.log.peer_sync import END_ROUND, Answer, PeerRequest, PeerSync
 from jjq.directory.log.rolling import Partition
 from jjq.directory.log.rounds import Steps, run
+from jjq.directory.space import Disk
 from jjq.errors import StoreError
 from jjq.format.codec import ENTRY_SIZE, NO_PRODUCER, Encoded
 from jjq.format.contracts import LogSettings, TopicMetadataSource
@@ -76,9 +77,11 @@ class PartitionLog(Partition):
         grace_us: int,
         check_catalog: Callable[[], None],
         unsynced: Callable[[PartitionLog, float], None],
+        disk: Disk,
     ) -> None:
         super().__init__(directory, topic_id, partition, catalog, metadata, boot_id, sidecar, grace_us, check_catalog)
         self._unsynced = unsynced  # schedules a sync within the given number of seconds
+        self.disk = disk
         self._groups: GroupCommit[Request] = GroupCommit(self._mutex)
 
     def append(self, request: Request) -> None:
@@ -87,6 +90,7 @@ class PartitionLog(Partition):
         Raises StoreError, DamagedSegment, TopicDeleted or MorePartitions. None of the request is visible then, unless
         the error reports an unknown outcome.
         """
+        self.disk.admit(self.directory, request.size)
         if type(request) is Append and self._groups.is_idle() and (template := self._template_for(request)):
             with self._mutex:
                 if self._run_write(self._write_row, request, template):
@@ -188,6 +192,7 @@ class PartitionLog(Partition):
 
         Returns its offset and timestamp. Without contention, this needs no request object or group.
         """
+        self.disk.admit(self.directory, len(value))
         if self._groups.is_idle():
             with self._mutex:
                 return self._run_write(self._write_value, value, partition_count, key, push_id)

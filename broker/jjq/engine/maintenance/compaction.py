@@ -40,6 +40,21 @@ class Run:
         return any(each.kind == "arrow" for each in self.inputs)
 
 
+def plan_with_sizes(
+    segments: Sequence[Segment], sizes: Sequence[int], config: TopicConfig, skip: frozenset[str], *, fewest_files: bool
+) -> list[Run]:
+    """Plans a partition as if its segments had these sizes, such as those before compression."""
+    originals = {segment.uuid: segment for segment in segments}
+    resized = [
+        segment if size == segment.length else replace(segment, length=size)
+        for segment, size in zip(segments, sizes, strict=True)
+    ]
+    return [
+        replace(run, inputs=tuple(originals[segment.uuid] for segment in run.inputs))
+        for run in plan_partition(resized, config, skip, fewest_files=fewest_files)
+    ]
+
+
 def plan_partition(
     segments: Sequence[Segment], config: TopicConfig, skip: frozenset[str], *, fewest_files: bool
 ) -> list[Run]:

@@ -50,8 +50,14 @@ class Compactor:
     """The compaction of one maintenance run. `due_at` gives the time until which replaced files stay."""
 
     def __init__(
-        self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, due_at: Callable[[], int]
+        self,
+        context: Context,
+        housekeeping: Housekeeping,
+        run: MaintenanceRun,
+        due_at: Callable[[], int],
+        after_swap: Callable[[], None],
     ) -> None:
+        self._after_swap = after_swap
         self._context, self._housekeeping, self._due_at = context, housekeeping, due_at
         self._report, self._stop = run.report, run.stop
         self._meter = ProgressMeter(run.progress, label="compact")
@@ -88,7 +94,8 @@ class Compactor:
             if not merge:
                 skipped.update(each.uuid for each in segments if each.kind == "arrow")
             config, skip = configs[row.topic_id], frozenset(self._skipped | skipped)
-            if runs := compaction.plan_partition(segments, config, skip, fewest_files=fewest_files):
+            sizes = self._context.storage.counted_bytes(row.topic_id, row.partition, segments)
+            if runs := compaction.plan_with_sizes(segments, sizes, config, skip, fewest_files=fewest_files):
                 files = self._context.storage.segments(topics[row.topic_id], row.partition)
                 jobs += [_Job(row, files, run) for run in runs]
         return jobs
@@ -177,8 +184,11 @@ class Compactor:
         sizes = [each.length for _, output in self._written for each in output.segments]
         if self._housekeeping.writes_to_bucket:
             return len(sizes) < _UPLOAD_FILES and sum(sizes) < _UPLOAD_BYTES
+        space = self._context.storage.space
+        if space is not None and space.is_short():
+            return False  # the next output may need the space of these inputs
         inputs = sum(len(output.rewrite.inputs) for _, output in self._written)
-        return inputs < _SWAP_INPUTS and sum(sizes) < SYNC_BYTES
+        return inputs < _SWAP_INPUTS and sum(output.counted_bytes for _, output in self._written) < SYNC_BYTES
 
     def _swap_written(self) -> bool:
         """Makes the waiting outputs durable and swaps them in. Returns False if any was given up."""
@@ -192,6 +202,7 @@ class Compactor:
                     with self._reporting([job for job, _ in group]):
                         swapped += self._swap([output for _, output in group])
             self._discard_written()
+            self._after_swap()
         return swapped == waiting
 
     def _discard_written(self) -> None:

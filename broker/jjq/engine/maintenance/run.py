@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Container, Iterator
+from functools import partial
 
 from jjq.base.activity import SNAPSHOTS
 from jjq.base.checks import check_int
@@ -20,6 +22,7 @@ from jjq.engine.channels import ephemeral as ephemeral_channels
 from jjq.engine.maintenance import retention, time_travel
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
 from jjq.engine.maintenance.failed_builds import FailedBuilds
+from jjq.engine.maintenance.garbage import Garbage
 from jjq.engine.maintenance.history import History
 from jjq.engine.maintenance.snapshots import Snapshots
 from jjq.engine.maintenance.statistics import copy_statistics
@@ -27,7 +30,7 @@ from jjq.engine.swaps import hidden_topics, inherited_retention
 from jjq.engine.swaps.correction_drafts import being_corrected
 from jjq.engine.transactions.held import HeldTransactions
 from jjq.engine.write import ephemeral, objects
-from jjq.errors import JjqError, StoreClosed, StoreError, TopicDeleted
+from jjq.errors import JjqError, StoreClosed, TopicDeleted
 from jjq.model import TableSnapshot, TopicRow, is_hidden
 from jjq.reports import MaintenanceReport, Progress
 from jjq.storage.context import Context
@@ -35,7 +38,7 @@ from jjq.storage.coordinator import Duty
 from jjq.storage.upkeep import URGENT_BACKLOG, Expired, MaintenanceRun
 
 _EPHEMERAL_IDLE_US = 3_600_000_000  # an ephemeral topic without holders is deleted after this long
-_GARBAGE_BATCH = 1000  # garbage rows dropped per transaction
+_COLLECT_S = 10.0  # between the garbage collections of a long run
 
 
 def maintain(
@@ -46,7 +49,7 @@ def maintain(
 ) -> MaintenanceReport:
     """Runs all due maintenance. Failed steps are listed in the report. Raises StoreReadOnly and StoreClosed.
 
-    `grace_us` is how long files outlive their catalog rows (default ten minutes, and the stored period in a bucket).
+    `grace_us` is how long files outlive their catalog rows. `garbage.py` has the defaults, and a bucket stores its own.
     With 0 they are removed at once, and concurrent readers plan again.
     """
     context.check_open(write=True)
@@ -97,8 +100,12 @@ class Maintenance:
             self.report, progress, grace_us, self._now, stop, context.hot.release_files, self._active_bytes
         )
         self._housekeeping = context.storage.housekeeping(run)
-        self._compactor = Compactor(context, self._housekeeping, run, self._due)
-        self._snapshots = Snapshots(context, self._housekeeping, run, self._due)
+        self._garbage = Garbage(context, self._housekeeping, run)
+        self._collect_at = time.monotonic() + _COLLECT_S
+        self._compactor = Compactor(
+            context, self._housekeeping, run, self._garbage.rewritten_due_at, self._between_steps
+        )
+        self._snapshots = Snapshots(context, self._housekeeping, run, self._garbage)
         self._history = History(context, self._housekeeping, run, self._snapshots)
 
     def __enter__(self) -> Maintenance:
@@ -135,10 +142,10 @@ class Maintenance:
                 topics = self._catalog.topics()
             valid = self._valid([topic for topic in topics if topic.id not in retired])
             self._try("rolling", self._roll, valid)
-            waiting = being_corrected(topics, self._context.now_us()) if hidden else set()
-            expiring = [topic for topic in inherited_retention.may_expire(valid) if topic.name not in waiting]
+            expiring = self._expiring(topics, valid)
             if held:
                 self._try("retention", self.expire, *expiring)
+        self._between_steps()
         self._try("history", self._drop_history, expiring)
         self._try("compaction", self._compact_changed, valid, {} if seen is None else seen)
         self._try("snapshots", self._build_snapshots, valid, thorough)
@@ -176,7 +183,7 @@ class Maintenance:
         self._try("ephemeral topics", self._reap_ephemeral)
         self._try("transactions", HeldTransactions(self._context).sweep, self._try)
         self._try("objects", self._sweep_objects)
-        self._try("garbage", self._collect_garbage)
+        self._try("garbage", self._garbage.collect)
         for label, step in self._housekeeping.steps(topics, thorough=thorough and not self._stop.is_set()):
             self._try(label, step)
 
@@ -204,25 +211,60 @@ class Maintenance:
         self.report.objects += count
         self.report.removed_bytes += freed
 
-    def _collect_garbage(self) -> None:
-        """Removes the files whose grace period has ended, and then their garbage rows."""
-        due = self._catalog.garbage(None if self._grace_us <= 0 else self._now() + GRACE_US - self._grace_us)
-        for start in range(0, len(due), _GARBAGE_BATCH):
-            if removed := [key for key in due[start : start + _GARBAGE_BATCH] if self._remove(key)]:
-                self._catalog.history.drop_garbage(removed)
+    # Disk space
 
-    def _remove(self, key: str) -> bool:
-        try:
-            return self._housekeeping.remove_garbage(key)
-        except StoreError as error:
-            self.report.errors.append(str(error))
-            return False
+    def _between_steps(self) -> None:
+        """Frees disk space in the course of a run, which may be long."""
+        space = self._context.storage.space
+        if space is None:
+            return
+        if space.is_short():
+            self.remove_obsolete(lambda: not space.is_short())
+        elif time.monotonic() >= self._collect_at:
+            self._try("garbage", self._garbage.collect)
+            self._context.release_removed_files()
+            self._collect_at = time.monotonic() + _COLLECT_S
 
-    def _due(self) -> int:
-        """When replaced files may be deleted. `_collect_garbage` applies a grace period shorter than the default."""
-        return self._context.now_us() + (max(GRACE_US, self._grace_us) if self._grace_us > 0 else 0)
+    def remove_obsolete(self, has_room: Callable[[], bool]) -> None:
+        """Removes files that only running reads could use, until there is room. This needs no maintenance lock."""
+        steps = (
+            self._garbage.collect_rewritten,
+            self._snapshots.drop_earlier,
+            self._garbage.collect_rewritten,
+            self._garbage.collect_all,
+        )
+        for step in steps:
+            if has_room():
+                return
+            self._try("garbage", step)
+            self._context.release_removed_files()
+
+    def make_room(self, has_room: Callable[[], bool]) -> None:
+        """Runs the steps that free space, cheapest first, until there is room."""
+        retired = hidden_topics.retired(self._context)
+        topics = self._catalog.topics()
+        valid = self._valid([topic for topic in topics if topic.id not in retired])
+        expiring = self._expiring(topics, valid)
+        steps: list[Callable[[], object]] = [
+            partial(self.expire, *expiring),
+            *(partial(hidden_topics.delete_retired, self._context, topic_id) for topic_id in retired),
+            self.seal,
+            partial(self.expire, *expiring),  # `seal` has closed the old active segments
+            partial(self._drop_history, expiring),
+        ]
+        for step in steps:
+            if has_room() or self._stop.is_set():
+                return
+            self._try("reclaiming space", step)
+            self.remove_obsolete(has_room)
 
     # Retention
+
+    def _expiring(self, topics: list[TopicRow], valid: list[TopicRow]) -> list[TopicRow]:
+        """Those of the valid topics whose records may expire now."""
+        has_hidden = any(is_hidden(topic.name) for topic in topics)
+        waiting = being_corrected(topics, self._context.now_us()) if has_hidden else set()
+        return [topic for topic in inherited_retention.may_expire(valid) if topic.name not in waiting]
 
     def _roll(self, topics: list[TopicRow]) -> None:
         """Closes active segments that are past their age, so that idle topics also expire."""
@@ -244,7 +286,7 @@ class Maintenance:
 
         def drop(topic: TopicRow) -> None:
             expired = early_closes.still_expired(self._context, topic, due[topic.id], self._now())
-            if retention.drop(self._catalog, topic, expired, floors, self._due(), self.report):
+            if retention.drop(self._catalog, topic, expired, floors, self._garbage.dropped_due_at(), self.report):
                 self._housekeeping.save_topic(topic)
 
         before = self.report.expired
@@ -279,6 +321,9 @@ class Maintenance:
 
     def _build_snapshots(self, topics: list[TopicRow], thorough: bool) -> None:
         self._snapshots.drop_unusable(topics, thorough=thorough)
+        space = self._context.storage.space
+        if space is not None and space.is_exhausted():
+            return  # a cache would take the room that compaction needs
         for topic, _ in self._snapshots.due_caches(topics):
             self._build(self._build_caches, topic)
 
@@ -301,6 +346,7 @@ class Maintenance:
         SNAPSHOTS.add(
             count=report.snapshots - count, bytes=report.snapshot_bytes - size, errors=len(report.errors) - errors
         )
+        self._between_steps()
 
     # Compaction
 

@@ -14,6 +14,7 @@ from jjq.columns import compute as pc
 from jjq.columns.schema import RAW
 from jjq.config import has_snapshots
 from jjq.engine.maintenance import moved_keys, tombstones
+from jjq.engine.maintenance.garbage import Garbage
 from jjq.engine.snapshots import reading
 from jjq.engine.snapshots.files import SnapshotFile, Unusable
 from jjq.engine.snapshots.locator import Locator, Plan
@@ -37,13 +38,14 @@ _SPACING = 4  # the gap between kept caches may be this many times their distanc
 
 
 class Snapshots:
-    """The snapshots' part of one maintenance run. `due_at` gives the time until which replaced files stay."""
+    """The snapshots' part of one maintenance run."""
 
-    def __init__(
-        self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, due_at: Callable[[], int]
-    ) -> None:
+    def __init__(self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, garbage: Garbage) -> None:
         self._context, self._catalog, self._housekeeping = context, context.catalog, housekeeping
-        self._run, self._report, self.due_at = run, run.report, due_at
+        self._run = run
+        self._report = run.report
+        self.due_at = garbage.rewritten_due_at  # for replaced snapshots
+        self.records_due_at = garbage.dropped_due_at  # for the segments below a new base
 
     def drop_unusable(self, topics: Sequence[TopicRow], *, thorough: bool) -> None:
         """Drops the snapshots that are no longer needed and, in a thorough run, the caches whose file is unusable."""
@@ -72,6 +74,14 @@ class Snapshots:
         unusable.update(self._superseded(each for each, is_current in found if is_current and each not in unusable))
         dropped = (each for each, is_current in found if not is_current or each in unusable)
         for _, own in itertools.groupby(dropped, lambda each: each.topic_id):
+            self._catalog.snapshots.drop(list(own), self.due_at())
+
+    def drop_earlier(self) -> None:
+        """Drops all caches but the newest of each partition. Reads of the past then use the log."""
+        usable = self._catalog.snapshots.usable(None)
+        newest = set(self._catalog.snapshots.current(None))
+        earlier = [snapshot for snapshot in usable if not snapshot.is_base and snapshot not in newest]
+        for _, own in itertools.groupby(earlier, lambda snapshot: snapshot.topic_id):
             self._catalog.snapshots.drop(list(own), self.due_at())
 
     def _superseded(self, snapshots: Iterable[TableSnapshot]) -> list[TableSnapshot]:

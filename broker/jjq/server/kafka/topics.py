@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Iterator
 from typing import Any
 
-from jjq.config import MAX_PARTITIONS, TopicConfig
+from jjq.config import DEFAULT_COMPRESSION, MAX_PARTITIONS, TopicConfig
 from jjq.errors import JjqError, TopicExists, TopicNotFound
 from jjq.model import check_name
 from jjq.server.auth.guard import ANY, NEEDS
@@ -230,7 +230,7 @@ def _configs_of(client: Client, resource: Any) -> list[tuple[str, str, bool]]:
 
 def _configs(client: Client, config: TopicConfig | None = None) -> configs.Configs:
     """That of a topic, or of a new one."""
-    default = TopicConfig(compression="zstd" if client.state.settings.is_shared else None, **configs.DEFAULTS)
+    default = TopicConfig(compression=DEFAULT_COMPRESSION, **configs.DEFAULTS)
     return configs.Configs(config or default, default)
 
 

@@ -1,0 +1,98 @@
+"""The space that keeps a store working on a full disk.
+
+Writers leave a *margin* free, in which maintenance rewrites files. Other programs do not respect that margin, so a
+*reserve file* also holds some space, and shrinks whenever the catalog would otherwise have none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+from jjq.directory import layout
+
+AMPLE_BYTES = 1 << 30
+RECHECK_S = 0.1  # how long a measurement of ample space is trusted
+_MARGIN_BYTES = 96 << 20  # enough to seal a segment of the default size that does not shrink
+_RESERVE_BYTES = 8 << 20
+_RELEASES = 4  # the reserve is given up in parts, because another program may take what is released
+
+
+class Room(NamedTuple):
+    """A measurement of a file system, in bytes."""
+
+    free: int
+    total: int
+
+    @property
+    def margin(self) -> int:
+        return min(_MARGIN_BYTES, self.total // 16)
+
+    @property
+    def reserve(self) -> int:
+        return min(_RESERVE_BYTES, self.total // 8)
+
+    @property
+    def for_records(self) -> int:
+        return self.free - self.margin
+
+    @property
+    def is_short(self) -> bool:
+        return self.free < min(AMPLE_BYTES, self.total // 4)
+
+
+_UNLIMITED = Room(sys.maxsize, sys.maxsize)
+
+
+def measure(path: Path) -> Room:
+    """Measure the file system of a path. One that gives no answer counts as unlimited, so that the write decides."""
+    try:
+        found = os.statvfs(path)
+    except OSError:
+        return _UNLIMITED
+    if not found.f_blocks:
+        return _UNLIMITED
+    return Room(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
+
+
+class Reserve:
+    """A store's reserve file. It has no contents, so it needs no lock or sync, and errors are ignored."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._path = root / layout.RESERVE
+        self._ample_until = 0.0
+
+    def _size(self) -> int:
+        try:
+            return self._path.stat().st_size
+        except OSError:
+            return 0
+
+    def fill(self) -> None:
+        """Create or restore the file, if the disk has room for it."""
+        room = measure(self._root)
+        if not 0 < room.reserve - self._size() <= room.for_records:
+            return
+        with contextlib.suppress(OSError), self._path.open("wb") as file:
+            if hasattr(os, "posix_fallocate"):
+                os.posix_fallocate(file.fileno(), 0, room.reserve)
+            else:
+                file.write(os.urandom(room.reserve))  # the file system might compress zeros
+
+    def make_room(self) -> bool:
+        """Release a part of the file if a small write might not fit. Return whether the disk is nearly full."""
+        if time.monotonic() < self._ample_until:
+            return False
+        room = measure(self._root)
+        if room.free >= AMPLE_BYTES:
+            self._ample_until = time.monotonic() + RECHECK_S
+        part = room.reserve // _RELEASES
+        if room.free < part:
+            with contextlib.suppress(OSError):
+                os.truncate(self._path, max(0, self._size() - part))
+        return room.free < room.reserve

@@ -1,0 +1,139 @@
+"""Admits writes while their disk has room, and has space reclaimed before it refuses one.
+
+The check comes before the write, so a refusal leaves no torn file, and the margin of `reserve.py` stays free.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from jjq.base.blocking import before_blocking
+from jjq.directory import layout, reserve
+from jjq.errors import StoreError
+from jjq.storage.space import Reclaim
+from jjq.system import files
+
+_UNCHECKED_BYTES = 16 << 20  # that a process writes to a disk with ample space before it measures again
+_BUSY_STORE_BYTES = 64 << 20  # after writing this much, a process creates the reserve however large the disk is
+_WAIT_S = 10.0  # how long a writer waits for space to be reclaimed
+_QUICK_S = 1.0  # a reclaim that fails after longer than this is not repeated at once
+_CATALOG_SHARE = 8  # rewrites leave one part in this many of the margin
+
+
+class DiskSpace:
+    """Implements `Space`. Thread-safe."""
+
+    def __init__(self, root: Path, reserve_file: reserve.Reserve) -> None:
+        self.reclaim: Reclaim | None = None
+        self.reserve = reserve_file
+        self._root = root
+        self._disks: dict[int | None, Disk] = {}  # by device, because directories may be links to other disks
+        self.after_fork()
+
+    def after_fork(self) -> None:
+        self._mutex = threading.RLock()
+        self._closing = threading.Event()
+        self._reclaiming: threading.Thread | None = None
+        self._futile_until = 0.0
+
+    def close(self) -> None:
+        with self._mutex:
+            self._closing.set()
+            thread = self._reclaiming
+        if thread is not None and thread is not threading.current_thread():
+            thread.join()
+
+    def disk_of(self, directory: Path) -> Disk:
+        device = None
+        with contextlib.suppress(OSError):  # the write reports it
+            device = directory.stat().st_dev
+        return self._disks.setdefault(device, Disk(self, directory))
+
+    def _rooms(self) -> list[reserve.Room]:
+        written = [disk.last_directory for disk in list(self._disks.values())]
+        return [reserve.measure(path) for path in (self._root, self._root / layout.TOPICS, *written)]
+
+    def is_short(self) -> bool:
+        return any(room.is_short for room in self._rooms())
+
+    def is_exhausted(self) -> bool:
+        return any(room.for_records <= 0 for room in self._rooms())
+
+    def wait_for_room(self, has_room: Callable[[], bool]) -> None:
+        """Have space reclaimed, and wait a limited time for that.
+
+        Another thread does the work, because it may need a lock that the writer holds.
+        """
+        before_blocking()
+        with self._mutex:
+            if self._closing.is_set() or time.monotonic() < self._futile_until:
+                return
+            thread = self._reclaiming
+            if thread is None or not thread.is_alive():
+                thread = threading.Thread(target=self._reclaim, args=(has_room,), name="jjq-reclaim", daemon=True)
+                try:
+                    thread.start()
+                except RuntimeError:  # the interpreter is exiting
+                    return
+                self._reclaiming = thread
+        thread.join(_WAIT_S)
+
+    def _reclaim(self, has_room: Callable[[], bool]) -> None:
+        began = time.monotonic()
+        if self.reclaim is not None:
+            self.reclaim(has_room, self._closing)
+        took = time.monotonic() - began
+        if took > _QUICK_S and not has_room():
+            self._futile_until = time.monotonic() + took
+
+
+class Disk:
+    """Admits this process's writes to one file system. Its counts are approximate, so threads share it without a lock."""
+
+    def __init__(self, space: DiskSpace, directory: Path) -> None:
+        self.last_directory = directory
+        self._space = space
+        self._written = 0
+        self._unchecked_to = 0
+        self._unchecked_until = 0.0
+
+    def admit(self, directory: Path, size: int) -> None:
+        """Return if `size` bytes of new records fit in a directory. Raises StoreError otherwise."""
+        self._written += size
+        if self._written < self._unchecked_to and time.monotonic() < self._unchecked_until:
+            return
+        self.last_directory = directory
+        room = reserve.measure(directory)
+        if room.free < reserve.AMPLE_BYTES or self._written > _BUSY_STORE_BYTES:
+            self._space.reserve.fill()
+        if room.free - size >= reserve.AMPLE_BYTES:
+            self._unchecked_to = self._written + _UNCHECKED_BYTES
+            self._unchecked_until = time.monotonic() + reserve.RECHECK_S
+            return
+
+        def has_room() -> bool:
+            return size <= reserve.measure(directory).for_records
+
+        if not has_room():
+            self._space.wait_for_room(has_room)
+            if not has_room():
+                raise _refusal(directory, room.margin)
+
+
+def admit_rewrite(directory: Path, size: int) -> None:
+    """Like `Disk.admit` for a file that replaces others, which may use most of the margin."""
+    room = reserve.measure(directory)
+    kept = room.margin // _CATALOG_SHARE
+    if size > room.free - kept:
+        raise _refusal(directory, kept)
+
+
+def _refusal(directory: Path, kept: int) -> StoreError:
+    reason = f"{os.strerror(errno.ENOSPC)} (the last {kept:,} bytes are kept for consumers and maintenance)"
+    return files.translate(OSError(errno.ENOSPC, reason), "write to", directory)

@@ -1,0 +1,162 @@
+"""Measures the disk space of a store directory, as `du` does, and divides it by purpose.
+
+A directory is listed again only after it has changed, and a finished file is measured once. A repeated measurement
+therefore costs a `stat` for each directory and for each file that may still grow.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from jjq.catalog.base import Catalog
+from jjq.catalog.garbage import segment_keys
+from jjq.directory import layout
+from jjq.model import is_hidden
+from jjq.storage.space import Usage
+
+_BLOCK_BYTES = 512  # the unit of `st_blocks`
+_TICK_NS = 50_000_000  # changes that are closer together may give a directory the same modification time
+_FORGET_S = 600.0  # everything is measured again after this long, in case a file system's clock is coarser
+_MANY_DIRECTORIES = 1000  # with more, a measurement is reused for `_REUSE_FACTOR` times the CPU time that it took
+_REUSE_FACTOR = 20
+
+
+class _File(NamedTuple):
+    """Hard links to one file are equal, so a set counts them once."""
+
+    device: int
+    inode: int
+    bytes: int
+
+    @classmethod
+    def of(cls, status: os.stat_result) -> _File:
+        return cls(status.st_dev, status.st_ino, status.st_blocks * _BLOCK_BYTES)
+
+
+@dataclass
+class _Listing:
+    modified_ns: int | None = None  # of the directory, or None if that might not show the next change
+    finished: dict[str, _File] = field(default_factory=dict)
+    growing: list[str] = field(default_factory=list)
+    directories: list[str] = field(default_factory=list)
+
+
+class DiskUsage:
+    """Measures one store. Thread-safe, because a listing never changes once it is shared."""
+
+    def __init__(self, root: Path, catalog: Catalog) -> None:
+        self._root = root
+        self._catalog = catalog
+        self._listings: dict[str, _Listing] = {}  # by the directory's key
+        self._forget_at = 0.0
+        self._last: Usage | None = None
+        self._reuse_until = 0.0
+
+    def measure(self) -> Usage:
+        if self._last is not None and time.monotonic() < self._reuse_until:
+            return self._last
+        if time.monotonic() >= self._forget_at:
+            self._listings = {}
+            self._forget_at = time.monotonic() + _FORGET_S
+        began = time.thread_time()
+        listings: dict[str, _Listing] = {}
+        directories = dict(self._visit("", listings))
+        self._listings = listings
+        self._last = self._divide(directories)
+        cost = time.thread_time() - began
+        if len(listings) > _MANY_DIRECTORIES:
+            self._reuse_until = time.monotonic() + cost * _REUSE_FACTOR
+        return self._last
+
+    def _visit(self, key: str, listings: dict[str, _Listing]) -> Iterator[tuple[str, dict[str, _File]]]:
+        """Yield the key and the files of a directory and of each one below it. Their listings are added to `listings`."""
+        path = f"{self._root}/{key}"
+        listing = self._listings.get(key) or _Listing()
+        try:
+            status = os.stat(path)
+            if status.st_mtime_ns != listing.modified_ns:
+                listing = _list(path, key, status.st_mtime_ns, listing)
+        except OSError:  # it was just removed, or belongs to another user
+            return
+        listings[key] = listing
+        found = listing.finished | {".": _File.of(status)}
+        for name in listing.growing:
+            with contextlib.suppress(OSError):
+                found[name] = _File.of(os.lstat(f"{path}/{name}"))
+        yield key, found
+        for child in listing.directories:
+            yield from self._visit(child, listings)
+
+    def _divide(self, directories: dict[str, dict[str, _File]]) -> Usage:
+        names = dict(self._catalog.driver.rows("topic_names_by_id"))
+        current = {topic_id for topic_id, name in names.items() if not is_hidden(name)}
+        garbage = set(self._catalog.garbage())
+        by_purpose: dict[str, set[_File]] = {purpose: set() for purpose in Usage._fields}
+
+        def assign(key: str, purpose: str) -> None:
+            directory, _, name = key.rpartition("/")
+            if name in directories.get(directory, ()):
+                by_purpose[purpose].add(directories[directory].pop(name))
+
+        def purpose_of(directory: str) -> str:
+            topic = layout.TOPIC_PATH.match(directory)
+            if topic is None:
+                return "records_bytes" if directory.startswith(layout.OBJECTS) else "other_bytes"
+            if topic["topic"] in current:
+                return "records_bytes"
+            if topic["topic"] in names:
+                return "replaced_bytes"
+            return "obsolete_bytes" if topic.group() in garbage else "other_bytes"
+
+        for key in garbage:
+            assign(key, "obsolete_bytes")
+        for snapshot, _ in self._catalog.snapshots.all():
+            if snapshot.topic_id in current:
+                for key in segment_keys(snapshot.topic_id, snapshot.partition, [snapshot.file]):
+                    assign(key, "snapshot_bytes")
+        for key, rest in directories.items():
+            by_purpose[purpose_of(key)].update(rest.values())
+        counted: set[_File] = set()
+        sizes = {}
+        for purpose, own in by_purpose.items():  # a file with several links counts for the first of its purposes
+            sizes[purpose] = sum(file.bytes for file in own - counted)
+            counted |= own
+        return Usage(**sizes)
+
+
+def _list(path: str, key: str, modified_ns: int, earlier: _Listing) -> _Listing:
+    listing = _Listing()
+    if time.time_ns() - modified_ns > _TICK_NS:
+        listing.modified_ns = modified_ns
+    with os.scandir(path) as scan:
+        entries = {entry.name: entry for entry in scan}
+    for name, entry in entries.items():
+        child = f"{key}/{name}".removeprefix("/")
+        known = earlier.finished.get(name)
+        with contextlib.suppress(OSError):  # it was just removed
+            if known is not None and known.inode == entry.inode():
+                listing.finished[name] = known
+            elif entry.is_dir() and (not entry.is_symlink() or layout.may_be_linked(child)):
+                listing.directories.append(child)
+            elif _is_finished(child, entry, entries):
+                listing.finished[name] = _File.of(entry.stat(follow_symlinks=False))
+            else:
+                listing.growing.append(name)
+    return listing
+
+
+def _is_finished(key: str, entry: os.DirEntry[str], siblings: dict[str, os.DirEntry[str]]) -> bool:
+    """Whether a file can no longer grow."""
+    if key.endswith(layout.SEALED):
+        # Its note is written first. Once the file is complete, the note is removed or replaced.
+        note = siblings.get(entry.name.removesuffix(layout.SEALED) + layout.NOTE)
+        return note is None or note.stat().st_mtime_ns > entry.stat().st_mtime_ns
+    if key.endswith(layout.NOTE):
+        return entry.stat().st_size > 0
+    return layout.OBJECT_PATH.fullmatch(key) is not None

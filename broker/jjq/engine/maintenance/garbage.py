@@ -1,0 +1,77 @@
+"""Decides how long obsolete files stay, and removes them.
+
+A file whose records have expired or were deleted stays for `GRACE_US`, so that planned reads can finish. A local file
+that was only rewritten stays for `REWRITTEN_GRACE_US`, because its readers plan again and get the same rows.
+"""
+
+from __future__ import annotations
+
+from jjq.config import GRACE_US, REWRITTEN_GRACE_US
+from jjq.errors import StoreError
+from jjq.storage.context import Context
+from jjq.storage.upkeep import Housekeeping, MaintenanceRun
+
+_BATCH = 1000  # rows dropped per transaction
+
+
+class Garbage:
+    """The garbage collection of one maintenance run."""
+
+    def __init__(self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun) -> None:
+        self._context = context
+        self._housekeeping = housekeeping
+        self._run = run
+        self._grace_us = GRACE_US if run.grace_us is None else run.grace_us
+        self._is_prompt = run.grace_us is None and not housekeeping.writes_to_bucket
+
+    def dropped_due_at(self) -> int:
+        """When files that are dropped now may be deleted. `collect` applies a grace period shorter than the default."""
+        if self._grace_us <= 0:
+            return self._context.now_us()
+        return self._context.now_us() + max(GRACE_US, self._grace_us)
+
+    def rewritten_due_at(self) -> int:
+        """When files that are rewritten now may be deleted."""
+        if self._is_prompt:
+            return self._context.now_us() + REWRITTEN_GRACE_US
+        return self.dropped_due_at()
+
+    def collect(self) -> None:
+        """Remove the files whose grace period has ended."""
+        if self._grace_us <= 0:
+            self.collect_all()
+        else:
+            self._collect(self._run.now() + GRACE_US - self._grace_us)
+
+    def collect_rewritten(self) -> None:
+        """Remove the rewritten files without waiting for their grace period."""
+        self._collect(self._run.now() + REWRITTEN_GRACE_US)
+
+    def collect_all(self) -> None:
+        self._collect(None)
+
+    def _collect(self, due_by: int | None) -> None:
+        history = self._context.catalog.history
+        due = self._context.catalog.garbage(due_by)
+        self._housekeeping.begin_collection()
+        for start in range(0, len(due), _BATCH):
+            keys = due[start : start + _BATCH]
+            # The row of a staged file outlives it, because the row is what rejects a second commit of that file.
+            staged = {key for key in keys if self._is_prompt and self._housekeeping.was_staged(key)}
+            removed = {key for key in keys if self._remove(key)}
+            if removed & staged:
+                self._postpone(removed & staged)
+            if removed - staged:
+                history.drop_garbage(sorted(removed - staged))
+
+    def _postpone(self, keys: set[str]) -> None:
+        with self._context.catalog.driver.write(durable=False) as tx:
+            tx.run_many("postpone_garbage", [{"path": key, "delay": GRACE_US} for key in keys])
+
+    def _remove(self, key: str) -> bool:
+        try:
+            return self._housekeeping.remove_garbage(key)
+        except StoreError as error:
+            if str(error) not in self._run.report.errors:  # a run may collect several times
+                self._run.report.errors.append(str(error))
+            return False

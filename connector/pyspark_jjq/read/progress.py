@@ -6,12 +6,15 @@ import contextlib
 import functools
 import logging
 from collections.abc import Mapping
+from dataclasses import replace
 
 from jjq import (
     DataLoss,
     InvalidArgument,
     InvalidName,
+    JjqError,
     OffsetOutOfRange,
+    PartitionOffsets,
     Subscriber,
     SubscriberBusy,
     SubscriberExists,
@@ -23,7 +26,7 @@ from jjq import (
 from jjq.integration import check_name
 from pyspark_jjq.options.selection import Selection
 from pyspark_jjq.read.kept_offsets import moved
-from pyspark_jjq.read.offsets import Offsets, TopicPositions
+from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
 from pyspark_jjq.stores import find_topic, open_store
 
 log = logging.getLogger("jjq.spark")
@@ -39,20 +42,31 @@ class CheckpointTracker:
     A synchronous query commits the start of every micro-batch except the first before running it. Once a micro-batch
     has run without that call, the query is asynchronous and only commits are trusted. The inference can come too late
     (in the first micro-batch, or in a query with several sources), so `asynchronous` lets the user state the mode.
+
+    The start of a new query is provisional until its first micro-batch has finished, because its sink may refuse it.
     """
 
     def __init__(self, *, asynchronous: bool) -> None:
         self.offsets: Offsets | None = None
+        self.is_provisional = False
         self._asynchronous = asynchronous
         self._first_trigger = True
         self._expected_commit: Offsets | None = None
+
+    def asked_for_start(self) -> None:
+        """Records that Spark needs the initial offsets, so the query has committed nothing."""
+        if self.offsets is None:
+            self.is_provisional = True
 
     def started(self, start: Offsets) -> None:
         """Records that Spark has processed everything before `start`."""
         if self._expected_commit is not None and self._expected_commit != start:
             self._asynchronous = True
-        if self.offsets is None or not self._asynchronous:
+        if self.offsets is None:
             self.offsets = start
+        elif not self._asynchronous:
+            self.offsets = start
+            self.is_provisional = False
 
     def replaying(self, start: Offsets) -> None:
         """Records the start of a micro-batch, which matters if a restart repeats it before the first trigger."""
@@ -65,13 +79,40 @@ class CheckpointTracker:
             self._expected_commit = start
         self._first_trigger = False
         if end.since and self.offsets is not None:  # a restart needs newly discovered topics from their beginning
-            self.offsets = Offsets({**end.since, **self.offsets.topics})
+            self.offsets = _completed(self.offsets, end.since)
 
     def committed(self, end: Offsets) -> None:
         """Records that Spark will never ask for anything before `end` again."""
         if end == self._expected_commit:
             self._expected_commit = None
-        self.offsets = Offsets({**(self.offsets or end).topics, **end.topics})
+        self.offsets = _completed(end, (self.offsets or end).topics)
+        self.is_provisional = False
+
+
+def _completed(offsets: Offsets, others: Mapping[str, TopicPositions]) -> Offsets:
+    """Add the topics and partitions that only `others` has."""
+    topics = {**others, **offsets.topics}
+    for name, other in others.items():
+        own = topics[name]
+        if own.id == other.id and other.partitions.keys() - own.partitions.keys():
+            topics[name] = replace(own, partitions={**other.partitions, **own.partitions})
+    return Offsets(topics)
+
+
+def _clamped(positions: TopicPositions, bounds: Mapping[int, PartitionOffsets]) -> dict[int, int]:
+    """Return the nearest offsets that exist. Retention may have passed a query, and a restored store may end before it."""
+    return {p: min(max(positions.partitions[p].offset, now.start), now.end) for p, now in bounds.items()}
+
+
+def _is_lost(topic: Topic, bounds: PartitionOffsets, position: Position, cursor: int) -> bool:
+    """Return whether a subscriber must stay at `cursor`, because a seek towards `position` would hide a loss."""
+    if position.offset > bounds.end:
+        return True
+    if position.offset < bounds.start:
+        return cursor < bounds.start
+    if position.lineage < bounds.lineage:
+        return topic.reader.check_lineage(bounds.partition, position.offset, position.lineage) is not None
+    return False
 
 
 class ProgressReporter:
@@ -88,18 +129,29 @@ class ProgressReporter:
         self._at: dict[str, TopicPositions] = {}
         self._last_seek: dict[str, dict[int, int]] = {}  # the last seek, by topic name
         self._warned: set[tuple[str, str]] = set()
+        self._prepared: set[str] = set()  # the topics whose provisional offsets were reported
+        self._has_reported = False
 
-    def report(self, at: Offsets) -> None:
+    def report(self, at: Offsets, *, is_provisional: bool) -> None:
         """Move the subscribers to `at`, forwards or backwards, creating any that are missing.
 
+        Provisional offsets leave existing subscribers as they are.
         Raises StoreReadOnly, or InvalidArgument if a subscriber belongs to another topic.
         """
+        if not self._has_reported and not is_provisional:
+            self._warn_of_abandoned(at)
+        self._has_reported = True
         for topic, positions in at.topics.items():
             if positions.gone or not self._selection.wants(topic) or self._at.get(topic) == positions:
                 continue
+            if is_provisional and topic in self._prepared:
+                continue
             try:
-                self._move(topic, positions)
-                self._at[topic] = positions
+                self._move(topic, positions, is_provisional)
+                if is_provisional:
+                    self._prepared.add(topic)
+                else:
+                    self._at[topic] = positions
             except (TopicDeleted, TopicNotFound, SubscriberNotFound, DataLoss):
                 continue  # the read path applies the data loss policy
             except SubscriberBusy:
@@ -114,50 +166,82 @@ class ProgressReporter:
         """Return the name of a topic's subscriber. Only topic names may contain `#`."""
         if self._single_topic:
             return self._name
-        return check_name(f"{self._name}:{topic.replace('#', ':')}", "subscriber")
+        return check_name(self._qualified_name(topic), "subscriber")
 
-    def _move(self, name: str, positions: TopicPositions) -> None:
+    def _qualified_name(self, topic: str) -> str:
+        return f"{self._name}:{topic.replace('#', ':')}"
+
+    def _warn_of_abandoned(self, checkpoint: Offsets) -> None:
+        """Warn of the subscribers that this query used while it selected other topics."""
+        if self._single_topic:
+            names = [self._qualified_name(topic) for topic in checkpoint.topics]
+        else:
+            dropped = [topic for topic in checkpoint.topics if not self._selection.wants(topic)]
+            names = [self._name, *map(self._qualified_name, dropped)]
+        for name in names:
+            with contextlib.suppress(JjqError):  # usually, it does not exist
+                if open_store(self._path).subscriber(name).topic.name in checkpoint.topics:
+                    self._warn_once(
+                        "this query's topics have changed, and it no longer moves subscriber %r, for which retention "
+                        "may wait; unless something else uses it, run `jjq subscriber delete %s`",
+                        name,
+                        name,
+                    )
+
+    def _move(self, name: str, positions: TopicPositions, is_provisional: bool) -> None:
         topic = find_topic(open_store(self._path), name)
         if topic is None or not topic.row.keeps_offsets_of(positions.id):
             return
         positions, _ = moved(positions, topic)
-        offsets = [each for each in topic.offsets() if each.partition in positions.partitions]
-        # Clamp: retention may have passed the query, and a restored store may end before it.
-        start = {p.partition: min(max(positions.partitions[p.partition].offset, p.start), p.end) for p in offsets}
+        bounds = {now.partition: now for now in topic.offsets() if now.partition in positions.partitions}
         known = self._subscribers.get(name)
         if known is not None and known.topic.id == topic.id:
-            try:
-                self._warn_if_moved(known, {p.partition: p.start for p in offsets})
-                known.seek(start)
-                self._last_seek[name] = start
+            with contextlib.suppress(SubscriberNotFound):  # deleted in the meantime; recreate it
+                self._seek(known, topic, positions, bounds)
                 return
-            except SubscriberNotFound:  # deleted in the meantime; recreate it
-                pass
-        created = self._subscribers[name] = self._create(topic, start)
-        topic.set_following(created.name, self._skips_corrections)
-        created.seek(start)
-        self._last_seek[name] = start
+        subscriber, is_new = self._open(topic, _clamped(positions, bounds))
+        if is_provisional and not is_new:
+            return
+        self._subscribers[name] = subscriber
+        self._last_seek.pop(name, None)
+        topic.set_following(subscriber.name, self._skips_corrections)
+        self._seek(subscriber, topic, positions, bounds)
 
-    def _warn_if_moved(self, subscriber: Subscriber, earliest: Mapping[int, int]) -> None:
+    def _seek(
+        self, subscriber: Subscriber, topic: Topic, positions: TopicPositions, bounds: Mapping[int, PartitionOffsets]
+    ) -> None:
+        """Move a subscriber, except in the partitions where the query has yet to pass a loss."""
+        cursors = subscriber.positions()
+        self._warn_if_moved(subscriber, cursors, {p: now.start for p, now in bounds.items()})
+        targets = {
+            p: offset
+            for p, offset in _clamped(positions, bounds).items()
+            if not _is_lost(topic, bounds[p], positions.partitions[p], cursors.get(p, offset))
+        }
+        if targets:
+            subscriber.seek(targets)
+        self._last_seek[topic.name] = targets
+
+    def _warn_if_moved(self, subscriber: Subscriber, now: Mapping[int, int], earliest: Mapping[int, int]) -> None:
         """Warn if something else moved the subscriber. Emptying the topic moves it to the start, which is expected."""
-        now, name = subscriber.positions(), subscriber.name
         sought = self._last_seek.get(subscriber.topic.name, {})
         if any(now.get(p, at) not in (at, earliest.get(p)) for p, at in sought.items()):
             self._warn_once(
                 "another query or client has moved subscriber %r, so its lag is unreliable; "
                 "give each query a subscriber of its own",
-                name,
+                subscriber.name,
             )
 
-    def _create(self, topic: Topic, start: dict[int, int]) -> Subscriber:
+    def _open(self, topic: Topic, start: dict[int, int]) -> tuple[Subscriber, bool]:
+        """Return a topic's subscriber, and whether it had to be created at `start`."""
         name = self.name_for(topic.name)
         # Unassigned partitions start at their end, so they add no lag.
         everywhere = {each.partition: each.end for each in topic.offsets()} | start
         create = functools.partial(open_store(self._path).create_subscriber, topic.name, name, start=everywhere)
         try:
             with contextlib.suppress(SubscriberExists):
-                return create(on_data_loss="skip")
-            return create(exist_ok=True)  # an existing subscriber keeps its settings
+                return create(on_data_loss="skip"), True
+            return create(exist_ok=True), False  # an existing subscriber keeps its settings
         except OffsetOutOfRange:
             topic.refresh()  # raises TopicDeleted if the name has just passed to a shorter topic
             raise

@@ -91,6 +91,7 @@ class BaseStreamReader(DataSourceStreamReader):
         Spark also calls this when it repeats the first micro-batch after a restart. The result is unused then (see
         `offsets`) and may no longer be resolvable, so errors are deferred until it is used.
         """
+        self._checkpoint.asked_for_start()
         if self._initial is None:  # Spark asks twice, and "latest" must not move in between
             try:
                 found = with_retries(lambda: self._resolve(self.options.starting or LATEST, end=False))
@@ -186,7 +187,7 @@ class BaseStreamReader(DataSourceStreamReader):
                 raise InvalidArgument(
                     f"eventTimeOrder has not finished the backlog of topic {name!r}, partition {min(unread)}, which "
                     "this source no longer selects; select it until the query has caught up, or use a new checkpoint "
-                    "and a new target",
+                    "with startingOffsets=earliest and a new target",
                     option="eventTimeOrder",
                 )
 
@@ -387,11 +388,12 @@ class BaseStreamReader(DataSourceStreamReader):
                 self.options.path, self.options.subscriber, self.options.selection, self.options.skip_change_commits
             )
         reporter = self._reporter
-        with_retries(lambda: reporter.report(at))
+        with_retries(lambda: reporter.report(at, is_provisional=self._checkpoint.is_provisional))
 
     @message_first()
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:
         if start == end:  # happens after a restart
+            self._checkpoint.replaying(Offsets.from_json(start))
             return []
         until = Offsets.from_json(end)
         if end.get(INITIAL) and (self._initial or self._initial_error):  # Spark asked for the start of a new query

@@ -23,11 +23,10 @@ from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets
 from pyspark_jjq.read.kept_offsets import first_holder, in_topic, kept_topic, moved
 from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
-from pyspark_jjq.read.ranges import LossPolicy
+from pyspark_jjq.read.stream_losses import START_OVER, StreamLosses
 from pyspark_jjq.stores import TopicView, find_topic, open_store, pinned_topic, view_of
 
 _OPTION = "skipChangeCommits"
-_NEW_CHECKPOINT = "run the query with a new checkpoint into a new or emptied target"
 
 
 class Stretch(NamedTuple):
@@ -79,6 +78,12 @@ def stretches(versions: Sequence[Version], start: TopicPositions, goal: str) -> 
     return list(map(Stretch, starts, [*(_ends(old) for old, _ in swaps), None], [None, *swaps]))
 
 
+def leads_to(path: str, start: TopicPositions, goal: str) -> bool:
+    """Return whether a stream with the option gets from a position to the topic `goal` without starting over."""
+    topic = kept_topic(path, goal)
+    return topic is not None and stretches(topic.versions(up_to=ANY_VERSION), start, goal) is not None
+
+
 def _has_no_new_rows(topic: Topic, old_id: str) -> bool:
     """Whether the corrections since an earlier topic have only removed and updated rows."""
     found = topic.row.swap.continuation
@@ -88,7 +93,7 @@ def _has_no_new_rows(topic: Topic, old_id: str) -> bool:
 class SkippedCorrections:
     """Without the option, it changes nothing."""
 
-    def __init__(self, options: SourceOptions, topics: Sequence[Topic], policy: LossPolicy) -> None:
+    def __init__(self, options: SourceOptions, topics: Sequence[Topic], policy: StreamLosses) -> None:
         self._options, self._policy = options, policy
         self._schemas = {topic.name: topic.schema for topic in topics}
         self.starts: dict[str, TopicPositions] = {}  # by name, where the stream enters the topics of the last `views`
@@ -139,9 +144,10 @@ class SkippedCorrections:
         self._policy.lost(
             f"topic {name!r} was corrected, and {_OPTION} can no longer tell this query's unread records from others, "
             "because replaced topics or versions are no longer kept. A query that continues skips no record, but may get "
-            f"some again, and gets the corrections' new rows; to avoid that, {_NEW_CHECKPOINT}",
+            f"some again, and gets the corrections' new rows; to avoid that, {START_OVER}",
             topic=name,
             id=topic_id,
+            continuing="repeats",
         )
 
     def with_versions(self, at: Offsets) -> Offsets:
@@ -234,12 +240,7 @@ class SkippedCorrections:
             if first.id == end.id and not _is_before(first, end):
                 continue
             if (holder := self._holder(last, ids, i, max(i, source))) is None:
-                self._policy.lost(
-                    f"topic {name!r} was corrected, and the replaced topic with this query's unread records is no "
-                    f"longer kept; {_NEW_CHECKPOINT}",
-                    topic=name,
-                    id=end.id,
-                )
+                self._policy.erased(name, end.id)
                 continue
             source, topic = holder
             self._check_columns(topic.schema, last)
@@ -304,9 +305,10 @@ class SkippedCorrections:
             self._policy.lost(
                 f"version {swap.version} of topic {name!r} only added rows, but {_OPTION} cannot tell them from those "
                 "that this query has read: their _timestamp sorted them among the others, or the replaced topic is no "
-                f"longer kept. To get them, {_NEW_CHECKPOINT}",
+                f"longer kept. To get them, {START_OVER}",
                 topic=name,
                 id=swap.topic_id,
+                continuing="skips",
             )
             return ends
         return replace(ends, partitions={p: replace(at, offset=offsets[p]) for p, at in ends.partitions.items()})
@@ -320,6 +322,6 @@ class SkippedCorrections:
         if new.key or (old is None) != (new.schema is None) or not holds_fields(new.schema or (), old or ()):
             raise SchemaMismatch(
                 f"topic {new.name!r} was replaced by one with other columns or a key, which {_OPTION} cannot pass over; "
-                f"{_NEW_CHECKPOINT}",
+                f"{START_OVER}",
                 topic=new.name,
             )

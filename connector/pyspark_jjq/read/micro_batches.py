@@ -10,6 +10,7 @@ from jjq import PartitionOffsets, Slice, Topic, TopicDeleted
 from jjq.integration import (
     Divided,
     Part,
+    RemovalWatch,
     TablePart,
     check_keys_stay,
     divide,
@@ -20,6 +21,7 @@ from jjq.integration import (
 )
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import layouts, ranges, scans, table_tasks
+from pyspark_jjq.read.corrections import leads_to
 from pyspark_jjq.read.emptied import report_if_emptied
 from pyspark_jjq.read.event_time.column import LAST_TIME, NULL_TIME, TimeRange
 from pyspark_jjq.read.event_time.redactions import report_erased_times
@@ -44,6 +46,7 @@ class MicroBatches:
         self.options, self.rows, self.policy = options, rows, policy
         self._new_columns = NewColumns(options, rows, topics)
         self._replay: Replay | None = None
+        self._removals = RemovalWatch()
         self._checked_from: dict[str, Mapping[int, Position]] = {}  # by topic ID; a micro-batch may be planned twice
 
     def plan(self, start: Offsets, end: Offsets) -> list[Reading]:
@@ -138,7 +141,10 @@ class MicroBatches:
                 self.policy.deleted(name)
                 continue
             if view.id != last.id:
-                self.policy.recreated(name, last.id, view.id)
+                if self.options.skip_change_commits and leads_to(self.options.path, last, view.id):
+                    self.policy.erased(name, last.id)
+                else:
+                    self.policy.recreated(name, last.id, view.id)
                 continue
             first = start.topics.get(name)
             begin = first.partitions if first is not None and first.id == last.id else {}
@@ -176,6 +182,9 @@ class MicroBatches:
         if not (early or current or self.options.change_feed):
             return list(ranges.plan_all(view, wanted, self.policy).values()), []
         log = scans.SparkLog.of(self.options, view, self.policy)
+        if self.options.change_feed:
+            starts = {partition: start.offset for partition, (start, _) in wanted.items()}
+            self._removals.check(log.topic, view.offsets, starts)
         parts = retry_for_new_bases(log.topic, lambda: plan_first_batch(log, early, current=current)) if early else []
         rest = {p: wanted[p] for p in sorted(wanted.keys() - {each.rows.partition for each in parts})}
         records = list(ranges.plan_all(view, rest, self.policy).values())

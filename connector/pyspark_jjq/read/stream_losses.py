@@ -10,6 +10,8 @@ from pyspark_jjq.read.offsets import Position
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.stores import open_store
 
+START_OVER = "run the query with a new checkpoint and startingOffsets=earliest into a new or emptied target"
+
 
 def current_name(path: str, topic_id: str) -> str | None:
     """Return None if the topic was deleted or replaced, or if the token may not see it."""
@@ -29,21 +31,39 @@ class StreamLosses(LossPolicy):
         self.lost(self._renamed(name, topic_id) or f"topic {name!r} was deleted", topic=name)
 
     def recreated(self, name: str, old: str, new: str) -> None:
-        advice = (
-            "skipChangeCommits cannot continue, because the table's versions do not lead from this query's position"
-            if self._skips_corrections
-            else "To pass over the corrections of a topic without a key, restart with the option skipChangeCommits"
-        )
+        """Report that another topic has the name. A query that continues reads all of that one."""
+        if self._skips_corrections:
+            advice = (
+                "skipChangeCommits cannot continue, because the table's versions do not lead from this query's position"
+            )
+        else:
+            advice = (
+                "To pass over the corrections of a topic without a key, restart with the option skipChangeCommits "
+                "while the replaced topic is still kept. The query first finishes that topic, including any deleted "
+                "records; if it fails on one, leave it out with the option where"
+            )
         what = self._renamed(name, old) or (
             f"topic {name!r} was replaced, rebuilt, or deleted and recreated (id {old}, now {new}), so its unread "
             f"records are lost. {advice}"
         )
         self.lost(
-            f"{what}. To get each row of the current {name!r} once, run the query with a new checkpoint and "
-            "startingOffsets=earliest into a new or emptied target. A query that continues reads that topic from its "
-            "beginning, so the rows that both topics have are processed twice",
+            f"{what}. To get each row of the current {name!r} once, {START_OVER}. A query that continues reads that "
+            "topic from its beginning, so the rows that both topics have are processed twice",
             topic=name,
             id=new,
+            continuing="repeats",
+        )
+
+    def erased(self, name: str, topic_id: str) -> None:
+        """Report unread records of a replaced topic that skipChangeCommits can neither read nor find in its successor."""
+        self.lost(
+            f"topic {name!r} was corrected, and the replaced topic with this query's unread records is no longer kept. "
+            f"To get each row of the current {name!r} once, {START_OVER}. A query that continues with "
+            "skipChangeCommits skips all those records, even the ones that the correction kept. If you remove that "
+            "option for one run, it skips none, but processes every row of the topic again",
+            topic=name,
+            id=topic_id,
+            continuing="skips",
         )
 
     def _renamed(self, name: str, topic_id: str | None) -> str | None:

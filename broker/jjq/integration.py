@@ -24,6 +24,7 @@ from jjq.base.names import is_hidden
 from jjq.base.offset_ranges import behind
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
+from jjq.catalog.rewinding import rewound_writers
 from jjq.client.detached import DetachedTopic
 from jjq.columns import compute
 from jjq.columns.casting import cast, conform, convertible
@@ -157,9 +158,9 @@ __all__ = [
     "Provenance",
     "QueryInfo",
     "QueryRecord",
+    "RemovalWatch",
     "Rules",
     "RunId",
-    "RemovalWatch",
     "Scan",
     "Swap",
     "TablePart",
@@ -243,6 +244,7 @@ __all__ = [
     "resolve_times",
     "resume_at",
     "retry_for_new_bases",
+    "rewound_writers",
     "run_with_call",
     "short_repr",
     "starting_offsets",

@@ -212,6 +212,9 @@ class TopicLog(TopicSource, Protocol):
     def snapshots(self) -> list[TableSnapshot]:
         """The current snapshots."""
 
+    def sized_snapshots(self) -> list[tuple[TableSnapshot, int]]:
+        """The current snapshots, each with the size by which its reads are planned."""
+
     def read_table(self, topic: Any, request: TableRead) -> Iterator[pa.RecordBatch]:
         """The rows of each part in offset order, whichever snapshots exist. `topic` is the refreshed `Topic`.
 

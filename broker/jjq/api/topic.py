@@ -77,7 +77,7 @@ class Topic(HidesInternals, TableSource):
         "catch_up", "catch_up_with", "check_metadata", "check_partition", "check_partitions",
         "check_producer_timestamps", "check_records", "check_size", "choose", "deletion", "directory", "most_at_once",
         "plain", "past_state", "plan_read", "push_chosen", "read_table", "reader", "refresh_before_rounding",
-        "retry_schema", "row", "select", "snapshot_outlines", "stamps", "table_snapshots",
+        "retry_schema", "row", "select", "sized_snapshots", "snapshot_outlines", "stamps", "table_snapshots",
         "uses_snapshots", "read_latest", "table_parts", "pinned", "set_following",
         "follow", "refresh_for_write", "stay", "successor_row", "begin_copy", "keep_offsets",
         "feed_versions", "visible_ends",

@@ -283,8 +283,15 @@ class RemoteTopicLog(TopicLog):
         return self._session.features.change_feeds
 
     def snapshots(self) -> list[TableSnapshot]:
-        known = [each.name for each in fields(TableSnapshot)]
-        return [TableSnapshot(*map(each.get, known)) for each in self._ask("table_snapshots")]
+        return [snapshot for snapshot, _ in self.sized_snapshots()]
+
+    def sized_snapshots(self) -> list[tuple[TableSnapshot, int]]:
+        known = [column.name for column in fields(TableSnapshot)]
+        found = []
+        for row in self._ask("table_snapshots"):
+            snapshot = TableSnapshot(*map(row.get, known))
+            found.append((snapshot, row.get("counted_bytes", snapshot.length)))  # an older broker does not send it
+        return found
 
     def read_table(self, topic: Any, request: TableRead) -> Iterator[pa.RecordBatch]:
         return table_stream.read_table(self._session.connection, self._id, request)

@@ -229,6 +229,13 @@ class EngineTopicLog(TopicLog):
     def snapshots(self) -> list[TableSnapshot]:
         return self._context.catalog.snapshots.current(self._id)
 
+    def sized_snapshots(self) -> list[tuple[TableSnapshot, int]]:
+        found = []
+        for snapshot in self.snapshots():
+            (size,) = self._context.storage.counted_bytes(self._id, snapshot.partition, [snapshot.file])
+            found.append((snapshot, size))
+        return found
+
     def read_table(self, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
         if request.changes:
             return FeedRead(self._context, topic, request).batches()

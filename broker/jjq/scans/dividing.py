@@ -103,13 +103,16 @@ def _stand_in(topic: TableSource, rows: TablePart, start: int, end: int) -> Slic
 
 
 def _guiding_snapshots(topic: TableSource, parts: Sequence[Part]) -> dict[int, TableSnapshot]:
-    """The newest snapshot of each partition that has all of the part's rows below its end."""
+    """The newest snapshot of each partition that has all of the part's rows below its end.
+
+    Its `length` is the size by which reads are planned, which may exceed that of its file.
+    """
     by_partition, found = {each.rows.partition: each for each in parts}, {}
-    for each in topic.table_snapshots() if parts else ():
+    for each, size in topic.sized_snapshots() if parts else ():
         if (part := by_partition.get(each.partition)) is not None and each.end <= part.rows.end:
             is_timely = part.rows.before is None or each.max_ts < part.rows.before
             if is_timely and (each.is_base or (part.current and not part.deletes)):
-                found[each.partition] = each
+                found[each.partition] = replace(each, length=size)
     return found
 
 

@@ -137,7 +137,9 @@ class History:
         waits, references = TopicConfig.from_dict(topic.config).retention_waits, dict(self._references(topic, bases))
         is_due = partial(retention.has_same_limits, topic)
         due_at = self._snapshots.due_at()
-        dropped = self._catalog.snapshots.add_bases(bases, starts, references, waits, due_at, is_due) or []
+        records_due_at = self._snapshots.records_due_at()
+        snapshots = self._catalog.snapshots
+        dropped = snapshots.add_bases(bases, starts, references, waits, due_at, records_due_at, is_due) or []
         self._report.expired += len(dropped)
         self._report.expired_records += sum(each.rows for _, each in dropped if each.kind != LOST)
         self._report.expired_bytes += sum(each.length for _, each in dropped)

@@ -25,7 +25,8 @@ from jjq.server.flight.streams import MAX_TARGET, check_columns, streamed
 @action
 def table_snapshots(call: Call, topic_id: Any) -> list[Any]:
     """List the current snapshots of a topic's table."""
-    return [asdict(each) | {"key": None} for each in call.topic("read", topic_id).table_snapshots()]
+    sized = call.topic("read", topic_id).sized_snapshots()
+    return [asdict(snapshot) | {"key": None, "counted_bytes": size} for snapshot, size in sized]
 
 
 @action

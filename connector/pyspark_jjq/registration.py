@@ -88,13 +88,29 @@ def _using_task_python(spark: SparkSession) -> Iterator[SparkContext]:
     """Also passes on this process's current credentials, because the JVM has only the variables of its start."""
     context = spark.sparkContext
     configured = context.pythonExec, context.environment
-    credentials = {name: os.environ[name] for name in _CREDENTIAL_VARIABLES if name in os.environ}
     with _activated(spark):
-        context.pythonExec, context.environment = _task_python(spark), credentials | context.environment
+        context.environment = context.environment | _current_credentials(spark)
+        context.pythonExec = _task_python(spark)
         try:
             yield context
         finally:
             context.pythonExec, context.environment = configured
+
+
+def _current_credentials(spark: SparkSession) -> dict[str, str]:
+    """Return this process's credentials. A `spark.executorEnv` setting overrides one only until that is renewed."""
+    jvm: Any = spark._jvm
+    credentials = {}
+    for name in _CREDENTIAL_VARIABLES:
+        value = os.environ.get(name)
+        if value is None:
+            continue
+        is_overridden = spark.sparkContext.environment.get(name, value) != value
+        if is_overridden and value == jvm.java.lang.System.getenv(name):
+            log.warning("jjq uses spark.executorEnv.%s, which differs from the driver's variable %s", name, name)
+        else:
+            credentials[name] = value
+    return credentials
 
 
 def _configure(function: Any, context: SparkContext) -> None:

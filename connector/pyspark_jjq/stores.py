@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import gc
 import logging
@@ -39,7 +40,7 @@ from jjq.integration import (
     topic_to_read_at,
     version_of,
 )
-from pyspark_jjq import store_cache
+from pyspark_jjq import store_cache, trust
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import BrokerUrl, SharedUrl
 from pyspark_jjq.options.selection import Selection
@@ -183,34 +184,73 @@ def _open_shared(url: SharedUrl, create: bool) -> Store:
 
 
 def _connect(broker: BrokerUrl) -> Store:
-    # Credentials are part of the key, so that one token never uses another's connection.
     access = broker.access
-    key = (str(broker), access)
     files = tuple(_file_version(path) for path in (access.tls_ca, access.tls_cert, access.tls_key) if path)
-    known = store_cache.find(key)
+    known = store_cache.find(_connection_key(broker))
     if known is not None and known.identity == files:
         return known.store
+    authorities = trust.read_authorities(access.tls_ca)
     try:
-        store = jjq.connect(
-            broker,
-            token=access.token,
-            tls_ca=access.tls_ca,
-            tls_cert=access.tls_cert,
-            tls_key=access.tls_key,
-            retry_s=access.retry_s,
-        )
-    except JjqError:
-        if known is None:
+        store = _new_connection(broker, access.tls_ca)
+    except JjqError:  # a renewal changes several files and the broker, one at a time
+        interim = _interim_connection(broker, known, files, authorities)
+        if interim is None:
             raise
-        _warn_of_unusable_files(str(broker), files)  # a renewal changes several files and the broker, one at a time
+        _warn_of_unusable_files(str(broker), files)
+        return interim
+    trust.remember(broker, access.tls_ca, authorities)
+    return _keep_connection(broker, known, files, store)
+
+
+def _interim_connection(
+    broker: BrokerUrl, known: store_cache.Entry | None, files: Hashable, authorities: bytes
+) -> Store | None:
+    """Return a connection for the time in which the TLS files do not work, or None.
+
+    If possible, it trusts both the earlier and the new authorities, so that its calls outlast the broker's renewal.
+    """
+    identity = ("interim", files)
+    if known is not None and known.identity == identity:
         return known.store
+    earlier = broker.authorities
+    if not earlier and known is not None:
+        earlier = trust.last_working(broker, broker.access.tls_ca)
+    if earlier and earlier != authorities:
+        with contextlib.suppress(JjqError, OSError), trust.combined_file(earlier, authorities) as both:
+            return _keep_connection(broker, known, identity, _new_connection(broker, both))
+    if known is None:
+        return None
+    known.identity = identity
+    return known.store
+
+
+def _new_connection(broker: BrokerUrl, tls_ca: str | None) -> Store:
+    access = broker.access
+    store = jjq.connect(
+        broker,
+        token=access.token,
+        tls_ca=tls_ca,
+        tls_cert=access.tls_cert,
+        tls_key=access.tls_key,
+        retry_s=access.retry_s,
+    )
     if access.direct_cold_reads:
         store.see_cold_store()
     if access.files is not None:
         store.see_files(access.files)
-    if known is not None:
-        store_cache.retire(key, known, close=False)
-    return _keep(key, files, store)
+    return store
+
+
+def _keep_connection(broker: BrokerUrl, replaced: store_cache.Entry | None, identity: object, store: Store) -> Store:
+    key = _connection_key(broker)
+    if replaced is not None:
+        store_cache.retire(key, replaced, close=False)
+    return _keep(key, identity, store)
+
+
+def _connection_key(broker: BrokerUrl) -> Hashable:
+    """Return a cache key that includes the credentials, so that one token never uses another's connection."""
+    return str(broker), broker.access
 
 
 def _file_version(path: str) -> tuple[int, int, int] | None:
@@ -223,7 +263,7 @@ def _file_version(path: str) -> tuple[int, int, int] | None:
 
 @functools.lru_cache(16)
 def _warn_of_unusable_files(broker: str, files: Hashable) -> None:
-    log.warning("cannot connect to %s with the changed TLS files; using the earlier connection until they work", broker)
+    log.warning("cannot connect to %s with the changed TLS files; using the earlier ones until they work", broker)
 
 
 def open_topics(path: str, selection: Selection) -> list[Topic]:

@@ -1,5 +1,6 @@
 """How long the connector keeps a store open."""
 
+import pickle
 import shutil
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -10,13 +11,14 @@ import jjq
 from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
-from pyspark_jjq import store_cache
+from pyspark_jjq import DefaultSource, store_cache, trust
 from pyspark_jjq.options.parse import parse_source
 from pyspark_jjq.stores import open_store
 from tests.support.adapter_requests import Adapter
 from tests.support.certificates import create_certificates
 from tests.support.connector_stores import close_stores
 from tests.support.ports import free_port
+from tests.support.readers import ALL, values
 
 
 @pytest.fixture(autouse=True)
@@ -94,3 +96,55 @@ def test_renewed_tls_files_are_used_as_soon_as_they_work(tmp_path, caplog):
         finally:
             close_stores()
             server.stop(30)
+
+
+@pytest.mark.slow
+@pytest.mark.core
+def test_task_in_a_new_process_reads_while_the_authority_is_ahead_of_the_broker(tmp_path, monkeypatch):
+    first, *renewals = (create_certificates(tmp_path / name) for name in "abc")
+    trusted = shutil.copy(first.authority, tmp_path / "trusted.pem")
+    port = free_port()
+    options = {"broker": f"jjq+tls://localhost:{port}", "tlsCa": str(trusted), "topic": "t"}
+
+    def serve(pem):
+        settings = ServerSettings(store=store.path, flight_port=port, tls_cert=pem.server, tls_key=pem.server_key)
+        started = FlightServer(store, settings, Guard(settings))
+        started.start()
+        return started
+
+    with jjq.open(tmp_path / "store") as store:
+        topic = store.create_topic("t")
+        server = serve(first)
+        try:
+            source = DefaultSource(options)
+            stream = source.streamReader(source.schema())
+            sent_once = pickle.dumps(stream)
+            start = stream.initialOffset()
+            topic.push(b"one")
+            for renewed in renewals:
+                shutil.copy(renewed.authority, trusted)
+                tasks = pickle.dumps(stream.partitions(start, stream.latestOffset(start, ALL)))
+                with monkeypatch.context() as new_process:
+                    new_process.setattr(store_cache, "_entries", {})
+                    new_process.setattr(trust, "_working", {})
+                    assert values(pickle.loads(sent_once), pickle.loads(tasks)) == [b"one"]
+                    close_stores()
+                in_use = open_store(stream.options.path)
+                server.stop(30)
+                server = serve(renewed)
+                assert in_use.topic("t").id == topic.id
+                assert open_store(stream.options.path) is not in_use
+            close_stores()
+            shutil.copy(first.authority, trusted)
+            with pytest.raises(jjq.BrokerUnavailable):  # a new connection of the driver trusts only the file
+                DefaultSource(options).schema()
+        finally:
+            close_stores()
+            server.stop(30)
+
+
+def test_file_with_a_private_key_is_never_sent_to_tasks(monkeypatch):
+    monkeypatch.setattr(trust, "_working", {})
+    url = parse_source({"broker": "jjq+tls://localhost:1", "tlsCa": "both.pem", "topic": "t"}).path
+    trust.remember(url, "both.pem", b"-----BEGIN CERTIFICATE-----\n-----BEGIN PRIVATE KEY-----")
+    assert b"BEGIN" not in pickle.dumps(url)

@@ -208,6 +208,9 @@ def test_register_passes_on_a_token_that_was_set_after_spark_started(own, store,
         pyspark_jjq.register(own)
         assert len(reader.load().collect()) == COUNT
         assert "JJQ_TOKEN" not in own.sparkContext.environment
+        patch.setitem(own.sparkContext.environment, "JJQ_TOKEN", "expired")  # as spark.executorEnv.JJQ_TOKEN does
+        pyspark_jjq.register(own)
+        assert len(reader.load().collect()) == COUNT
 
 
 def test_the_name_of_the_format_has_any_case(own, store):

@@ -35,7 +35,7 @@ from jjq.integration import (
 )
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST
-from pyspark_jjq.options.parse import SharedUrl, SourceOptions
+from pyspark_jjq.options.parse import BrokerUrl, SharedUrl, SourceOptions
 from pyspark_jjq.read import feed_ranges, layouts, ranges, scans, table_tasks
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column, selection
@@ -64,6 +64,7 @@ class SlicePartition(InputPartition):
     """The input of one task: consecutive slices of one partition, or of several small ones.
 
     A task with `parts` reads those, and its slices only stand for their rows. `times` filters the rows.
+    Spark sends a stream's options only once, so `broker` brings the authorities that the driver trusts now.
     """
 
     def __init__(
@@ -72,8 +73,10 @@ class SlicePartition(InputPartition):
         topics: Mapping[str, Any],
         parts: Sequence[Part] = (),
         times: TimeRange | None = None,
+        broker: BrokerUrl | None = None,
     ) -> None:
         super().__init__(tuple(slices))
+        self.broker = broker
         self.parts, self.times = parts, times
         self.topics = {each.topic_id: topics.get(each.topic_id) for each in slices}
 
@@ -112,7 +115,10 @@ def filled_tasks(
     """Divide a plan among a layout's tasks; see `layouts.fill`."""
     topics = definitions(options, [*slices, *(each.pieces for each in divided if each.part.log is not None)])
     filled = layouts.fill(layout, slices, divided, exact=exact)
-    return [SlicePartition(pieces, topics, parts, times) for pieces, parts in filled]
+    broker = None
+    if isinstance(options.path, BrokerUrl) and options.path.access.tls_ca:
+        broker = options.path
+    return [SlicePartition(pieces, topics, parts, times, broker) for pieces, parts in filled]
 
 
 def _warn_of_oversized(options: SourceOptions, planned: Sequence[SlicePartition]) -> None:
@@ -156,6 +162,8 @@ def read_slices(
 ) -> Iterator[pa.RecordBatch]:
     """Yield the rows of one task. The loss policy also covers records that retention removes during the read."""
     task = task if isinstance(task, SlicePartition) else SlicePartition(task.value, {})
+    if task.broker is not None:
+        options = replace(options, path=task.broker)
     with message_first():
         for topic, pieces in itertools.groupby(task.value, key=lambda piece: piece.topic):
             try:

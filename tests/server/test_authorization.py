@@ -121,6 +121,7 @@ BY_FLIGHT: dict[str, tuple[str, str, ByFlight]] = {
     "pipe.delete": ("admin", "topic", lambda r, t: r.delete_pipe(f"{t}-p")),
     "writer.list": ("read", "store", lambda r, t: r.writers()),
     "writer.reset": ("admin", "store", lambda r, t: r.reset_writer("t-w")),
+    "job.retire": ("admin", "store", lambda r, t: r.retire_job("t-w")),
     "stats": ("read", "store", lambda r, t: r.stats()),
     "maintain": ("admin", "store", lambda r, t: r.maintain()),
     "verify": ("admin", "store", lambda r, t: r.verify()),

@@ -37,6 +37,7 @@ class Meta(enum.Enum):
     DISCARDED_DRAFTS = "discarded drafts", STORE, KEEP, KEEP, KEEP
     KEEPS_OFFSETS = "keeps offsets {}", TABLE, KEEP, DERIVE, KEEP
     FIRST_TABLE = "first table {}", WRITER, KEEP, KEEP, KEEP
+    UNLISTED = "unlisted {}", WRITER, KEEP, KEEP, KEEP
     RETIRED = "retired {}", TOPIC, KEEP, DROP, DROP  # maintenance retires the surplus again
     DEAD_LETTERS = "dead letters {}", TOPIC, KEEP, KEEP, KEEP
     CHANNEL_LETTERS = "channel letters {}", TOPIC, KEEP, KEEP, KEEP
@@ -46,6 +47,7 @@ class Meta(enum.Enum):
     SEEKS = "seeks {}", SUBSCRIBER, DROP, DROP, KEEP  # it fences only open handles
     # These hold offsets, which a repair may reuse.
     ASLEEP = "asleep:{}", SUBSCRIBER, KEEP, DROP, KEEP
+    EXPORTS = "exports {}", TABLE, KEEP, DROP, KEEP
     OVERWRITES = "overwrites {}", TOPIC, KEEP, DROP, DROP
     TRIMMED = "trimmed {}", TOPIC, KEEP, DROP, DROP
     LAST_LOAD = "last load {}", TOPIC, KEEP, DROP, DROP

@@ -41,7 +41,7 @@ BY_HTTP = {
         "create_namespace": "PUT /api/namespaces/{name}", "delete_namespace": "DELETE /api/namespaces/{name}",
         # A client makes a correction from a read, staged files, and a commit or swap.
         **dict.fromkeys(("delete_rows", "overwrite_topic", "restore_topic"), f"POST {TOPIC}/swap"),
-        "brokers": "GET /api/cluster",
+        "brokers": "GET /api/cluster", "retire_job": "POST /api/jobs/{job}/retire",
         "groups": "GET /api/groups", "group": "GET /api/groups/{group}", "reset_group": "POST /api/groups/{group}/reset",
         "delete_group": "DELETE /api/groups/{group}", "abort_transaction": "POST /api/transactions/{transaction}/abort",
         "writers": "GET /api/writers", "reset_writer": "DELETE /api/writers/{writer}", "maintain": "POST /api/maintain",

@@ -83,6 +83,7 @@ NEEDS = {
     "transaction.abort": "admin",
     "writer.list": "read",
     "writer.reset": "admin",
+    "job.retire": "admin",
     "stats": "read",
     "maintain": "admin",
     "verify": "admin",

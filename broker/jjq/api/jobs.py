@@ -1,0 +1,71 @@
+"""The jobs that a store knows of: Spark queries that write to it, and Delta exports of its topics."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Protocol
+
+from jjq.errors import Forbidden, JjqError, StoreReadOnly, TopicDeleted
+
+_log = logging.getLogger("jjq.topic")
+
+Job = dict[str, Any]  # an entry of `stats()["jobs"]`; docs/reference/job-status.md lists its keys
+
+
+class ExportRun(NamedTuple):
+    """The state of a topic that an export has copied. `version` is the Delta table's."""
+
+    location: str
+    topic_id: str
+    ends: Sequence[int]  # by partition
+    redacted_at: int
+    version: int
+
+
+class Jobs(Protocol):
+    """The list only describes jobs. Nothing in it holds back retention or a correction."""
+
+    def all(self, topic: str | None) -> list[Job]:
+        """Lists the jobs that are not retired, or only those that read or write a topic."""
+
+    def retire(self, job_id: str) -> bool:
+        """Leaves a job out of the list until it commits again. Returns False if there is no such job."""
+
+    def record_export(self, run: ExportRun) -> None: ...
+
+
+def report_export(jobs: Jobs, run: ExportRun) -> None:
+    """Records a finished export if the caller may write. A failure here does not fail the export."""
+    try:
+        jobs.record_export(run)
+    except (StoreReadOnly, Forbidden, TopicDeleted) as error:
+        _log.debug("the export to %s is not recorded: %s", run.location, error.message)
+    except JjqError as error:
+        _log.warning("the export to %s is complete, but `jjq stats` lacks this run: %s", run.location, error.message)
+
+
+def topics_of(job: Job) -> set[str]:
+    """Returns the names of this store's topics that a job reads or writes."""
+    names = {source["topic"] for source in job["sources"] if source["kind"] == "topic"}
+    names.update(job["targets"])
+    if job["dead_letter"] is not None:
+        names.add(job["dead_letter"])
+    return names
+
+
+def kafka_topics_in(source_offsets: str) -> list[str]:
+    """Returns the topics in offsets such as `{"orders":{"0":23}}`. The offsets of any other source give none."""
+    try:
+        parsed = json.loads(source_offsets)
+    except (ValueError, RecursionError):
+        return []
+    if not isinstance(parsed, dict):
+        return []
+    for name, offsets in parsed.items():
+        if not name.isascii() or not isinstance(offsets, dict):
+            return []
+        if not all(partition.isdigit() and isinstance(offset, int) for partition, offset in offsets.items()):
+            return []
+    return sorted(parsed)

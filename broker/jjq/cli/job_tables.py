@@ -1,0 +1,76 @@
+"""The text and JSON of Spark queries and Delta exports, for every command that lists them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from jjq.api.jobs import Job
+from jjq.cli import output
+
+_MAX_NAMES = 3  # in one cell
+
+
+def job_document(job: Job) -> Job:
+    return output.with_instants(job, "committed_at")
+
+
+def job_blocks(jobs: Sequence[Job]) -> list[output.Block]:
+    """Lay out a table of queries, a table of exports, and their warnings."""
+    ordered = sorted(jobs, key=lambda job: (job["name"], job["id"]))
+    return [
+        output.Table([_query_row(job) for job in ordered if job["kind"] == "query"]),
+        output.Table([_export_row(job) for job in ordered if job["kind"] == "export"]),
+        job_warnings(ordered),
+    ]
+
+
+def job_warnings(jobs: Sequence[Job]) -> str:
+    lines = []
+    for job in jobs:
+        if job["lost"]:
+            lost = output.count(job["lost"], "record was", "records were")
+            lines.append(f"warning: {lost} deleted before query {job['name']} read them")
+        if job["outdated"]:
+            lines.append(f"warning: {job['location']} has rows that were since corrected or erased; export it again")
+    return "\n".join(map(output.plain, lines))
+
+
+def source_name(source: Mapping[str, Any]) -> str:
+    if source["kind"] == "topic":
+        return str(source["topic"])
+    if source["topic"] is None:
+        return f"({source['kind']})"
+    return f"{source['topic']} ({source['kind']})"
+
+
+def _query_row(job: Job) -> dict[str, object]:
+    return {
+        "SPARK QUERY": job["name"],
+        "SOURCES": _listed([source_name(source) for source in job["sources"]]),
+        "TARGETS": _listed(job["targets"]),
+        "LAG": output.number(job["lag"]),
+        "DEAD": output.number(job["dead"]),
+        "COMMITTED": f"{output.span(job['seconds'])} ago",
+        "STATE": job["state"],
+        "WRITER": job["id"],
+    }
+
+
+def _export_row(job: Job) -> dict[str, object]:
+    (source,) = job["sources"]
+    return {
+        "DELTA EXPORT": job["location"],
+        "TOPIC": source["topic"],
+        "LAG": output.number(job["lag"]),
+        "LAST RUN": f"{output.span(job['seconds'])} ago",
+        "STATE": job["state"],
+        "ID": job["id"],
+    }
+
+
+def _listed(names: Sequence[str]) -> str | None:
+    shown = ", ".join(names[:_MAX_NAMES])
+    if len(names) > _MAX_NAMES:
+        return f"{shown} and {len(names) - _MAX_NAMES:,} more"
+    return shown or None

@@ -1,0 +1,31 @@
+"""The jobs of a store that a broker serves."""
+
+from __future__ import annotations
+
+from jjq.api.features import require
+from jjq.api.jobs import ExportRun, Job
+from jjq.client.session import Session
+
+
+class RemoteJobs:
+    """Implements `Jobs`. An older broker lists none."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    @property
+    def _is_supported(self) -> bool:
+        return self._session.current_features().queries
+
+    def all(self, topic: str | None) -> list[Job]:
+        if not self._is_supported:
+            return []
+        return list(self._session.connection.ask("jobs", topic=topic))
+
+    def retire(self, job_id: str) -> bool:
+        require(self._is_supported, "retire jobs")
+        return bool(self._session.connection.act("retire_job", job_id=job_id))
+
+    def record_export(self, run: ExportRun) -> None:
+        if self._is_supported:
+            self._session.connection.act("record_export", **run._asdict())

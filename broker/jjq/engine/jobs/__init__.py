@@ -1,0 +1,1 @@
+"""Describes the Spark queries and Delta exports of a store, from what each has last committed."""

@@ -1,0 +1,74 @@
+"""Finds the current topic for an ID that a job has recorded, and the job's lag in it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from jjq.access.kept_offsets import translate
+from jjq.errors import DamagedSegment, StoreError
+from jjq.model import TopicOffsets, TopicRow, is_hidden
+from jjq.storage.context import Context
+
+
+class Lag(NamedTuple):
+    records: int | None  # None if it is unknown
+    lost: int = 0  # records that were deleted before the job read them
+
+
+class Tables:
+    """The store's topics at one moment."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._rows = {row.id: row for row in context.catalog.topics()}
+        self._by_name = {row.name: row for row in self._rows.values() if not is_hidden(row.name)}
+        self._by_origin = {row.origin: row for row in self._by_name.values()}
+        self._successors = [row for row in self._by_name.values() if row.origin != row.id]
+        self._offsets: dict[str, TopicOffsets] = {}
+
+    def current(self, topic_id: str, name: str | None = None) -> TopicRow | None:
+        """Follows renames, corrections and replacements. Returns None if the topic was deleted, or is another store's."""
+        if topic_id in self._rows:
+            return self._by_origin.get(self._rows[topic_id].origin)
+        if topic_id in self._by_origin:
+            return self._by_origin[topic_id]
+        for row in self._successors:
+            if row.continues(topic_id) or (row.name == name and self._has_replaced(row, topic_id)):
+                return row
+        return None
+
+    def _has_replaced(self, row: TopicRow, topic_id: str) -> bool:
+        return self._context.catalog.driver.row("table_had_topic", origin=row.origin, topic_id=topic_id) is not None
+
+    def load_offsets(self, names: Collection[str]) -> None:
+        """Reads the offsets that `lag` needs, all at once. A damaged topic gets none, and does not hide the others."""
+        topics = self._context.storage.topics
+        try:
+            self._offsets = topics.offsets(list(names), None)
+        except (DamagedSegment, StoreError) as error:
+            if isinstance(error, StoreError) and "path" not in error.details:  # the whole store has failed
+                raise
+            for name in names:
+                with contextlib.suppress(DamagedSegment, StoreError):
+                    self._offsets |= topics.offsets([name], None)
+
+    def lag(self, row: TopicRow, topic_id: str, positions: Mapping[int, int]) -> Lag:
+        """Counts the records of `row` after positions in the topic `topic_id`, which `row` may have replaced."""
+        offsets = self._offsets.get(row.name)
+        if offsets is None or offsets.id != row.id:
+            return Lag(None)
+        if not row.stands_for(topic_id):  # all rows were replaced, so the job has read none of them
+            return Lag(sum(partition.end - partition.start for partition in offsets.partitions))
+        earlier = self._rows.get(topic_id, topic_id)
+        records = 0
+        lost = 0
+        for partition in offsets.partitions:
+            if partition.partition not in positions:  # a query with `assign` does not read it
+                continue
+            moved = translate(row, earlier, partition.partition, positions[partition.partition])
+            records += max(0, partition.end - max(moved.offset, partition.start))
+            if moved.is_exact:
+                lost += max(0, partition.start - moved.offset)
+        return Lag(records, lost)

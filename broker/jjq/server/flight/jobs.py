@@ -1,0 +1,33 @@
+"""Flight actions on the list of jobs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jjq.api.jobs import ExportRun, Job
+from jjq.model import check_name
+from jjq.server.flight.actions import Call, action
+from jjq.server.operations.internals import stored_jobs
+from jjq.server.operations.jobs import visible_jobs
+
+
+@action
+def jobs(call: Call, topic: Any = None) -> list[Job]:
+    """List the Spark queries and Delta exports that the caller may see."""
+    if topic is not None:
+        check_name(topic, "topic")
+    return visible_jobs(call.caller, stored_jobs(call.store).all(topic))
+
+
+@action
+def retire_job(call: Call, job_id: Any) -> bool:
+    """Leave a job out of the list until it commits again."""
+    call.caller.authorize("job.retire", None)
+    return call.store.retire_job(job_id)
+
+
+@action
+def record_export(call: Call, location: Any, topic_id: Any, ends: Any, redacted_at: Any, version: Any) -> None:
+    """Record the last run of a Delta export."""
+    topic = call.refreshed("commit", topic_id)
+    stored_jobs(call.store).record_export(ExportRun(location, topic.id, ends, redacted_at, version))

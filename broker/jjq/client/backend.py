@@ -24,6 +24,7 @@ from jjq.client import objects, staging
 from jjq.client.channel import RemoteChannel
 from jjq.client.connection import ANSWER_S, Connection
 from jjq.client.direct_read import LocalFiles
+from jjq.client.jobs import RemoteJobs
 from jjq.client.pipes import RemotePipes
 from jjq.client.pubsub import RemotePubSub
 from jjq.client.session import Session
@@ -177,6 +178,9 @@ class Client(Backend):
 
     def rename_topic(self, name: str, new_name: str) -> Topic:
         return self._topic(self._name_action("rename_topic", name=name, new_name=new_name))
+
+    def jobs(self) -> RemoteJobs:
+        return RemoteJobs(self._session)
 
     def views(self) -> RemoteViews:
         return RemoteViews(self._session)

@@ -32,6 +32,7 @@ from jjq.engine.channels import admin as channel_admin
 from jjq.engine.channels.channel import EngineChannel, all_channels
 from jjq.engine.consume import feed, groups, subscriber_admin, warming
 from jjq.engine.consume.pubsub import EnginePubSub
+from jjq.engine.jobs.listing import EngineJobs
 from jjq.engine.maintenance.reclaiming import reclaimer
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler, is_attended, reduce_backlog, release_files_while_open
 from jjq.engine.pipes.admin import EnginePipes
@@ -169,6 +170,10 @@ class Engine(Backend):
 
     def rename_topic(self, name: str, new_name: str) -> Topic:
         return open_topic(self.context, swap.rename(self.context, name, new_name))
+
+    def jobs(self) -> EngineJobs:
+        self.context.check_open()
+        return EngineJobs(self.context)
 
     def views(self) -> ViewCatalog:
         self.context.check_open()

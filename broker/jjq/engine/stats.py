@@ -16,6 +16,7 @@ from jjq.catalog.meta_keys import Meta
 from jjq.catalog.uploads import Tiers
 from jjq.engine.channels.channel import all_channels
 from jjq.engine.consume import groups, subscriber_admin
+from jjq.engine.jobs.listing import EngineJobs
 from jjq.engine.maintenance.scheduler import last_run
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.swaps import hidden_topics
@@ -66,6 +67,7 @@ def stats(context: Context, topic: str | None = None, retries: int = 2) -> dict[
         "groups": _groups(context, {each["name"] for each in topics}),
         "transactions": HeldTransactions(context).statistics(topic),
         "pipes": [each.to_dict() for each in EnginePipes(context).all() if topic in (None, each.source, each.target)],
+        "jobs": EngineJobs(context).all(topic),
         "damaged": damaged,
         "subscriptions": listening,
         "hot": context.hot.stats(),

@@ -929,6 +929,13 @@ class Store(AsyncClosing, HidesInternals):
         """Forgets a writer's batches so that their IDs can be reused. Returns False for an unknown writer."""
         return self._open(write=True).reset_writer(check_name(writer_id, "writer"))
 
+    def retire_job(self, job_id: str) -> bool:
+        """Leaves a Spark query or Delta export out of `stats()["jobs"]` and the metrics, until it commits again.
+
+        Its writer and offsets stay. Returns False for an unknown ID.
+        """
+        return self._open(write=True).jobs().retire(check_name(job_id, "job"))
+
     def open_object(self, record: Record | str | bytes) -> IO[bytes]:
         """Verifies the object that a record refers to and opens it as a binary file; see `Topic.push_file`."""
         return self._open().open_object(digest_of(record))

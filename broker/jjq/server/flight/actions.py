@@ -22,6 +22,7 @@ from jjq.server.auth.guard import NEEDS, Caller, Guard
 from jjq.server.counters import Requests, Slots
 from jjq.server.flight.sessions import SILENCE_S, Session, Sessions, trim
 from jjq.server.operations.internals import cluster_of, store_time_us
+from jjq.server.operations.jobs import visible_jobs
 from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
 from jjq.server.operations.rights import check_former_name
@@ -427,6 +428,7 @@ def stats(call: Call, topic: Any = None) -> dict[str, Any]:
     del found["store"]["path"]
     found["damaged"] = [hide_location(call.store, each) for each in found["damaged"]]
     found["cold"] = hide_location(call.store, found["cold"])
+    found["jobs"] = visible_jobs(call.caller, found["jobs"])
     found["pipes"] = visible_pipes(call.store, call.caller, found["pipes"])
     if not call.can("stats", None):  # store-wide sections must not reveal other topics
         del found["cold"]

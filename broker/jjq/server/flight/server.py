@@ -21,7 +21,18 @@ from jjq.errors import Forbidden, InvalidArgument, JjqError, StoreClosed, Unauth
 from jjq.format.codec import tight
 from jjq.server.auth.guard import Guard
 from jjq.server.counters import Requests, Slots
-from jjq.server.flight import channels, groups, naming, objects, pipes, planning, redacting, subscribers, table_tickets  # noqa: F401
+from jjq.server.flight import (  # noqa: F401
+    channels,
+    groups,
+    jobs,
+    naming,
+    objects,
+    pipes,
+    planning,
+    redacting,
+    subscribers,
+    table_tickets,
+)
 from jjq.server.flight.actions import ACTIONS, Call, FlightState, arguments, report, run
 from jjq.server.flight.cluster import split
 from jjq.server.flight.sessions import is_cancelled, refuse_unknown

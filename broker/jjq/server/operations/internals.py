@@ -14,6 +14,7 @@ from jjq.access.objects import Pairs
 from jjq.access.topic_state import Timestamp
 from jjq.api.backend import RedactionStep
 from jjq.api.damage import Damaged, describe_existing
+from jjq.api.jobs import Jobs
 from jjq.api.topic import Topic
 from jjq.api.views import Views
 from jjq.catalog.continuations import successor
@@ -344,6 +345,10 @@ class StoredTokens:
         with self._context.catalog.driver.write(durable=True) as tx:
             text = next((each for (each,) in tx.rows("meta", key=self._key)), None)
             yield text, lambda value: tx.run("set_meta", key=self._key, value=value)
+
+
+def stored_jobs(store: Store) -> Jobs:
+    return store.backend.jobs()
 
 
 def stored_views(store: Store) -> Views:

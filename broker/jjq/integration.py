@@ -9,7 +9,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from jjq.access.erased_times import erased_times
-from jjq.access.kept_offsets import resume_at, translate
+from jjq.access.kept_offsets import check_range, resume_at, translate
 from jjq.access.read_point import last_emptied, last_redacted
 from jjq.access.row_keys import record_keys
 from jjq.api import table_names
@@ -182,6 +182,7 @@ __all__ = [
     "check_name",
     "check_parts",
     "check_placement",
+    "check_range",
     "check_schema",
     "check_version_order",
     "common_schema",

@@ -37,7 +37,7 @@ from jjq.engine.maintenance.reclaiming import reclaimer
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler, is_attended, reduce_backlog, release_files_while_open
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import WaitingRead
-from jjq.engine.swaps import drafts, hidden_topics, swap
+from jjq.engine.swaps import drafts, hidden_topics, reverts, swap
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
 from jjq.engine.transactions.held import HeldTransactions
 from jjq.engine.write import ephemeral, objects, query_writers, staging, table_writers
@@ -155,7 +155,7 @@ class Engine(Backend):
         drafts.fill(self.context, open_topic, draft_id, source_id, parts, origins)
 
     def revert_topic(self, store: Any, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> Topic:
-        return open_topic(self.context, swap.revert(self.context, open_topic, store, name, force, authorize))
+        return open_topic(self.context, reverts.revert(self.context, open_topic, store, name, force, authorize))
 
     def erase_replaced(self, name: str) -> bool:
         if not (erased := hidden_topics.erase(self.context, name)):

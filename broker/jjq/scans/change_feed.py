@@ -32,6 +32,7 @@ from jjq.scans.feed_commits import (
     with_closed_end,
 )
 from jjq.scans.feed_removals import Seen, warn_of_removals
+from jjq.scans.originals import point_in_copy
 from jjq.scans.past import Gap, locate
 from jjq.scans.reading import base_ends, check_base_stays, in_order_of, read_parts
 from jjq.scans.scan import Part, Scan
@@ -74,6 +75,10 @@ def _with_positions(scan: Scan, log: LogAccess, first: int | None, last: int | N
     if (first is not None and scan.start != "earliest") or (last is not None and scan.end != "latest"):
         raise InvalidArgument("starting_version replaces start, and ending_version replaces end; remove one of them")
     check_version_order(first, last)
+    if isinstance(scan.start, ReadPoint):
+        scan = replace(scan, start=point_in_copy(topic.row, scan.start, needs_all_records=False))
+    if isinstance(scan.end, ReadPoint):
+        scan = replace(scan, end=point_in_copy(topic.row, scan.end, needs_all_records=False))
     if first is not None:
         scan = replace(scan, start=starting_offsets(log, first), from_point=True)
     elif isinstance(scan.start, ReadPoint):

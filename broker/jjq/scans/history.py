@@ -59,12 +59,32 @@ def is_earliest(topic: TopicState, start: Any) -> Callable[[int], bool]:
 
 def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: Any, end: Any) -> None:
     """Raises DataLoss if a time lies within a base. Fetch the snapshots after resolving the times."""
+    _check_copied_base(topic, start, end)
     if bases := [each for each in snapshots if each.is_base]:
         now = topic._source.now_us()
         for asked in (parse_for(start, topic.partitions, "start", now), parse_for(end, topic.partitions, "end", now)):
             for base in bases:
                 if isinstance(time := asked.get(base.partition), At) and time.us <= base.max_ts:
                     raise before_base(topic, base, base.start)
+
+
+def _check_copied_base(topic: TopicState, start: Any, end: Any) -> None:
+    """Raises DataLoss if a time lies within a base that a revert has turned into records."""
+    until = topic.row.swap.base_until
+    if not until:
+        return
+    now = topic._source.now_us()
+    starts = parse_for(start, topic.partitions, "start", now)
+    ends = parse_for(end, topic.partitions, "end", now)
+    if any(isinstance(at, At) and at.us <= until for at in (*starts.values(), *ends.values())):
+        raise DataLoss(
+            f"the history of topic {topic.name!r} does not reach back that far; use a time after {iso(until)}",
+            topic=topic.name,
+            partition=0,
+            asked=0,
+            earliest=0,
+            lost=0,
+        )
 
 
 def was_away(topic: TopicState, end_us: int) -> bool:

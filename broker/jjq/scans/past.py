@@ -18,10 +18,11 @@ from jjq.base.checks import check_version
 from jjq.base.clock import iso
 from jjq.config import has_bases
 from jjq.errors import DataLoss, InvalidArgument, TopicDeleted
-from jjq.history.versions import ANY_VERSION
+from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import PartitionOffsets, Place, TopicRow
 from jjq.scans import history
 from jjq.scans.as_of import ends_as_of
+from jjq.scans.originals import point_in_copy, version_in_copy
 from jjq.scans.scan import Scan
 from jjq.scans.source import TableSource
 from jjq.start import At, Last, parse_for
@@ -228,6 +229,8 @@ def _at_ends(
 
 
 def _at_point(topic: Source, point: ReadPoint, gaps: Collection[Gap]) -> Past[Source]:
+    if Gap.REPLACED not in gaps:
+        point = point_in_copy(topic.row, point, needs_all_records=not topic.key)
     if point.topic_id != topic.id:
         if Gap.REPLACED in gaps:
             return Past(topic, gap=Gap.REPLACED)
@@ -251,10 +254,22 @@ def _at_version(topic: Source, number: int) -> Past[Source]:
             return Past(topic, gap=Gap.FORGOTTEN)
         known = f"its latest is {latest[0]}" if latest else "listing its versions records the first"
         raise InvalidArgument(f"topic {topic.name!r} has no version {number}; {known}", topic=topic.name)
-    if version.readable:
-        with contextlib.suppress(TopicDeleted):
-            source = topic if version.topic_id == topic.id else topic.pinned(version.topic_id)
-            return _at_places(source, version.places, None, INCOMPLETE)
+    if not version.readable:
+        return Past(topic, gap=Gap.UNREADABLE)
+    return _at_readable_version(topic, version)
+
+
+def _at_readable_version(topic: Source, version: Version) -> Past[Source]:
+    """Finds a version in its own topic, or in a copy that a revert has made. It prefers the current topic."""
+    with contextlib.suppress(TopicDeleted):
+        if places := version_in_copy(topic.row, version):
+            return _at_places(topic, places, None, INCOMPLETE)
+        source = topic if version.topic_id == topic.id else topic.pinned(version.topic_id)
+        return _at_places(source, version.places, None, INCOMPLETE)
+    with contextlib.suppress(TopicDeleted):
+        for source in map(topic.pinned, replaced_ids(topic)):
+            if places := version_in_copy(source.row, version):
+                return _at_places(source, places, None, INCOMPLETE)
     return Past(topic, gap=Gap.UNREADABLE)
 
 

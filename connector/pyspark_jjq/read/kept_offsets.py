@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from jjq import Topic, TopicDeleted
-from jjq.integration import resume_at, translate
+from jjq.integration import check_range, resume_at, translate
+from pyspark_jjq.options.boundaries import Boundary, ByTopic, Edge
 from pyspark_jjq.read.offsets import Offsets, TopicPositions
 from pyspark_jjq.stores import TopicView, pinned_topic
 
@@ -56,6 +57,26 @@ def given_offsets(
     old_id = reported.id if reported else None
     offsets = {p: offset if offset < 0 else resume_at(topic.row, old_id, p, offset) for p, offset in given.items()}
     return offsets, reported and moved(reported, topic)[0]
+
+
+def check_ranges(path: str, view: TopicView, starting: Boundary, ending: Boundary) -> None:
+    """Raise OffsetOutOfRange if a correction or replacement has moved records out of a batch's given offsets."""
+    starts = _plain_offsets(starting, view.name)
+    ends = _plain_offsets(ending, view.name)
+    topic = kept_topic(path, view.id) if ends else None
+    if topic is not None:
+        for partition, end in ends.items():
+            check_range(topic.row, partition, starts.get(partition), end, lambda number: view.offsets[number].end)
+
+
+def _plain_offsets(boundary: Boundary, name: str) -> dict[int, int]:
+    """Return the offsets that an option gives for a topic, unless a progress report tells when they were reached."""
+    if not isinstance(boundary, ByTopic) or boundary.reported is not None:
+        return {}
+    given = boundary.topics[name]
+    if isinstance(given, Edge):
+        return {}
+    return {partition: offset for partition, offset in given.items() if offset >= 0}
 
 
 def in_topic(at: Offsets, name: str, old_id: str, topic: Topic, *, is_end: bool) -> tuple[Offsets, bool]:

@@ -11,7 +11,7 @@ from jjq.integration import store_time_us
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Edge, Instant, TimesByTopic, Version
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import feed_ranges
-from pyspark_jjq.read.kept_offsets import given_offsets
+from pyspark_jjq.read.kept_offsets import check_ranges, given_offsets
 from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
 from pyspark_jjq.stores import TopicView, open_store
 
@@ -157,6 +157,7 @@ def batch_ranges(
                         f"partition {p} of topic {topic.name!r} would end at {end.partitions[p].offset}, "
                         f"before it starts at {at.offset}; end offsets are exclusive and not below the start"
                     )
+        check_ranges(options.path, topic, starting, ending)
         found.append((topic, start, end))
     return found
 

@@ -249,6 +249,11 @@ class BatchReader(DataSourceReader):
 
     def __init__(self, options: SourceOptions, rows: Rows, *, with_base: bool = False) -> None:
         """`with_base` is that of `Scan`."""
+        if options.resume_writer is not None:
+            raise InvalidArgument(
+                "resumeWriter is for streams; use readStream with .trigger(availableNow=True), or remove the option",
+                option="resumeWriter",
+            )
         if options.subscriber is not None:
             raise InvalidArgument(
                 "subscriber is for streams, because a batch read commits no offsets; remove the option or use readStream"

@@ -14,7 +14,7 @@ from prometheus_client.utils import floatToGoString
 
 from jjq.server.counters import LATENCY_BUCKETS_S, Requests
 from jjq.server.http.state import HttpState
-from jjq.server.process_metrics import ProcessMetrics, family
+from jjq.server.process_metrics import ProcessMetrics, child_metrics, family
 from jjq.server.protocols import PROTOCOLS
 
 # Help text by field of the statistics. A `_total` suffix marks a counter.
@@ -108,6 +108,7 @@ class Scrape(Collector):
             "jjq_cold_healthy", about, {(): self.reaches_bucket and not cold.get("warning")} if has_bucket else {}
         )
         yield from ProcessMetrics().collect()
+        yield from child_metrics()
         yield from _families("jjq_http", _HTTP, [self.state.broker_stats()])
         memory = self.state.guard.memory
         yield family("jjq_request_memory_bytes", "Size of the requests in progress.", {(): memory.used})

@@ -21,6 +21,7 @@ from jjq.catalog.continuations import successor
 from jjq.catalog.groups import GroupCatalog, GroupState, Membership, SavedMember
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.transactions import Overtaken, Phase, TransactionRow
+from jjq.engine.background import BackgroundWork
 from jjq.engine.bases import bases_of, first_records, highest_times, may_have_bases
 from jjq.engine.channels import dead_letter_topics
 from jjq.engine.channels.admin import ACK_TIMEOUT_US
@@ -47,7 +48,7 @@ from jjq.history.epochs import TopicLineages
 from jjq.model import Position, Slice, StagedFile, TopicRow
 from jjq.storage.bucket.object_store import OWNER
 from jjq.storage.bucket.range_cache import CACHE
-from jjq.storage.cluster import Cluster, owner_of
+from jjq.storage.cluster import Cluster, PipeShare, owner_of
 from jjq.storage.contracts import InconclusiveSearch
 from jjq.storage.coordinator import Lock, Registration
 from jjq.storage.following.follower import Key, ReaderPosition, Unread, Wait
@@ -62,6 +63,7 @@ __all__ = [
     "ACK_TIMEOUT_US",
     "CACHE",
     "AppendOnly",
+    "BackgroundWork",
     "Damaged",
     "EngineChannel",
     "EngineSubscriber",
@@ -77,6 +79,7 @@ __all__ = [
     "Overtaken",
     "Part",
     "Phase",
+    "PipeShare",
     "ReaderPosition",
     "Receive",
     "RecentBatch",
@@ -92,6 +95,7 @@ __all__ = [
     "Waiting",
     "WaitingRead",
     "Wanted",
+    "background_work",
     "bases_of",
     "batches_of",
     "cluster_of",
@@ -230,6 +234,11 @@ def reaches_bucket(store: Store) -> bool:
     """Whether the bucket has the store's objects. It needs no shared database. Raises ObjectStoreUnavailable."""
     cold = store.context.cold
     return cold.is_set() and cold.recent_objects().size(OWNER) is not None
+
+
+def background_work(store: Store, *, pipes: bool) -> BackgroundWork:
+    """Return the store's background maintenance, with its pipes if `pipes` is set."""
+    return BackgroundWork(store.context, pipes=pipes)
 
 
 def maintaining(store: Store) -> Callable[[], bool]:

@@ -1,0 +1,38 @@
+"""Tells a reused field number from a rename, by the order of a subject's versions.
+
+Kafka Connect numbers fields by position. If version 1 has `fax = 2`, version 2 has no such number, and version 3 has
+`email = 2`, then `email` begins a second *generation* of that number. Only the names of one generation share a column.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+
+@dataclass
+class FieldHistory:
+    """What a decoder has learned of a subject. Spark's driver passes it to the tasks."""
+
+    subject: str | None = None
+    prefixes: set[bytes] = field(default_factory=set)  # of the schemas that have been considered
+    changes: list[str] = field(default_factory=list)  # the warnings about renamed and renumbered fields
+    _generations: dict[tuple[str, int], dict[str, int]] = field(default_factory=dict)  # by type, number and name
+    _latest: dict[str, dict[int, int]] = field(default_factory=dict)  # by type, each number's in its last version
+
+    def add_version(self, messages: Iterable[Any]) -> None:
+        """Record the message types of the subject's next version."""
+        for message in messages:
+            previous = self._latest.get(message.full_name, {})
+            current = {}
+            for member in message.fields:
+                by_name = self._generations.setdefault((message.full_name, member.number), {})
+                unused = max(by_name.values(), default=-1) + 1
+                current[member.number] = by_name.setdefault(member.name, previous.get(member.number, unused))
+            self._latest[message.full_name] = current
+
+    def generation(self, member: Any) -> int:
+        """Return how many unrelated fields are known to have had a field's number before it."""
+        by_name = self._generations.get((member.containing_type.full_name, member.number), {})
+        return by_name.get(member.name, 0)

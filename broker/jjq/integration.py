@@ -14,6 +14,7 @@ from jjq.access.read_point import last_emptied, last_redacted
 from jjq.access.row_keys import record_keys
 from jjq.api import table_names
 from jjq.api.produce.appending_stage import AppendingStage
+from jjq.api.produce.checking_stage import CheckingStage
 from jjq.api.views import Views, find_view
 from jjq.backends import preload
 from jjq.base.background import overlapped
@@ -30,10 +31,14 @@ from jjq.columns import compute
 from jjq.columns.casting import cast, conform, convertible
 from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
 from jjq.columns.evolution import as_version, holds, holds_fields, merge_schemas
+from jjq.columns.headers import headers_array
+from jjq.columns.json_values import json_text, jsonable
+from jjq.columns.records import python_value
 from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserved, match_names
-from jjq.config import MAX_PARTITIONS, has_bases
+from jjq.config import MAX_PARTITIONS, MAX_RECORD_BYTES, has_bases
 from jjq.decoding.inference import common_schema
 from jjq.decoding.names import RESCUED, Rules
+from jjq.decoding.protobuf_history import FieldHistory
 from jjq.decoding.protobuf_settings import with_compiled_proto, with_proto_content
 from jjq.errors import Hint
 from jjq.filters import columns as filter_columns
@@ -121,6 +126,7 @@ __all__ = [
     "DELETED",
     "INSERT",
     "MAX_PARTITIONS",
+    "MAX_RECORD_BYTES",
     "NEVER",
     "PER_TABLE",
     "RESCUED",
@@ -133,6 +139,7 @@ __all__ = [
     "Bounds",
     "Change",
     "ChangeRows",
+    "CheckingStage",
     "Column",
     "CommitColumns",
     "Compare",
@@ -141,6 +148,7 @@ __all__ = [
     "DetachedTopic",
     "Divided",
     "EditRecords",
+    "FieldHistory",
     "Filter",
     "Hint",
     "IsNull",
@@ -207,6 +215,7 @@ __all__ = [
     "following_bases",
     "format_duration",
     "has_bases",
+    "headers_array",
     "holds",
     "holds_fields",
     "host",
@@ -215,6 +224,8 @@ __all__ = [
     "is_database_url",
     "is_hidden",
     "is_reserved",
+    "json_text",
+    "jsonable",
     "last_emptied",
     "last_redacted",
     "leaf_paths",
@@ -234,6 +245,7 @@ __all__ = [
     "plan_overwrite",
     "plan_pieces",
     "preload",
+    "python_value",
     "read_before",
     "read_feed",
     "read_latest",

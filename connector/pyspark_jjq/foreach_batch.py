@@ -54,8 +54,8 @@ class BatchFunction:
         from jjq import InvalidArgument
         from jjq.integration import RunId, run_with_call
         from pyspark_jjq.write.call_site import name_of_call
-        from pyspark_jjq.write.checkpoints import digest_in_session
-        from pyspark_jjq.write.identity import RUN_OPTION
+        from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
+        from pyspark_jjq.write.identity import RUN_OPTION, SOURCE_OPTION
 
         if number is not None and (type(number) is not int or number < 1):
             raise InvalidArgument(f"number must be an integer from 1, not {number!r}")
@@ -66,13 +66,14 @@ class BatchFunction:
         if _first_batches.get(run.query_id, ("", 0))[0] != run.run_id:
             _first_batches[run.query_id] = batch
         counts = _written[run.query_id][1]
-        source = "" if _is_connect(frame) else digest_in_session(frame.sparkSession, run.query_id, batch_id)
+        logged = LoggedBatch() if _is_connect(frame) else read_in_session(frame.sparkSession, run.query_id, batch_id)
         is_first = _first_batches[run.query_id] == batch
-        run_id = str(RunId(run.run_id, is_micro_batch=True, source=source, is_first=is_first))
+        run_id = str(RunId(run.run_id, is_micro_batch=True, source=logged.digest, is_first=is_first))
         if number is None:
             number, run_id = counts[topic] + 1, run_with_call(run_id, name_of_call(frame))
         writer = _writer_id(run.query_id, topic, number)
         options = self._options | {"writerId": writer, "batchId": batch_id, RUN_OPTION: f"{run.query_id} {run_id}"}
+        options[SOURCE_OPTION] = logged.to_option()
         frame.write.format("jjq").mode("append").options(**options).save()
         counts[topic] = max(counts[topic], number)  # only now, so that a retry of a failed write has the same IDs
 

@@ -57,8 +57,8 @@ def test_a_copied_checkpoint_takes_no_rows_from_the_original(store, copied):
     store.create_topic("second", schema={"id": int})
     micro_batch(sink(store), [rows(0)], 0)
     micro_batch(sink(store, topic="second"), [rows(*copied)], 1)
-    refused_until_reset(store, lambda: micro_batch(sink(store), [rows(1)], 1))
-    for source in (sink(store, topic="second", writerId="copy"), sink(store)):
+    micro_batch(sink(store), [rows(1)], 1)
+    for source in (sink(store, topic="second"), sink(store)):
         micro_batch(source, [rows(2)], 2)
     assert (ids(store), ids(store, "second")) == ([0, 1, 2], [*copied, 2])
 

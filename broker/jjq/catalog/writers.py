@@ -84,7 +84,12 @@ def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query
     if row is None:
         return None
     known_query, last_batch, positions = row
+    leads = {}
     if known_query != query_id:
+        leads["spark"] = (
+            "to continue where that query ended, set resumeWriter to this writer on the readers, and use a new "
+            "checkpoint, which must be a local directory without jjq's adapter. To write the batch anyway,"
+        )
         problem = f"for another query ({known_query}), so batch {batch_id} of query {query_id} may be a duplicate"
     elif positions is not None:
         return unpack_positions(positions)
@@ -92,7 +97,7 @@ def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query
         problem = f"and has no record of batch {batch_id}"
     raise WriterConflict(
         f"writer {writer_id!r} has committed up to batch {last_batch} {problem}",
-        hint=reset_advice(writer_id, "to write the batch anyway,"),
+        hint=reset_advice(writer_id, "to write the batch anyway,", **leads),
         writer=writer_id,
         batch=batch_id,
         last=last_batch,

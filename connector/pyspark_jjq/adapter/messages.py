@@ -99,6 +99,8 @@ class WriteRequest(Request, total=False):
     query_id: str
     batch: int
     offset_log: str
+    checkpoint: str
+    has_state: bool
     output_mode: str
     aggregates: bool
     is_first: bool

@@ -29,9 +29,9 @@ from pyspark_jjq.write.writer import sink_options, store_for_stream, warn_if_new
 _MICRO_BATCH_READS = (
     *("eventTimeOrder", "latestByKey", "readChangeFeed", "maxRecordsPerPartition", "skipChangeCommits"),
     *("maxOffsetsPerTrigger", "maxBytesPerTrigger", "minOffsetsPerTrigger", "maxTriggerDelay"),
-    *("endingOffsets", "endingTimestamp", "endingOffsetsByTimestamp"),
+    *("endingOffsets", "endingTimestamp", "endingOffsetsByTimestamp", "resumeWriter"),
 )
-_MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion")
+_MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion", "deadLetter")
 
 
 def source(request: ReadRequest) -> tuple[dict[str, Any], Source]:

@@ -14,14 +14,14 @@ from pyspark_jjq import versions
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.read.reader import read_slices
+from pyspark_jjq.read.resuming import ResumingStreamReader
 from pyspark_jjq.read.rows import Rows
-from pyspark_jjq.read.stream import BaseStreamReader
 from pyspark_jjq.stores import with_retries
 
 Json = dict[str, object]
 
 
-class AdapterStream(BaseStreamReader):
+class AdapterStream(ResumingStreamReader):
     @property
     def max_rows(self) -> int | None:
         return self._limits.max_rows
@@ -45,7 +45,7 @@ class AdapterStream(BaseStreamReader):
             return start
         at = self._parse_start(start)
         end = with_retries(lambda: self._advance(at, True, before, waits=False))
-        return start if end == at else self._tasks.record(at, end)
+        return start if end == at else self._marked(start, self._tasks.record(at, end))
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.options.parse import parse_sink, parse_source
 from pyspark_jjq.stores import find_topic, open_store
 from pyspark_jjq.write import writer
-from pyspark_jjq.write.checkpoints import digest
+from pyspark_jjq.write.checkpoints import LoggedBatch
 from pyspark_jjq.write.destination import Destination
 from pyspark_jjq.write.identity import QUERY_ID, RUN_ID, SOURCE_OPTION, run_id_of
 from pyspark_jjq.write.partition_columns import partition_columns
@@ -183,8 +183,13 @@ def batch_of(request: WriteRequest) -> WriterBatch | None:
 
 
 def _options(request: WriteRequest) -> dict[str, str]:
-    source = {SOURCE_OPTION: digest(request["offset_log"].encode())} if "offset_log" in request else {}
-    return sink_options_of(request) | source
+    if "offset_log" not in request:
+        return sink_options_of(request)
+    log_entry = request["offset_log"].encode()
+    logged = LoggedBatch.parse(log_entry, request.get("checkpoint", ""), has_state=request.get("has_state", False))
+    if "checkpoint" not in request:  # an older jar does not report state, without which nobody may resume the offsets
+        logged = LoggedBatch(logged.digest)
+    return sink_options_of(request) | {SOURCE_OPTION: logged.to_option()}
 
 
 def sink_options_of(request: WriteRequest) -> dict[str, str]:

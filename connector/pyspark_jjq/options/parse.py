@@ -1,7 +1,7 @@
 """Parsing of `format("jjq")` options into frozen values, without opening a store or calling Spark.
 
-Names and meanings follow Spark's Kafka source where it has an equivalent. To add an option, list it in SOURCE_OPTIONS
-or SINK_OPTIONS, add a field to SourceOptions or SinkOptions, and set it in `parse_source` or `parse_sink`.
+Names and meanings follow Spark's Kafka source where it has an equivalent. To add an option, list it in `declared`,
+add a field to SourceOptions or SinkOptions, and set it in `parse_source` or `parse_sink`.
 """
 
 from __future__ import annotations
@@ -29,129 +29,16 @@ from jjq.integration import (
 )
 from pyspark_jjq import trust
 from pyspark_jjq.options.boundaries import EARLIEST, Boundary, Instant, Version, parse_boundary
+from pyspark_jjq.options.declared import BROKER_OPTIONS as BROKER_OPTIONS
+from pyspark_jjq.options.declared import METADATA_COLUMNS as METADATA_COLUMNS
+from pyspark_jjq.options.declared import SINK_OPTIONS as SINK_OPTIONS
+from pyspark_jjq.options.declared import SOURCE_OPTIONS as SOURCE_OPTIONS
+from pyspark_jjq.options.declared import URL_OPTION as URL_OPTION
+from pyspark_jjq.options.declared import Option as Option
 from pyspark_jjq.options.selection import Selection, parse_selection
 from pyspark_jjq.options.values import LONG_MAX, names_in, number, suggest_name
 
 log = logging.getLogger("jjq.spark")
-
-METADATA_COLUMNS = ("_topic", "_partition", "_offset", "_timestamp", "_key", "_headers")
-
-
-@dataclass(frozen=True, slots=True)
-class Option:
-    """The name, default and description of a documented option."""
-
-    name: str
-    default: str
-    meaning: str
-
-
-URL_OPTION = Option("url", "-", "a shared store, postgresql://host/database; tasks use its bucket directly")
-
-BROKER_OPTIONS = (
-    Option("broker", "-", "the broker that serves the store, jjq://host:port or jjq+tls://host:port"),
-    Option("token", "JJQ_TOKEN", "the access token, if the broker requires one"),
-    Option("tlsCa", "JJQ_TLS_CA", "a PEM file with the certificates to trust instead of the system's"),
-    Option("tlsCert", "JJQ_CLIENT_CERT", "a PEM file with the client certificate, if the broker requires one"),
-    Option("tlsKey", "JJQ_CLIENT_KEY", "a PEM file with the client certificate's key"),
-    Option("retryFor", "30s", "how long to retry while the broker is unreachable"),
-    Option("directColdReads", "true", "whether executors try to read archived segments from the bucket"),
-)
-
-SOURCE_OPTIONS = (
-    Option(
-        "path",
-        "-",
-        "the store's directory or URL, also as .load(path); with broker, where executors can read its files",
-    ),
-    URL_OPTION,
-    *BROKER_OPTIONS,
-    Option("subscribe", "-", "the topics to read, separated by commas"),
-    Option("topic", "-", "alias of subscribe"),
-    Option(
-        "subscribePattern",
-        "-",
-        "a regular expression that must match the full topic name; includes topics created later",
-    ),
-    Option("assign", "-", "JSON of the topics and partitions to read"),
-    Option("startingOffsets", "stream latest, batch earliest", "earliest, latest, or JSON by topic and partition"),
-    Option("startingTimestamp", "-", "epoch milliseconds, ISO-8601 with a zone, or relative such as -10 minutes"),
-    Option("startingOffsetsByTimestamp", "-", "JSON of epoch milliseconds by topic and partition"),
-    Option(
-        "startingOffsetsByTimestampStrategy",
-        "error",
-        "what to do if no record is at or after the time: error or latest",
-    ),
-    Option("endingOffsets", "latest", "where a batch or an AvailableNow query ends, exclusive"),
-    Option("endingTimestamp", "-", "the read ends before the first record at or after this time"),
-    Option("endingOffsetsByTimestamp", "-", "JSON of epoch milliseconds by topic and partition"),
-    Option("failOnDataLoss", "true", "true: fail if records are missing; false: warn once and continue"),
-    Option(
-        "maxOffsetsPerTrigger",
-        "-",
-        "maximum rows per micro-batch, divided among partitions in proportion to their backlog",
-    ),
-    Option("maxBytesPerTrigger", "-", "maximum stored bytes per micro-batch; at least one record is always read"),
-    Option("eventTimeOrder", "-", "streams: read a backlog that exceeds the limit in the order of this time column"),
-    Option(
-        "minOffsetsPerTrigger",
-        "-",
-        "delay a micro-batch until this many rows are available or maxTriggerDelay has passed",
-    ),
-    Option(
-        "maxTriggerDelay", "15m", "the longest delay that minOffsetsPerTrigger may cause after the last micro-batch"
-    ),
-    Option("minPartitions", "-", "minimum tasks per batch; the default follows the size of the data"),
-    Option("maxRecordsPerPartition", "-", "maximum rows per task"),
-    Option("where", "-", "a SQL predicate that skips files and filters rows before they reach Spark"),
-    Option("latestByKey", "false", "only the latest record of each key; in a stream, of each micro-batch"),
-    Option("includeDeletes", "false", "with latestByKey: also return a key's latest record if it is a delete"),
-    Option("readChangeFeed", "false", "the rows before and after each change, with the column _change_type"),
-    Option("startingVersion", "-", "change feeds: the first version to read, or latest; adds the commit columns"),
-    Option("endingVersion", "-", "change feeds: the last version to read; adds the commit columns"),
-    Option("versionAsOf", "-", "batch reads: the version of the topic to read"),
-    Option("skipChangeCommits", "false", "streams of topics without a key: pass over corrections instead of failing"),
-    Option("liveRead", "false", "batch reads: every use of the DataFrame, as in a stream's join, sees current records"),
-    Option("failOnNewColumns", "false", "streams: stop, rather than warn, if a topic has a column that is not read"),
-    Option(
-        "pushDownPredicate", "false", "batch reads: use filters to skip data; read docs/reference/spark-sql.md first"
-    ),
-    Option("columns", "all", "the only columns to read, separated by commas"),
-    Option(
-        "metadata",
-        "-",
-        f"for topics with a schema, which of {','.join(METADATA_COLUMNS)} to add; for feeds, {','.join(COMMIT_TYPES)}",
-    ),
-    Option("includeHeaders", "false", "adds the headers column"),
-    Option("subscriber", "-", "streams: a subscriber that tracks the query's commits, created if missing"),
-    Option("asyncProgressTrackingEnabled", "false", "streams: move the subscriber only when Spark reports a commit"),
-)
-
-SINK_OPTIONS = (
-    Option("path", "-", "the store's directory or URL; also as .save(path) or .start(path)"),
-    URL_OPTION,
-    *BROKER_OPTIONS,
-    Option("topic", "-", "the topic to write; overrides a topic column"),
-    Option("data", "JJQ_DATA", "with url: the object storage URL, needed only to create the store"),
-    Option("createTopic", "true", "create a missing topic with the DataFrame's schema"),
-    Option("partitions", "1", "the partition count of a new topic; an existing topic must match it"),
-    Option("mergeSchema", "false", "add the DataFrame's extra columns and fields to the topic, and widen types"),
-    Option("overwriteSchema", "false", "an overwrite replaces the topic's columns with the DataFrame's"),
-    Option("replaceWhere", "-", "a SQL predicate: an overwrite replaces only the rows that match it"),
-    Option("partitionOverwriteMode", "-", "dynamic: an overwrite replaces only the partition values that it writes"),
-    Option("key", "-", "the key columns of a new keyed topic, separated by commas; an existing topic must match"),
-    Option("sequenceBy", "-", "the column whose highest value wins among the records of a key, in a new keyed topic"),
-    Option("deleteColumn", "-", "the boolean column that marks a row as the delete of its key"),
-    Option("keyColumn", "-", "for topics with a schema: the column that is the key and chooses the partition"),
-    Option("timestampColumn", "-", "the timestamp column that supplies the record time"),
-    Option("retention", "-", "how long a new topic keeps records, such as 7 days"),
-    Option("retentionBytes", "-", "how much a new topic keeps per partition, such as 10GB"),
-    Option("compression", "zstd", "the compression of a new topic: none, lz4 or zstd"),
-    Option("writerId", "-", "the name under which batches are deduplicated, across checkpoints"),
-    Option("batchId", "-", "batch writes: the number of this batch of writerId"),
-    Option("txnAppId", "-", "like writerId, but batch writes are counted separately for each topic"),
-    Option("txnVersion", "-", "Delta Lake's name for batchId"),
-)
 
 COLUMN_OPTIONS = ("columns", "metadata", "includeHeaders")  # the options that choose a read's columns
 TOPIC_SETTINGS = {"retention": "retention", "retentionBytes": "retention_bytes", "compression": "compression"}
@@ -231,6 +118,7 @@ class SourceOptions:
     metadata: tuple[str, ...] = ()
     include_headers: bool = False
     subscriber: str | None = None
+    resume_writer: str | None = None
     async_progress: bool = False
     where: str | None = None
     latest_by_key: bool = False
@@ -266,6 +154,7 @@ class SinkOptions:
     key_column: str | None = None
     timestamp_column: str | None = None
     settings: Mapping[str, Any] = field(default_factory=dict)  # of a new topic
+    dead_letter: str | None = None
     writer_id: str | None = None
     batch_id: int | None = None
     is_per_table: bool = False  # `writer_id` is a txnAppId
@@ -324,6 +213,7 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         fail_on_new_columns=_bool(given, "failOnNewColumns", False),
         push_down_predicate=_bool(given, "pushDownPredicate", False),
         subscriber=check_name(given["subscriber"], "subscriber") if "subscriber" in given else None,
+        resume_writer=check_name(given["resumewriter"], "writer") if "resumewriter" in given else None,
         async_progress=_bool(given, "asyncProgressTrackingEnabled", False),
         ignored=ignored,
     )
@@ -385,12 +275,24 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
         key_column=given.get("keycolumn"),
         timestamp_column=given.get("timestampcolumn"),
         settings=_topic_settings(given),
+        dead_letter=_dead_letter(given),
         writer_id=given.get("writerid"),
         batch_id=batch_id,
         is_per_table=is_per_table,
         checkpoint=checkpoint,
         ignored=ignored,
     )
+
+
+def _dead_letter(given: Mapping[str, str]) -> str | None:
+    if "deadletter" not in given:
+        return None
+    name = check_name(given["deadletter"], "topic")
+    if name == given.get("topic"):
+        raise InvalidArgument(
+            f"deadLetter names the write's own topic; use another, such as {name}.dead", option="deadLetter"
+        )
+    return name
 
 
 def _topic_settings(given: Mapping[str, str]) -> dict[str, Any]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
 
 from pyspark_jjq.errors import message_first
-from pyspark_jjq.read.stream import BaseStreamReader
+from pyspark_jjq.read.resuming import ResumingStreamReader
 
 
-class StreamReader(BaseStreamReader, SupportsTriggerAvailableNow):
+class StreamReader(ResumingStreamReader, SupportsTriggerAvailableNow):
     @message_first()
     def prepareForTriggerAvailableNow(self) -> None:
         self._fix_target()

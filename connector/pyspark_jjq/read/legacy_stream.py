@@ -18,8 +18,8 @@ from pyspark_jjq.options.boundaries import LATEST, ByTopic, Edge, Instant, Times
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.offsets import INITIAL, Offsets
+from pyspark_jjq.read.resuming import ResumingStreamReader
 from pyspark_jjq.read.rows import Rows
-from pyspark_jjq.read.stream import BaseStreamReader
 from pyspark_jjq.stores import snapshot, with_retries
 from pyspark_jjq.versions import unsupported
 
@@ -45,7 +45,7 @@ def _refuse_limits(options: SourceOptions) -> None:
         raise unsupported(_ENDINGS[type(options.ending)], "4.2")
 
 
-class LegacyStreamReader(BaseStreamReader):
+class LegacyStreamReader(ResumingStreamReader):
     def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic]) -> None:
         _refuse_limits(options)
         super().__init__(options, rows, topics)
@@ -60,16 +60,22 @@ class LegacyStreamReader(BaseStreamReader):
         return self._last
 
     def _first_end(self) -> dict[str, object]:
+        mark = None
+        initial = None
         try:
-            initial = self._resolve(self.options.starting or LATEST, end=False).to_json()
-        except JjqError as error:
+            mark = self._find_mark()
+            if mark is None or mark.start is None:
+                initial = self._resolve(self.options.starting or LATEST, end=False).to_json()
+        except JjqError as error:  # a restarted query needs no start, and a new one gets the error from initialOffset
             if error.retryable:
                 raise
-            initial = None  # a restarted query needs no start, and a new one gets the error from initialOffset
         views = snapshot(self.options.path, self.options.selection)
         self._check_rows(views)
         ends = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
-        return {**self._corrections.with_versions(ends).to_json(), INITIAL: initial}
+        end = {**self._corrections.with_versions(ends).to_json(), INITIAL: initial}
+        if mark is None:
+            return end
+        return mark.added_to(end)
 
     @message_first()
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:

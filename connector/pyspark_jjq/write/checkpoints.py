@@ -5,32 +5,74 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import os
+import re
+import socket
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from pyspark import TaskContext
 
 from jjq import InvalidArgument
 from pyspark_jjq.options.parse import local
 
-
-def digest(log_entry: bytes) -> str:
-    """A digest of the source offsets in an entry of the offset log, after its version and settings. "" means unknown."""
-    offsets = log_entry.splitlines()[2:]
-    return hashlib.sha256(b"\n".join(offsets)).hexdigest()[:16] if offsets else ""
+_REMOTE = re.compile(r"(?!file:)[A-Za-z][A-Za-z0-9+.-]*:")
 
 
-def source_digest(checkpoint: str | None, query_id: str, batch: int) -> str:
-    """The `digest` of a micro-batch, if the checkpoint is a directory on this machine."""
+class LoggedBatch(NamedTuple):
+    """What the checkpoint says about a micro-batch. Empty fields are unknown."""
+
+    digest: str = ""  # of the source offsets
+    offsets: Sequence[str] = ()  # the end of each source
+    location: str = ""  # a digest of the checkpoint's location
+    has_state: bool = False
+
+    @classmethod
+    def parse(cls, log_entry: bytes, checkpoint: str, *, has_state: bool = False) -> LoggedBatch:
+        """Parse an entry of the offset log: a version, the query's settings, and a line for each source."""
+        lines = log_entry.splitlines()[2:]
+        if not lines:
+            return cls()
+        offsets = [line.decode(errors="replace") for line in lines]
+        if log_entry.startswith(b"v2"):  # each line begins with the source's ID
+            offsets = [line.partition(":")[2] for line in offsets]
+        return cls(_digest(b"\n".join(lines)), offsets, _location(checkpoint), has_state)
+
+    def to_option(self) -> str:
+        return json.dumps(self)
+
+    @classmethod
+    def from_option(cls, text: str | None) -> LoggedBatch:
+        if not text:
+            return cls()
+        return cls(*json.loads(text))
+
+
+def _digest(text: bytes) -> str:
+    return hashlib.sha256(text).hexdigest()[:16]
+
+
+def _location(checkpoint: str) -> str:
+    """Return a digest that tells a checkpoint from its copies, even from one with the same path on another machine."""
+    if not _REMOTE.match(checkpoint):
+        with contextlib.suppress(InvalidArgument):
+            checkpoint = f"{socket.gethostname()} {os.path.realpath(local(checkpoint))}"
+    return _digest(os.fsencode(checkpoint))
+
+
+def read_local(checkpoint: str | None, query_id: str, batch: int) -> LoggedBatch | None:
+    """Read a micro-batch's entry, if the checkpoint is a directory on this machine."""
     if not checkpoint:
-        return ""
+        return None
     try:
         root = Path(local(checkpoint))
         if json.loads((root / "metadata").read_bytes())["id"] != query_id:
-            return ""
-        return digest((root / "offsets" / str(batch)).read_bytes())
+            return None
+        log_entry = (root / "offsets" / str(batch)).read_bytes()
+        return LoggedBatch.parse(log_entry, checkpoint, has_state=(root / "state").exists())
     except (OSError, ValueError, KeyError, TypeError, InvalidArgument):
-        return ""
+        return None
 
 
 def default_checkpoint(task: TaskContext) -> str:
@@ -40,18 +82,18 @@ def default_checkpoint(task: TaskContext) -> str:
     return f"{root}/{name}" if root and name else ""
 
 
-def digest_in_session(session: Any, query_id: str, batch: int) -> str:
-    """The `digest` of a running query's micro-batch, on any file system. It needs Spark's internals, so it may fail."""
+def read_in_session(session: Any, query_id: str, batch: int) -> LoggedBatch:
+    """Read the entry of a running query's micro-batch, on any file system. It needs Spark's internals, so it may fail."""
     from py4j.protocol import Py4JError
 
     try:
         jvm, queries = session._jvm, session._jsparkSession.sharedState().activeStreamingQueries()
         root = str(queries.get(jvm.java.util.UUID.fromString(query_id)).resolvedCheckpointRoot())
-        if found := source_digest(root, query_id, batch):
+        if found := read_local(root, query_id, batch):
             return found
         file = jvm.org.apache.hadoop.fs.Path(root, f"offsets/{batch}")
         files = file.getFileSystem(session._jsparkSession.sessionState().newHadoopConf())
         with contextlib.closing(files.open(file)) as stream:
-            return digest(bytes(stream.readAllBytes()))
+            return LoggedBatch.parse(bytes(stream.readAllBytes()), root)
     except (Py4JError, AttributeError, TypeError):
-        return ""
+        return LoggedBatch()

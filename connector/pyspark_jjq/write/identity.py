@@ -20,7 +20,7 @@ RUN_ID = "spark.jobGroup.id"
 _OWN_RUN_ID = "jjq.runId"  # stays the same if the user sets a job group
 
 RUN_OPTION = "jjq.run"  # a private write option: the query and run IDs, separated by a space
-SOURCE_OPTION = "jjq.source"  # another: the digest of the micro-batch's source offsets
+SOURCE_OPTION = "jjq.source"  # another: the micro-batch's `LoggedBatch`
 
 WAIT_S = 600.0
 _PAUSE_S = 0.1

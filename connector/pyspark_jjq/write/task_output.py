@@ -14,8 +14,11 @@ import pyarrow as pa
 from pyspark.sql.datasource import WriterCommitMessage
 
 from jjq import StagedFile, Store
-from jjq.integration import DATABASE_BYTES, Admitted, Owner
+from jjq.integration import DATABASE_BYTES, Admitted, Owner, QueryInfo, WrittenTopic
+from pyspark_jjq.write.bad_rows import stage_rows
+from pyspark_jjq.write.dead_letters import LetterOrigin
 from pyspark_jjq.write.destination import Destination, Staging
+from pyspark_jjq.write.query_records import written_topic
 
 # A task does not know how many others there are, so its allowance shrinks with its number. Tasks of equal size send at
 # most DRIVER_BYTES together, and no sizes whatever add up to more than 180 MiB.
@@ -37,6 +40,17 @@ class Staged(WriterCommitMessage):
     checkpoint: str = ""  # by the session's setting
     micro_batch: int | None = None  # Spark's number, also in foreachBatch
     has_null_rows: bool = False  # see `Destination.has_null_rows`
+    names: QueryInfo = field(default_factory=QueryInfo)  # of the query and its application
+    topics: tuple[WrittenTopic, ...] = ()  # those of the files
+
+
+@dataclass
+class Output:
+    """What the driver collects for a commit."""
+
+    files: list[StagedFile] = field(default_factory=list)
+    admitted: list[Admitted] = field(default_factory=list)
+    topics: dict[str, WrittenTopic] = field(default_factory=dict)  # by name
 
 
 def allowance(task: int) -> int:
@@ -45,7 +59,12 @@ def allowance(task: int) -> int:
 
 
 def write_task(
-    target: Destination, batches: Iterable[pa.RecordBatch], task: int, owner: Owner, store: Callable[[], Store]
+    target: Destination,
+    batches: Iterable[pa.RecordBatch],
+    task: int,
+    owner: Owner,
+    store: Callable[[], Store],
+    origin: LetterOrigin,
 ) -> Staged:
     """Return a task's files or its serialised rows. Only files need the store. On error, no files remain."""
     remaining = (batch for batch in batches if batch.num_rows)
@@ -61,8 +80,9 @@ def write_task(
     with opened.stage(default_partition=task, owner=owner) as stage:
         staging = Staging(opened, stage)
         for batch in itertools.chain(held, remaining):
-            target.write(staging, batch, task)
-        return Staged(tuple(stage.finish()), task=task, admitted=tuple(staging.admitted))
+            stage_rows(target, staging, batch, task, origin)
+        topics = tuple(written_topic(topic) for topic in staging.topics.values())
+        return Staged(tuple(stage.finish()), task=task, admitted=tuple(staging.admitted), topics=topics)
 
 
 def _serialised(batches: Sequence[pa.RecordBatch]) -> bytes:
@@ -76,26 +96,25 @@ def _serialised(batches: Sequence[pa.RecordBatch]) -> bytes:
 
 
 def stage_messages(
-    target: Destination, store: Store, messages: Sequence[Staged], owner: Owner, admitted: list[Admitted]
-) -> Iterator[StagedFile]:
-    """Yield the files of all tasks in task order, so that a replay gives the same records the same offsets.
-
-    What the plan needs to know about the rows is added to `admitted`.
-    """
+    target: Destination, store: Store, messages: Sequence[Staged], owner: Owner, origin: LetterOrigin, output: Output
+) -> None:
+    """Add the files of all tasks to `output` in task order, so that a replay gives the same records the same offsets."""
     inline_bytes = DATABASE_BYTES
-    admitted.extend(part for message in messages for part in message.admitted)
+    for message in messages:
+        output.admitted.extend(message.admitted)
+        output.topics.update({topic.name: topic for topic in message.topics})
     written = (message for message in messages if message.rows or message.files)
     for has_rows, neighbours in itertools.groupby(written, key=lambda message: bool(message.rows)):
         if not has_rows:
-            yield from files_of(neighbours)
+            output.files.extend(files_of(neighbours))
             continue
         with store.stage(owner=owner, inline_bytes=inline_bytes) as stage:
-            staging = Staging(store, stage, admitted)
+            staging = Staging(store, stage, output.admitted)
             for task, batch in _merged(target, neighbours):
-                target.write(staging, batch, task)
-            files = stage.finish()
+                stage_rows(target, staging, batch, task, origin)
+            output.files.extend(stage.finish())
+        output.topics.update({topic.name: written_topic(topic) for topic in staging.topics.values()})
         inline_bytes = 0  # the rows of several stages might exceed a broker's request limit
-        yield from files
 
 
 def _merged(target: Destination, messages: Iterable[Staged]) -> Iterator[tuple[int, pa.RecordBatch]]:

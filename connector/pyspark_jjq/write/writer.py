@@ -20,29 +20,35 @@ from pyspark.sql.types import StructType
 from jjq import Commit, Forbidden, InvalidArgument, JjqError, StagedFile, Store, StoreNotFound, Topic, TopicNotFound
 from jjq.integration import (
     ALL_ROWS,
-    Admitted,
     Append,
     ChangeRows,
     Overwrite,
+    Owner,
     Provenance,
+    QueryInfo,
+    QueryRecord,
     RunId,
     Swap,
     WriterBatch,
+    WrittenTopic,
     check_may_change,
     check_name,
     counted,
+    visible_name,
 )
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SinkOptions, parse_sink
 from pyspark_jjq.session_tables import to_write
 from pyspark_jjq.stores import freeze_gc, open_store, with_retries
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
-from pyspark_jjq.write.checkpoints import default_checkpoint, source_digest
+from pyspark_jjq.write.checkpoints import LoggedBatch, default_checkpoint, read_local
+from pyspark_jjq.write.dead_letters import LetterOrigin, check_appends, find_dead_letter_topic
 from pyspark_jjq.write.destination import Destination, destination
 from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, Run, run_id_of
 from pyspark_jjq.write.partition_columns import SESSION_MODE, is_dynamic
 from pyspark_jjq.write.planning import Statement, plan_batch, with_plan
-from pyspark_jjq.write.task_output import Staged, files_of, stage_messages, write_task
+from pyspark_jjq.write.query_records import describe, names_in_task, with_output, written_topic
+from pyspark_jjq.write.task_output import Output, Staged, files_of, stage_messages, write_task
 from pyspark_jjq.write.transactions import batch_owner
 
 log = logging.getLogger("jjq.spark")
@@ -68,7 +74,11 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     micro_batch = None if number is None else int(number)
     batch = micro_batch if streaming else target.options.batch_id
     writer = writer_of(target.options, query_id)
-    owner = (writer, batch) if streaming and writer is not None and batch is not None else named
+    owner = named
+    origin = LetterOrigin(*named or ())
+    if streaming and query_id is not None and batch is not None:
+        owner = _stream_owner(query_id, batch)
+        origin = LetterOrigin(writer, batch)
 
     def store() -> Store:
         if streaming:
@@ -83,7 +93,7 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
         return rows
 
     target.check_visible()  # even without files, or a misconfigured query would run until its first large batch
-    output = write_task(target, map(inspected, batches), context.partitionId(), owner, store)
+    output = write_task(target, map(inspected, batches), context.partitionId(), owner, store, origin)
     freeze_gc()  # a small task has not opened the store
     run_id = None if query_id is None else run_id_of(context.getLocalProperty(RUN_ID))
     return replace(
@@ -94,7 +104,13 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
         micro_batch=micro_batch,
         checkpoint=default_checkpoint(context),
         has_null_rows=has_null_rows,
+        names=QueryInfo() if query_id is None else names_in_task(context, query_id),
     )
+
+
+def _stream_owner(query_id: str, batch: int) -> Owner:
+    """Return the owner of a micro-batch's files. It is never the writerId, whose batch numbers may be ahead of Spark's."""
+    return f"spark:{query_id}", batch
 
 
 def store_for_stream(target: Destination, batch: int, writer: str | None = None, query_id: str | None = None) -> Store:
@@ -143,11 +159,13 @@ def query_of(messages: Sequence[WriterCommitMessage | None]) -> tuple[str | None
 
 
 def commit_messages(
-    target: Destination, store: Store, messages: Sequence[WriterCommitMessage | None], batch: WriterBatch | None
+    target: Destination,
+    store: Store,
+    messages: Sequence[WriterCommitMessage | None],
+    batch: WriterBatch | None,
+    record: QueryRecord | None = None,
 ) -> None:
-    """Stage the rows in the messages, and commit them with the tasks' files."""
-    files: list[StagedFile] = []
-    admitted: list[Admitted] = []
+    """Stage the rows in the messages, and commit them with the tasks' files and a micro-batch's `record`."""
     staged = [each for each in messages if isinstance(each, Staged)]
     if len(staged) < len(messages):
         raise JjqError(
@@ -156,14 +174,28 @@ def commit_messages(
         )
     if any(each.has_null_rows for each in staged):
         warn_of_null_rows(target.options.path, target.options.topic)
+    owner = None if batch is None else batch.owner
+    origin = LetterOrigin(*owner or ())
+    if batch is not None and record is not None and record.is_sink:
+        owner = _stream_owner(str(batch.query_id), batch.batch_id)
+    output = Output()
+    files = output.files
     try:
-        files.extend(stage_messages(target, store, staged, batch.owner if batch else None, admitted))
-        done = target.plan.commit(store, files, batch, admitted)
+        if target.options.dead_letter is not None and (record is None or not origin.batch):
+            find_dead_letter_topic(store, target.options.dead_letter)  # refuses an unfit one before it is needed
+        stage_messages(target, store, staged, owner, origin, output)
+        if batch is not None and record is not None:
+            record = with_output(record, target.options, output.topics, files)
+            run = RunId.parse(batch.run_id)._replace(query=record)
+            batch = replace(batch, run_id=str(run))
+        done = target.plan.commit(store, files, batch, output.admitted)
     except BaseException:
         Append().abort(store, list(set(files) - set(files_of(messages))))  # Spark's abort knows only the tasks' files
         raise
     if batch is not None and done.duplicate:
         _log_duplicate(done, batch, files if isinstance(target.plan, Append) else None)
+    elif letters := sum(file.rows for file in files if file.topic == target.options.dead_letter):
+        log.warning("%s could not be stored, and went to topic %r", counted(letters, "row"), target.options.dead_letter)
 
 
 def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage | None]) -> None:
@@ -182,18 +214,38 @@ def sink_options(given: Mapping[str, str], schema: StructType) -> SinkOptions:
     return options
 
 
-def _micro_batch_id(
-    run: RunId, target: Destination, messages: Sequence[WriterCommitMessage | None], query_id: str, batch: int
-) -> str:
+def _logged_batch(
+    known: LoggedBatch, options: SinkOptions, messages: Sequence[WriterCommitMessage | None], query_id: str, batch: int
+) -> LoggedBatch:
+    """Return a micro-batch's entry in the checkpoint. It is `known` if the adapter or `write_batches` has read it."""
+    if known.offsets:
+        return known
+    checkpoint = options.checkpoint or _first_output(messages).checkpoint
+    return read_local(checkpoint, query_id, batch) or known
+
+
+def _first_output(messages: Sequence[WriterCommitMessage | None]) -> Staged:
+    return next((message for message in messages if isinstance(message, Staged)), Staged(()))
+
+
+def _with_target(record: QueryRecord, target: Destination) -> QueryRecord:
+    """Add the topic that the options name, which is the target even of a micro-batch without rows."""
+    name = target.options.topic
+    if name is None:
+        return record
+    topic = WrittenTopic(name, target.topic_id, target.origin)
+    if not topic.origin:  # this write has created it
+        topic = written_topic(with_retries(lambda: open_store(target.options.path).topic(name)))
+    topic = replace(topic, name=visible_name(name))
+    return replace(record, info=replace(record.info, targets=(topic,)))
+
+
+def _micro_batch_id(run: RunId, target: Destination, record: QueryRecord, logged: LoggedBatch) -> str:
     """Add a micro-batch's target and source offsets to its run ID, so that the store can recognise a repeat."""
-    options, origin = target.options, target.origin
-    if isinstance(target.plan, Swap):  # the swap compares its own result
-        origin = ""
-    elif not origin and (name := options.topic) is not None:
-        origin = with_retries(lambda: open_store(options.path).topic(name)).row.origin
-    checkpoint = options.checkpoint or next((each.checkpoint for each in messages if isinstance(each, Staged)), "")
-    source = run.source or source_digest(checkpoint, query_id, batch)
-    return str(run._replace(is_micro_batch=True, topic_id=origin, source=source))
+    origin = ""
+    if record.info.targets and not isinstance(target.plan, Swap):  # the swap compares its own result
+        origin = record.info.targets[0].origin
+    return str(run._replace(is_micro_batch=True, topic_id=origin, source=run.source or logged.digest))
 
 
 class BatchWriter(DataSourceArrowWriter):
@@ -213,12 +265,15 @@ class BatchWriter(DataSourceArrowWriter):
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
         self.run = Run(*given[RUN_OPTION].split(maxsplit=1)) if RUN_OPTION in given else None
         self.options = options = sink_options(given, schema)
-        self.source = given.get(SOURCE_OPTION, "")
+        self.logged = LoggedBatch.from_option(given.get(SOURCE_OPTION))
+        statement = statement or Statement()
+        only_appends = not overwrite and statement.draft is None and statement.operation == "append"
+        check_appends(options, only_appends=only_appends and not statement.is_merge)
         if (options.writer_id is None) != (options.batch_id is None):
             raise InvalidArgument(
                 "writerId and batchId must be set together in a batch write, as must txnAppId and txnVersion; set both (foreachBatch supplies a batch ID) or neither"
             )
-        self.target = target = plan_batch(options, schema, overwrite, statement or Statement())
+        self.target = target = plan_batch(options, schema, overwrite, statement)
         if target.new and not overwrite:
             if self.run is not None and _has_committed(options.path, options.writer_id, self.run.query_id):
                 _store_with_topic(target, options.batch_id or 0)
@@ -234,23 +289,26 @@ class BatchWriter(DataSourceArrowWriter):
         store = open_store(self.options.path)
         if not any(isinstance(each, Staged) and (each.rows or each.files) for each in messages):
             self.target.add_columns(store)
-        commit_messages(self.target, store, messages, self._batch(messages))
+        batch, record = self._batch(messages)
+        commit_messages(self.target, store, messages, batch, record)
 
-    def _batch(self, messages: Sequence[WriterCommitMessage | None]) -> WriterBatch | None:
+    def _batch(self, messages: Sequence[WriterCommitMessage | None]) -> tuple[WriterBatch | None, QueryRecord | None]:
+        """Identify the write if it has a writer, and describe its query if it is part of a micro-batch."""
         reported = next((each.owner for each in messages if isinstance(each, Staged)), None)
         if (owner := reported or batch_owner(self.options, lambda _: None)) is None:
-            return None
+            return None, None
         writer, batch = owner
+        record = None
         query, run = self.run or query_of(messages)
         may_differ = self.run is not None
         if query and (self.run or any(isinstance(each, Staged) and each.micro_batch == batch for each in messages)):
             # A repeat can have other rows, if a lookup table has changed. Only the run tells it from a second write.
             may_differ = run is not None
-            known = RunId.parse(run or uuid.uuid4().hex)
-            run = _micro_batch_id(
-                known._replace(source=known.source or self.source), self.target, messages, query, batch
-            )
-        return WriterBatch(writer, batch, query, run, rows_may_differ=may_differ, retry=with_retries)
+            logged = _logged_batch(self.logged, self.options, messages, query, batch)
+            record = describe(_first_output(messages).names, logged, self.options, batch, is_sink=False)
+            record = _with_target(record, self.target)
+            run = _micro_batch_id(RunId.parse(run or uuid.uuid4().hex), self.target, record, logged)
+        return WriterBatch(writer, batch, query, run, rows_may_differ=may_differ, retry=with_retries), record
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
         abort_messages(self.target, messages)
@@ -269,8 +327,10 @@ class StreamWriter(DataSourceStreamArrowWriter):
         is_first: bool = False,
     ) -> None:
         """`is_first` marks the first micro-batch of a run of `toTable`, for which Spark has created a missing table."""
-        self.source, self.is_first = given.get(SOURCE_OPTION, ""), is_first
+        self.logged = LoggedBatch.from_option(given.get(SOURCE_OPTION))
+        self.is_first = is_first
         self.options = options = sink_options(given, schema)
+        check_appends(options, only_appends=not overwrite)
         if options.batch_id is not None:
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
         self.target = destination(options, schema, streaming=True, overwrite=overwrite)
@@ -298,15 +358,24 @@ class StreamWriter(DataSourceStreamArrowWriter):
             )
         writer = writer_of(self.options, query_id)
         assert writer is not None
+        logged = _logged_batch(self.logged, self.options, messages, query_id, batchId)
+        record = describe(_first_output(messages).names, logged, self.options, batchId, is_sink=True)
+        if record.resumed_at and self.target.new:
+            raise TopicNotFound(
+                f"writer {writer!r} has committed before, but topic {self.options.topic!r} does not exist. If it was "
+                "renamed, use its new name. To fill it again, use a new checkpoint, and another name for writerId and "
+                "resumeWriter"
+            )
         store = store_for_stream(self.target, batchId, writer, query_id)
+        record = _with_target(record, self.target)
         # Each attempt counts as a run of its own, because a stream writes only once in a micro-batch.
-        run = RunId(uuid.uuid4().hex, source=self.source, is_first=self.is_first and self._is_unwritten(store))
+        run = RunId(uuid.uuid4().hex, is_first=self.is_first and self._is_unwritten(store))
         if run.is_first and batchId and not _has_committed(self.options.path, writer, query_id):
             warn_if_new(store.topic_by_id(self.target.topic_id))  # real-time batches leave no writer to compare with
-        run_id = _micro_batch_id(run, self.target, messages, query_id, batchId)
+        run_id = _micro_batch_id(run, self.target, record, logged)
         # A non-deterministic query may replay different rows. The first commit wins.
         batch = WriterBatch(writer, batchId, query_id, run_id, rows_may_differ=True, retry=with_retries)
-        commit_messages(self.target, store, messages, batch)
+        commit_messages(self.target, store, messages, batch, record)
 
     def _is_unwritten(self, store: Store) -> bool:
         return not any(each.end for each in with_retries(store.topic_by_id(self.target.topic_id).offsets))

@@ -20,6 +20,7 @@ from jjq.history.run_ids import RunId
 from jjq.storage.context import Context
 
 MAX_TARGETS = 1000  # remembered for a query whose rows name their topics
+_PREFIX_LENGTH = 200  # leaves room for a topic's ID in a writer's name
 
 
 def resolve(context: Context, request: CommitRequest) -> CommitRequest:
@@ -31,9 +32,10 @@ def resolve(context: Context, request: CommitRequest) -> CommitRequest:
     if request.writer is None or run.query is None:
         return request
     writer, micro_batch, query_id = request.writer
-    copy_writer = f"spark:{query_id}:to:{run.topic_id}"
+    copy_writer = f"{writer[:_PREFIX_LENGTH]}:to:{run.topic_id}"
     records = last_batches_of(context.catalog.driver, writer, copy_writer)
-    if run.query.is_sink and (copy_writer in records or _is_copy(request, run, records.get(writer))):
+    is_known_copy = copy_writer in records and records[copy_writer].query_id == query_id
+    if run.query.is_sink and (is_known_copy or _is_copy(request, run, records.get(writer))):
         writer = copy_writer
     last = records.get(writer)
 

@@ -59,8 +59,11 @@ def find_renamed_repeat(context: Context, request: CommitRequest) -> Commit | No
 
 def is_same_target(request: CommitRequest, record: BatchRecord) -> bool:
     """Whether a micro-batch goes to a recorded batch's table, which may have been renamed or corrected since."""
-    origin = RunId.parse(request.run_id).topic_id
-    return bool(origin) and not record.targets.isdisjoint({origin, *(file.topic_id for file in request.staged)})
+    run = RunId.parse(request.run_id)
+    written = {run.topic_id, *(file.topic_id for file in request.staged)}
+    if run.query is not None and run.query.info.dead_letter is not None:  # queries into two tables may share it
+        written.discard(run.query.info.dead_letter.id)
+    return bool(run.topic_id) and not record.targets.isdisjoint(written)
 
 
 def skip_repeat(context: Context, request: CommitRequest, known: Positions) -> Commit:

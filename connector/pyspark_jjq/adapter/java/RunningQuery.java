@@ -83,7 +83,7 @@ final class RunningQuery {
     return found;
   }
 
-  /** Adds the output mode and the micro-batch's entry in the offset log, if a streaming query makes the write. */
+  /** Adds the output mode, the checkpoint and the micro-batch's entry in the offset log, if a streaming query makes the write. */
   static void describe(ObjectNode arguments) {
     SparkSession session = SparkSession.active();
     String batch = session.sparkContext().getLocalProperty("streaming.sql.batchId");
@@ -92,11 +92,26 @@ final class RunningQuery {
       return;
     }
     arguments.put("output_mode", property(query, "outputMode").toString());
+    arguments.put("checkpoint", checkpoint(query));
     try {
-      arguments.put("offset_log", read(session, new Path(property(query, "resolvedCheckpointRoot").toString(), "offsets/" + batch)));
+      arguments.put("offset_log", read(session, new Path(checkpoint(query), "offsets/" + batch)));
     } catch (IOException notWrittenYet) {
       arguments.remove("offset_log");
     }
+  }
+
+  /** Whether the checkpoint holds the state of an operator. Ask only after the tasks of a micro-batch have run. */
+  static boolean hasState() throws IOException {
+    Object query = current();
+    if (query == null) {
+      return false;
+    }
+    Path state = new Path(checkpoint(query), "state");
+    return state.getFileSystem(SparkSession.active().sessionState().newHadoopConf()).exists(state);
+  }
+
+  private static String checkpoint(Object query) {
+    return property(query, "resolvedCheckpointRoot").toString();
   }
 
   static String read(SparkSession session, Path file) throws IOException {

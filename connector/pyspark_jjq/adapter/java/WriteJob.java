@@ -57,6 +57,9 @@ final class WriteJob implements BatchWrite, StreamingWrite {
     ObjectNode request = Link.request("commit").put("batch", batch);
     request.setAll(arguments);
     try {
+      if (batch == 0 || !table.hasStreamed) { // the store remembers it for the later micro-batches
+        request.put("has_state", RunningQuery.hasState());
+      }
       send(request, new byte[0], outputs);
     } catch (IOException error) {
       throw Errors.inStream("commit", error);
@@ -94,4 +97,5 @@ final class WriteJob implements BatchWrite, StreamingWrite {
   @Override public void abort(WriterCommitMessage[] outputs) { abort(Link.request("abort"), outputs); }
   @Override public void abort(long batch, WriterCommitMessage[] outputs) { abort(Link.request("abort").put("batch", batch), outputs); }
   @Override public boolean useCommitCoordinator() { return true; }
+  @Override public String toString() { return table.name(); }
 }

@@ -1,0 +1,60 @@
+"""A stage that only checks rows, so that a writer can find those that a real stage would refuse."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.access.partitioning import prepare
+from jjq.access.stage import Stage
+from jjq.api.topic import Topic
+from jjq.columns.evolution import merge_schemas
+from jjq.columns.frames import check_arrays
+from jjq.model import StagedFile
+
+
+class CheckingStage(Stage):
+    """Each `write` raises the error of its first unfit row, and stores nothing. It makes no request to the store.
+
+    `topics` has the handles by name. The caller adds each one before it writes to that topic.
+    """
+
+    def __init__(
+        self,
+        store: Any,
+        default_partition: int = 0,
+        owner: tuple[str, int] | None = None,
+        *,
+        topics: Mapping[str, Topic],
+    ) -> None:
+        super().__init__(store.backend.state, default_partition, owner)
+        self._topics = topics
+
+    def _find_topic(self, name: str) -> tuple[str, pa.Schema | None]:
+        topic = self._topics[name]
+        return topic.id, topic.schema
+
+    def _write(
+        self,
+        topic_id: str,
+        table: pa.Table,
+        partition: int | None,
+        default: int,
+        key: str | None,
+        extra: dict[str, Any],
+        merge_schema: bool,
+    ) -> None:
+        topic = next(topic for topic in self._topics.values() if topic.id == topic_id)
+        check_arrays([*table.schema.names, *extra], [*table.columns, *extra.values()])
+        schema = None
+        if merge_schema:
+            schema = merge_schemas(topic.schema, table.schema)
+        prepare(topic, table, schema=schema, key=key, **extra)
+
+    def _finish(self) -> list[StagedFile]:
+        return []
+
+    def _abandon(self) -> None:
+        """There is nothing to remove."""

@@ -1,0 +1,149 @@
+"""The option resumeWriter: a new checkpoint starts where a writer's last commit ended.
+
+The stream continues from those offsets as it would from a checkpoint's, with the same checks for lost records, renames
+and corrections. `resume_marks` describes how the sink learns of that start.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+from pyspark.sql.datasource import InputPartition
+
+from jjq import InvalidArgument, JjqError
+from jjq.integration import RunId, topics_in
+from pyspark_jjq.errors import message_first
+from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read.offsets import INITIAL
+from pyspark_jjq.read.stream import NO_OFFSETS, BaseStreamReader
+from pyspark_jjq.resume_marks import ResumeMark
+from pyspark_jjq.stores import open_store, snapshot, with_retries
+
+Json = dict[str, object]
+
+_START_OVER = (
+    "To get every row once, run the query with a new checkpoint, a new writer name and startingOffsets=earliest, into a "
+    "new or emptied topic"
+)
+
+
+class ResumingStreamReader(BaseStreamReader):
+    """A stream of micro-batches that can take its start from a writer."""
+
+    _mark: ResumeMark | None = None
+    _given_start: Json | None = None  # the result of `initialOffset`, if Spark has asked for it
+
+    def initialOffset(self) -> Json:
+        self._given_start = self._first_start()
+        return self._given_start
+
+    def _first_start(self) -> Json:
+        try:
+            mark = self._find_mark()
+        except JjqError as error:  # deferred, because a repeat of the first micro-batch does not need the start
+            self._checkpoint.asked_for_start()
+            self._initial_error = error
+            return NO_OFFSETS.to_json()
+        if mark is None:
+            return super().initialOffset()
+        if mark.start is None:
+            return mark.added_to(super().initialOffset())
+        self._checkpoint.asked_for_start()
+        return mark.added_to(json.loads(mark.start))
+
+    def _find_mark(self) -> ResumeMark | None:
+        """Look the writer up once. Returns None without the option."""
+        writer = self.options.resume_writer
+        if self._mark is None and writer is not None:
+            self._mark = with_retries(lambda: _last_position(self.options, writer))
+        return self._mark
+
+    def _next_end(self, start: Json, *, limited: bool) -> Json:
+        return self._marked(start, super()._next_end(start, limited=limited))
+
+    def _marked(self, start: Json, end: Json) -> Json:
+        """Add the mark to the end of a micro-batch that begins at the query's start."""
+        if self._mark is None or start != self._given_start:
+            return end
+        return self._mark.added_to(end)
+
+    @message_first()
+    def partitions(self, start: Json, end: Json) -> Sequence[InputPartition]:
+        if start == self._given_start and start != end:
+            start = _recorded_start(start, end)
+        return super().partitions(start, end)
+
+
+def _recorded_start(given: Json, end: Json) -> Json:
+    """Return the start that the first micro-batch was planned with. The writer may have moved on before a repeat."""
+    planned = ResumeMark.of(end)
+    if planned is not None and planned.start is not None:
+        return planned.added_to(json.loads(planned.start))
+    current = ResumeMark.of(given)
+    if current is None or current.start is None:
+        return given
+    initial = end.get(INITIAL)
+    if isinstance(initial, dict):
+        return initial
+    return NO_OFFSETS.to_json()  # the end has the start of each partition
+
+
+def _last_position(options: SourceOptions, writer: str) -> ResumeMark:
+    """Return where this source ended in the writer's last commit. Raises InvalidArgument unless that is exact."""
+    store = open_store(options.path)
+    run_id = store.backend.last_run(writer)
+    if run_id is None:
+        return ResumeMark(writer, store.id, None)
+    record = RunId.parse(run_id).query
+    if record is None or not record.info.source_offsets:
+        raise _refusal(
+            writer,
+            "its last commit has no source offsets. If its checkpoint still exists, run one more micro-batch from that, "
+            f"with this version of jjq and after pyspark_jjq.register(spark). {_START_OVER}",
+        )
+    if record.has_state:
+        raise _refusal(writer, f"its query had state, which only its checkpoint holds. {_START_OVER}")
+    if not record.is_sink:
+        raise _refusal(writer, f"it writes in foreachBatch, whose other writes may be unfinished. {_by_hand(writer)}")
+    candidates = _offsets_of_source(options, record.info.source_offsets)
+    if not candidates:
+        raise _refusal(
+            writer,
+            f"its query did not read {options.selection}. Resume with the sources that `jjq writer show {writer}` lists",
+        )
+    if len(candidates) > 1:
+        raise _refusal(
+            writer, f"several of its sources read {options.selection}, up to different offsets. {_by_hand(writer)}"
+        )
+    return ResumeMark(writer, store.id, candidates.pop())
+
+
+def _offsets_of_source(options: SourceOptions, source_offsets: Sequence[str]) -> set[str]:
+    """Return the offsets that can be this source's. Spark does not tell a source which of the query's it is."""
+    selection = options.selection
+    current_names = {view.id: name for name, view in snapshot(options.path, selection).items()}
+    matching = set()
+    without_topics = set()
+    for offsets in source_offsets:
+        topics = topics_in(offsets)
+        if topics == []:
+            without_topics.add(offsets)
+        for topic in topics or ():
+            name = current_names.get(topic.id, topic.name)
+            if not selection.wants(name):
+                continue
+            if selection.assigned is None or not topic.offsets.keys().isdisjoint(selection.assigned[name]):
+                matching.add(offsets)
+    return matching or without_topics
+
+
+def _by_hand(writer: str) -> str:
+    return (
+        f"To continue from its last commit, stop its query, and give each source the startingOffsets that `jjq writer show "
+        f"{writer}` prints instead of resumeWriter, with a new checkpoint and a new writerId"
+    )
+
+
+def _refusal(writer: str, reason: str) -> InvalidArgument:
+    return InvalidArgument(f"cannot resume writer {writer!r}, because {reason}", option="resumeWriter", writer=writer)

@@ -1,0 +1,60 @@
+"""How a source with resumeWriter tells the sink where a new query has started.
+
+Spark does not log a query's initial offsets. So the end of the first micro-batch has `"resume":{"writer":…,"store":…,
+"start":…}`. The sink finds that in the offset log, and a repeat of the micro-batch takes its start from it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from jjq import InvalidArgument
+from jjq.integration import short_repr, topics_in
+
+RESUME = "resume"
+
+
+class ResumeMark(NamedTuple):
+    """`start` is one of the writer's source offsets, or None if it had no commit. `store` is the ID of the source's."""
+
+    writer: str
+    store: str
+    start: str | None
+
+    @classmethod
+    def of(cls, offsets: Mapping[str, Any]) -> ResumeMark | None:
+        """Return the mark in a source's offsets, if they have one. Raises InvalidArgument."""
+        if RESUME not in offsets:
+            return None
+        mark = offsets[RESUME]
+        try:
+            return cls(mark["writer"], mark["store"], mark["start"])
+        except (KeyError, TypeError):
+            raise InvalidArgument(
+                f"the checkpoint's offsets have an invalid start: {short_repr(mark)}; use a new checkpoint"
+            ) from None
+
+    def added_to(self, offsets: Mapping[str, Any]) -> dict[str, Any]:
+        return {**offsets, RESUME: self._asdict()}
+
+
+def mark_in(logged: str) -> ResumeMark | None:
+    """Return the mark in a line of the offset log, which may belong to any kind of source."""
+    if f'"{RESUME}"' not in logged or topics_in(logged) is None:
+        return None
+    return ResumeMark.of(json.loads(logged))
+
+
+def position_in(logged: str) -> str:
+    """Return a line of the offset log without what only a repeat of that micro-batch needs."""
+    if topics_in(logged) is None:
+        return logged
+    offsets = json.loads(logged)
+    position = {key: offsets[key] for key in ("v", "topics", "backlog") if key in offsets}
+    # A change feed must still know of which topics it has read nothing.
+    unread = {name: start for name, start in offsets.get("since", {}).items() if offsets["topics"].get(name) == start}
+    if unread:
+        position["since"] = unread
+    return json.dumps(position, separators=(",", ":"))

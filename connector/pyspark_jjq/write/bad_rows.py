@@ -1,0 +1,121 @@
+"""Finds the rows that a topic cannot store, and either sets them aside as dead letters or reports the first one.
+
+The library checks a batch as a whole. So a refused batch is halved until single rows remain, with the same checks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from jjq import InvalidArgument, JjqError, RecordTooLarge, SchemaMismatch, TopicNotFound
+from jjq.integration import CheckingStage, visible_name
+from pyspark_jjq.write.dead_letters import LetterOrigin, stage_letters, takes_dead_letters, topic_of_row
+from pyspark_jjq.write.destination import Destination, Staging
+
+_ROW_ERRORS = (InvalidArgument, TopicNotFound)  # a row can name a missing topic
+_SINGLY = 8  # this many rows cost less to check one by one than to halve
+
+
+class BadRow(NamedTuple):
+    position: int
+    error: JjqError
+
+
+def stage_rows(target: Destination, staging: Staging, batch: pa.RecordBatch, task: int, origin: LetterOrigin) -> None:
+    """Stage a non-empty batch. With deadLetter, its bad rows go there, and otherwise the first one fails the write."""
+    if target.options.dead_letter is not None:
+        batch = _without_bad_rows(target, staging, batch, origin)
+        if not len(batch):
+            return
+    try:
+        target.write(staging, batch, task)
+    except _ROW_ERRORS as error:
+        explained = _explain(target, staging, batch, error)
+        if explained is None:
+            raise
+        raise explained from None
+
+
+def _without_bad_rows(
+    target: Destination, staging: Staging, batch: pa.RecordBatch, origin: LetterOrigin
+) -> pa.RecordBatch:
+    """Stage the bad rows as dead letters, and return the others. A refused write could end a stage, so this comes first."""
+    reasons = {}
+    for bad in _bad_rows(target, staging, batch):
+        reasons[bad.position] = _reason(bad.error, batch.slice(bad.position, 1))
+    if not reasons:
+        return batch
+    stage_letters(target, staging, batch.take(list(reasons)), list(reasons.values()), origin)
+    return batch.filter([position not in reasons for position in range(len(batch))])
+
+
+def _bad_rows(target: Destination, staging: Staging, batch: pa.RecordBatch) -> Iterator[BadRow]:
+    """Yield the bad rows in order. There are none if the fault is in the columns or the topic, and not in the values."""
+    stage = CheckingStage(staging.store, topics=staging.topics)
+
+    def refusal(start: int, end: int) -> JjqError | None:
+        rows = batch
+        if end - start < len(batch):  # a slice of a list column would still have the other rows' elements
+            rows = pa.concat_batches([batch.slice(start, end - start)])
+        try:
+            target.write(Staging(staging.store, stage, topics=staging.topics), rows, 0)
+        except _ROW_ERRORS as error:
+            return error
+        return None
+
+    def search(start: int, end: int, error: JjqError) -> Iterator[BadRow]:
+        count = end - start
+        if count == 1:
+            yield BadRow(start, error)
+            return
+        step = 1 if count <= _SINGLY else (count + 1) // 2
+        for part_start in range(start, end, step):
+            part_end = min(part_start + step, end)
+            part_error = refusal(part_start, part_end)
+            if part_error is not None:
+                yield from search(part_start, part_end, part_error)
+
+    error = refusal(0, len(batch))
+    if error is not None and refusal(0, 0) is None:
+        yield from search(0, len(batch), error)
+
+
+def _reason(error: JjqError, row: pa.RecordBatch) -> str:
+    """Return why a row was refused, without the hint."""
+    hint = error.details.get("hint", {}).get("python")
+    reason = error.message.removesuffix(f"; {hint}")
+    if isinstance(error, RecordTooLarge):
+        largest = max(row.schema.names, key=lambda name: row[name].nbytes)
+        return f"{reason}, and its largest column is {largest!r}"
+    return reason
+
+
+def _explain(target: Destination, staging: Staging, batch: pa.RecordBatch, error: JjqError) -> JjqError | None:
+    """Return an error that names the topic, and no position in an Arrow batch. None if it is not about a row."""
+    bad = None
+    if takes_dead_letters(target):
+        bad = next(_bad_rows(target, staging, batch), None)
+    if bad is not None:
+        row = batch.slice(bad.position, 1)
+        hints = bad.error.details.get("hint", {})
+        hint = hints.get("spark", hints.get("python"))
+        problem = "; ".join(filter(None, [_reason(bad.error, row), hint]))
+        advice = 'To set such rows aside and write the others, add .option("deadLetter", "TOPIC")'
+        return _about_row(bad.error, topic_of_row(target, row), f"{problem}. {advice}")
+    if isinstance(error, SchemaMismatch | RecordTooLarge):
+        problem = re.sub(r"^record \d+: ", "", error.message_for("spark"))
+        problem = re.sub(r"^record \d+ ", "the record ", problem)
+        return _about_row(error, target.options.topic, problem)
+    return None
+
+
+def _about_row(error: JjqError, topic: str | None, problem: str) -> JjqError:
+    details = {name: value for name, value in error.details.items() if name not in ("hint", "record")}
+    if topic is None:
+        return type(error)(problem, **details)
+    details["topic"] = visible_name(topic)
+    return type(error)(f"topic {visible_name(topic)!r} cannot store a row: {problem}", **details)

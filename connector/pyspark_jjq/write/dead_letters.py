@@ -1,0 +1,157 @@
+"""The sink option deadLetter: its topic, and the letters for rows that their own topic cannot store."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from jjq import Forbidden, InvalidArgument, SchemaMismatch, Store, Topic, TopicExists
+from jjq.integration import MAX_RECORD_BYTES, Append, ChangeRows, headers_array, json_text, jsonable, python_value
+from pyspark_jjq.options.parse import SinkOptions
+from pyspark_jjq.stores import find_topic
+from pyspark_jjq.write.destination import Destination, Staging
+
+_PREFIX = "jjq-dead-"
+_EPOCH = datetime.fromtimestamp(0, UTC)
+
+Headers = list[tuple[str, bytes | None]]
+
+
+class LetterOrigin(NamedTuple):
+    """The writer and the batch or micro-batch that a letter names. A plain batch write has neither."""
+
+    writer: str | None = None
+    batch: int | None = None
+
+
+class _Letter(NamedTuple):
+    value: bytes | None
+    key: bytes | None
+    headers: Headers
+
+
+def takes_dead_letters(target: Destination) -> bool:
+    """Return whether the write only adds rows. In any other, leaving a row out would delete or keep a stored one."""
+    plan = target.plan
+    if isinstance(plan, ChangeRows):
+        return plan.read_at is None and plan.replaces is None
+    return isinstance(plan, Append)
+
+
+def check_appends(options: SinkOptions, *, only_appends: bool) -> None:
+    if options.dead_letter is not None and not only_appends:
+        raise InvalidArgument(
+            "deadLetter is for writes that only add rows, and not for overwrites, complete mode or statements that "
+            "create or change a table; remove the option, and filter the rows",
+            option="deadLetter",
+        )
+
+
+def find_dead_letter_topic(store: Store, name: str) -> Topic | None:
+    """Return the topic if it exists. Raises SchemaMismatch if it cannot hold letters."""
+    topic = find_topic(store, name)
+    if topic is not None and (topic.schema is not None or topic.config.ephemeral):
+        problem = "is ephemeral" if topic.schema is None else "has a schema"
+        raise SchemaMismatch(
+            f"topic {name!r} {problem}, so it cannot hold dead letters; give deadLetter another name",
+            option="deadLetter",
+        )
+    return topic
+
+
+def _dead_letter_topic(store: Store, name: str) -> Topic:
+    """Return the topic, and create it on first use. It takes records of any size, as their size may be their fault."""
+    while (topic := find_dead_letter_topic(store, name)) is None:
+        try:
+            with contextlib.suppress(TopicExists):
+                return store.create_topic(name, partitions=1, timestamps="producer", max_record_bytes=MAX_RECORD_BYTES)
+        except Forbidden as error:
+            raise Forbidden(
+                f"{error.message}, and the deadLetter topic {name!r} is missing; create it with `jjq topic create {name}`"
+            ) from error
+    return topic
+
+
+def stage_letters(
+    target: Destination, staging: Staging, rows: pa.RecordBatch, reasons: Sequence[str], origin: LetterOrigin
+) -> None:
+    """Stage a letter for each row, so that they are committed with the other rows."""
+    name = target.options.dead_letter
+    assert name is not None
+    if name not in staging.topics:
+        staging.topics[name] = _dead_letter_topic(staging.store, name)
+    topic = staging.topics[name]
+    letters = [_letter(target, rows.slice(position, 1), reason, origin) for position, reason in enumerate(reasons)]
+    columns = {
+        "value": pa.array([letter.value for letter in letters], pa.binary()),
+        "key": pa.array([letter.key for letter in letters], pa.binary()),
+        "headers": headers_array([letter.headers for letter in letters]),
+    }
+    if topic.config.timestamps == "producer" and target.time_column is not None:
+        columns["timestamp"] = pa.array([_time(value) for value in rows[target.time_column]], pa.timestamp("us", "UTC"))
+    try:
+        staging.stage.write(topic, pa.table(columns), partition=0)
+    except InvalidArgument as error:
+        message = f"the deadLetter topic {name!r} cannot store a letter: {error.message_for('spark')}"
+        raise type(error)(message, topic=name, option="deadLetter") from None
+
+
+def topic_of_row(target: Destination, row: pa.RecordBatch) -> str | None:
+    """Return the topic that a single row is meant for."""
+    if target.options.topic is not None:
+        return target.options.topic
+    name = _value(row["topic"])
+    return name if isinstance(name, str) else None
+
+
+def _letter(target: Destination, row: pa.RecordBatch, reason: str, origin: LetterOrigin) -> _Letter:
+    values = {name: _value(row[name]) for name in row.schema.names}
+    about = {"topic": topic_of_row(target, row), "writer": origin.writer, "batch": origin.batch, "reason": reason}
+    added: Headers = [(_PREFIX + name, str(value).encode()) for name, value in about.items() if value is not None]
+    if not _is_record(target, values):
+        return _Letter(json_text(jsonable(values)).encode(), None, added)
+    own: Headers = [(header["key"], header["value"]) for header in values.get("headers") or ()]
+    return _Letter(_bytes(values["value"]), _bytes(values.get("key")), own + added)
+
+
+def _is_record(target: Destination, values: dict[str, Any]) -> bool:
+    """Return whether a row is a value, a key and headers that a letter can keep as they are."""
+    if target.wanted is not None or values.get(target.options.delete_column or ""):
+        return False
+    return all(header is not None and isinstance(header["key"], str) for header in values.get("headers") or ())
+
+
+def _bytes(value: str | bytes | None) -> bytes | None:
+    return value.encode() if isinstance(value, str) else value
+
+
+def _time(scalar: pa.Scalar) -> datetime:
+    """Return a row's record time, or the current time if it has no usable one."""
+    value = python_value(scalar)
+    if isinstance(value, datetime) and value >= _EPOCH:
+        return value
+    return datetime.now(UTC)
+
+
+def _value(column: pa.Array) -> Any:
+    """Return a column's only value. Spark's text need not be UTF-8, and is then given as bytes."""
+    try:
+        return python_value(column[0])
+    except UnicodeDecodeError:
+        return python_value(column.cast(_with_binary(column.type))[0])
+
+
+def _with_binary(kind: pa.DataType) -> pa.DataType:
+    if pa.types.is_string(kind) or pa.types.is_large_string(kind):
+        return pa.binary()
+    if pa.types.is_struct(kind):
+        return pa.struct([field.with_type(_with_binary(field.type)) for field in kind])
+    if pa.types.is_map(kind):
+        return pa.map_(_with_binary(kind.key_type), _with_binary(kind.item_type))
+    if pa.types.is_list(kind):
+        return pa.list_(_with_binary(kind.value_type))
+    return kind

@@ -1,0 +1,113 @@
+"""Describes a micro-batch's query for its commit, and checks that resumeWriter can keep its promise."""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+
+from pyspark import TaskContext
+
+from jjq import InvalidArgument, StagedFile, StoreNotFound, Topic
+from jjq.integration import QueryInfo, QueryRecord, WrittenTopic
+from pyspark_jjq.options.parse import SinkOptions
+from pyspark_jjq.resume_marks import ResumeMark, mark_in, position_in
+from pyspark_jjq.stores import open_store
+from pyspark_jjq.write.checkpoints import LoggedBatch
+
+log = logging.getLogger("jjq.spark")
+
+
+def names_in_task(task: TaskContext, query_id: str) -> QueryInfo:
+    """Return the names of a task's query and application. Spark begins a job's description with the query's name."""
+    description = task.getLocalProperty("spark.job.description") or ""
+    name, separator, _ = description.partition(f"\nid = {query_id}")
+    if not separator:  # the user has set another description
+        name = ""
+    return QueryInfo(name or None, task.getLocalProperty("spark.app.name"), task.getLocalProperty("spark.app.id"))
+
+
+def written_topic(topic: Topic) -> WrittenTopic:
+    return WrittenTopic(topic.name, topic.id, topic.row.origin)
+
+
+def describe(names: QueryInfo, logged: LoggedBatch, options: SinkOptions, batch: int, *, is_sink: bool) -> QueryRecord:
+    """Return a micro-batch's record, without its output. Raises InvalidArgument if resumeWriter would not be exact."""
+    info = replace(names, source_offsets=tuple(position_in(line) for line in logged.offsets))
+    record = QueryRecord(info, is_sink, logged.location, logged.has_state)
+    marks = [mark for mark in map(mark_in, logged.offsets) if mark is not None]
+    if not marks:
+        return record
+    obstacle = _obstacle(marks, record, options)
+    if batch > 0:  # the checkpoint has made progress, so it must stay usable
+        if obstacle is not None:
+            _warn_cannot_resume(obstacle)
+        return record
+    if obstacle is not None:
+        raise InvalidArgument(
+            f"resumeWriter {obstacle}. Nothing was written; start again with a new checkpoint", option="resumeWriter"
+        )
+    return replace(record, resumed_at=tuple(mark.start for mark in marks if mark.start is not None))
+
+
+def _obstacle(marks: list[ResumeMark], record: QueryRecord, options: SinkOptions) -> str | None:
+    """Return why a new checkpoint of this query would not write each row once, and what to do instead."""
+    by_hand = (
+        "If its checkpoint is lost, give each source the startingOffsets that `jjq writer show` prints, and use a new "
+        "writerId"
+    )
+    if record.has_state:
+        return (
+            "cannot restore the state of an aggregation, join or deduplication, which only the checkpoint holds; remove "
+            "the option. If such a query's checkpoint is lost, run it with a new writerId and startingOffsets=earliest, "
+            "into a new or emptied topic"
+        )
+    if not record.is_sink:
+        return 'is not for foreachBatch; write with writeStream.format("jjq") or toTable, or remove the option'
+    if len(marks) < len(record.info.source_offsets):
+        return (
+            "is set on only some of the query's sources; set it on all of them, or remove it if the query also reads "
+            f"another format. {by_hand}"
+        )
+    for mark in marks:
+        if mark.writer != options.writer_id:
+            return f"is {mark.writer!r}, but the sink's writerId is {options.writer_id!r}; give both the same name"
+        if mark.store != _store_id(options.path):
+            return f"looks for the writer in the source's store, but this query writes to another; remove the option. {by_hand}"
+    if len({mark.start is None for mark in marks}) > 1:
+        return "found that another query has just begun to commit as this writer; stop that query"
+    return None
+
+
+def _store_id(path: str) -> str | None:
+    try:
+        return open_store(path).id
+    except StoreNotFound:  # the first commit would create it
+        return None
+
+
+@functools.lru_cache(1024)
+def _warn_cannot_resume(obstacle: str) -> None:
+    log.warning("this query cannot recover from a lost checkpoint: resumeWriter %s", obstacle)
+
+
+def with_output(
+    record: QueryRecord, options: SinkOptions, topics: Mapping[str, WrittenTopic], files: list[StagedFile]
+) -> QueryRecord:
+    """Add the dead letters, and the topics that rows have named. `topics` has those of the files by name."""
+    info = record.info
+    if options.topic is None:
+        targets = tuple(topic for name, topic in sorted(topics.items()) if name != options.dead_letter)
+        info = replace(info, targets=targets)
+    if options.dead_letter is not None and options.dead_letter in topics:
+        dead_letter = topics[options.dead_letter]
+        if any(source.id == dead_letter.id for source in info.sources):
+            raise InvalidArgument(
+                f"this query reads its own deadLetter topic {dead_letter.name!r}, so its letters would circle; nothing "
+                "was written. Name a topic that the query does not read",
+                option="deadLetter",
+            )
+        count = sum(file.rows for file in files if file.topic == options.dead_letter)
+        info = replace(info, dead_letter=dead_letter, dead_letters=count)
+    return replace(record, info=info)

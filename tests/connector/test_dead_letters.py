@@ -1,0 +1,191 @@
+"""The sink option deadLetter, and the error for a bad row without it."""
+
+import json
+import random
+import re
+import shutil
+from datetime import UTC, datetime
+from decimal import Decimal
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from tests.support.checkpointed_queries import Query
+from tests.support.connector_broker import broker
+from tests.support.writers import LATE_TASK, micro_batch, run_tasks, save, sink
+
+__all__ = ["broker"]
+
+SCHEMA = pa.schema({"id": pa.int64(), "n": pa.int8(), "text": pa.string(), "list": pa.list_(pa.int8())})
+FAULTS = {"id": None, "n": 300, "text": "x" * 2000, "list": [1, 300]}
+
+
+@pytest.fixture
+def table(store):
+    return store.create_topic("t", schema=SCHEMA, key="id", partitions=2, max_record_bytes=1000)
+
+
+def row(number, fault=None):
+    values = {"id": number, "n": 1, "text": "a", "list": [1]}
+    if fault is not None:
+        values[fault] = FAULTS[fault]
+    return values
+
+
+def batch_of(*rows):
+    schema = pa.schema({"id": pa.int64(), "n": pa.int64(), "text": pa.string(), "list": pa.list_(pa.int64())})
+    return pa.RecordBatch.from_pylist(rows, schema)
+
+
+def ids(topic):
+    return sorted(topic.read().read_all()["id"].to_pylist())
+
+
+def letters(store):
+    return store.topic("dead").read(metadata=["_key", "_headers", "_timestamp"]).read_all().to_pylist()
+
+
+def headers(letter):
+    return {header["key"]: header["value"].decode() for header in letter["_headers"]}
+
+
+@pytest.mark.parametrize("task", [0, LATE_TASK])
+def test_bad_rows_become_letters_once_in_the_same_commit(store, table, task):
+    faults = random.Random(1).choices([None] * 12 + list(FAULTS), k=60)
+    rows = [row(number, fault) for number, fault in enumerate(faults)]
+    assert set(faults) == {None, *FAULTS}
+    store.create_topic("dead")
+    source = sink(store, deadLetter="dead", writerId="job")
+
+    commit = run_tasks(source, {task: batch_of(*rows)})
+    assert letters(store) == []
+    commit()
+    micro_batch(source, {task: batch_of(*rows)})
+
+    bad = [number for number, fault in enumerate(faults) if fault]
+    assert ids(table) == sorted(set(range(60)) - set(bad))
+    for number, letter in zip(bad, letters(store), strict=True):
+        assert json.loads(letter["value"]) == rows[number]
+        found = headers(letter)
+        assert f"'{faults[number]}" in found.pop("jjq-dead-reason")
+        assert found == {"jjq-dead-topic": "t", "jjq-dead-writer": "job", "jjq-dead-batch": "0"}
+    [writer] = store.writers()
+    assert (writer.query.dead_letter.name, writer.query.dead_letters) == ("dead", len(bad))
+
+
+@pytest.mark.embedded
+def test_large_task_through_a_broker_keeps_its_good_rows(store, table, broker):
+    rows = batch_of(*[row(number) | {"text": "a" * 900} for number in range(6000)], row(6000, "n"))
+    with pytest.raises(jjq.Forbidden):
+        micro_batch(sink(broker, deadLetter="dead"), [rows])
+    store.create_topic("dead")
+    micro_batch(sink(broker, deadLetter="dead"), [rows])
+    assert ids(table) == list(range(6000))
+    assert [json.loads(letter["value"]) for letter in letters(store)] == [row(6000, "n")]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_error_names_the_topic_the_column_and_an_option_that_helps(store, table, fault):
+    rows = batch_of(row(0), row(1), row(2, fault))
+    with pytest.raises(jjq.RecordTooLarge if fault == "text" else jjq.SchemaMismatch) as raised:
+        save(sink(store), rows)
+    message = raised.value.message
+    assert raised.value.details["topic"] == "t"
+    assert all(name in message for name in ("'t'", f"'{fault}", "deadLetter"))
+    assert not re.search(r"(record|row) \d", message)
+    save(sink(store, deadLetter="dead"), rows)
+    assert ids(table) == [0, 1]
+
+
+def test_letter_of_a_plain_record_keeps_its_value_key_headers_and_time(store):
+    store.create_topic("t", max_record_bytes=100, timestamps="producer")
+    time = datetime(2020, 1, 1, tzinfo=UTC)
+    record = {"topic": "t", "partition": 0, "key": b"k", "value": b"\xff", "timestamp": time}
+    record["headers"] = [{"key": "own", "value": b"1"}]
+    faults = [{"value": b"\xff" * 200}, {"partition": 9}, {"topic": None}, {"topic": "missing"}, {"topic": "a b"}]
+    rows = pa.RecordBatch.from_pylist([record, *(record | fault for fault in faults)])
+    micro_batch(sink(store, topic=None, createTopic=False, deadLetter="dead"), [rows])
+
+    assert store.topic("t").read().read_all()["value"].to_pylist() == [b"\xff"]
+    assert [letter["value"] for letter in letters(store)] == rows["value"].to_pylist()[1:]
+    kept = {(letter["_key"], letter["_timestamp"], headers(letter)["own"]) for letter in letters(store)}
+    assert kept == {(b"k", time, "1")}
+    assert [topic.name for topic in store.writers()[0].query.targets] == ["t"]
+
+
+def test_values_that_python_cannot_hold_are_kept_in_the_letter(store):
+    text = pa.array([b"\xff", b"a"]).view(pa.string())
+    columns = {
+        "id": [1, 2],
+        "text": text,
+        "nested": pa.ListArray.from_arrays([0, 1, 2], text),
+        "day": pa.array([1 << 30, 0], pa.date32()),
+        "price": [Decimal("1.10"), Decimal("1.10")],
+    }
+    save(sink(store, deadLetter="dead"), pa.record_batch(columns))
+    assert ids(store.topic("t")) == [2]
+    [letter] = letters(store)
+    encoded = {"base64": "/w=="}
+    assert json.loads(letter["value"]) == {
+        "id": 1,
+        "text": encoded,
+        "nested": [encoded],
+        "day": 1 << 30,
+        "price": "1.10",
+    }
+
+
+def test_append_only_table_takes_the_good_rows(store):
+    table = store.create_topic("t", schema=SCHEMA, key="id", properties={"delta.appendOnly": "true"})
+    micro_batch(sink(store, deadLetter="dead"), [batch_of(row(0), row(1, "n"))], 0)
+    micro_batch(sink(store, deadLetter="dead"), [batch_of(row(2, "id"))], 1)
+    assert ids(table) == [0]
+    assert len(letters(store)) == 2
+
+
+def test_repeat_is_skipped_although_its_letters_would_now_fit(store, table):
+    micro_batch(sink(store, deadLetter="dead"), [batch_of(row(0, "text"))])
+    store.alter_topic("t", max_record_bytes=10_000)
+    micro_batch(sink(store, deadLetter="dead"), [batch_of(row(0, "text"))])
+    assert ids(table) == []
+    assert store.writers()[0].query.dead_letters == 1
+
+
+def test_trial_from_a_copied_checkpoint_may_share_the_dead_letter_topic(store, tmp_path):
+    source = store.create_topic("t", schema={"id": int})
+    store.create_topic("trial", schema={"id": int}, key="id")
+
+    def run(name):
+        Query(
+            store, tmp_path / name, [{"startingOffsets": "earliest"}], topic=name, key="id", deadLetter="dead"
+        ).finish()
+
+    source.push_many([{"id": 1}, {"id": None}])
+    run("live")
+    shutil.copytree(tmp_path / "live", tmp_path / "trial")
+    source.push_many([{"id": 2}, {"id": None}])
+    run("trial")
+    run("live")
+    assert ids(store.topic("live")) == [1, 2]
+    assert ids(store.topic("trial")) == [2]
+
+
+def test_query_may_not_read_its_own_letters(store, tmp_path):
+    store.create_topic("t").push(b"x" * 200)
+    store.create_topic("out", max_record_bytes=100)
+    with pytest.raises(jjq.InvalidArgument):
+        Query(
+            store, tmp_path / "checkpoint", [{"startingOffsets": "earliest", "columns": "value"}], deadLetter="t"
+        ).run_steps()
+    assert store.writers() == []
+
+
+@pytest.mark.parametrize(("name", "overwrite"), [("t", False), ("typed", False), ("", False), ("dead", True)])
+def test_unfit_topic_or_mode_is_refused_before_any_row_is_bad(store, table, name, overwrite):
+    store.create_topic("typed", schema={"id": int})
+    with pytest.raises(jjq.InvalidArgument):
+        save(sink(store, deadLetter=name), batch_of(row(0)), overwrite=overwrite)
+    with pytest.raises(jjq.InvalidArgument):
+        micro_batch(sink(store, deadLetter=name), [batch_of(row(0))], complete=overwrite)
+    assert ids(table) == []

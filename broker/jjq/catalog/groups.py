@@ -33,6 +33,7 @@ class SavedMember(NamedTuple):
     protocols: dict[str, str] | None
     assignment: str
     progress: dict[str, Any] | None = None
+    handed_over: dict[str, list[int]] | None = None  # the partitions that a classic member was the last to receive
 
 
 class Membership(NamedTuple):

@@ -107,3 +107,19 @@ def test_consumer_protocol_aborts_a_stalled_transaction_only_for_a_new_owner(bro
     assert (member.beat(), member.beat(), member.beat(), job.commit()) == ([1], [1], [0, 1], Code.PRODUCER_FENCED)
     job = Transactor.started(broker.wire())
     assert (job.hold_offset("g", "t", 1), member.beat(), member.beat(), job.commit()) == (0, [0, 1], [0, 1], 0)
+
+
+@pytest.mark.parametrize(("partition", "result"), [(0, 0), (1, Code.PRODUCER_FENCED)], ids=["same owner", "new owner"])
+def test_a_restarted_broker_knows_who_owns_a_partition(serve, monkeypatch, partition, result):
+    monkeypatch.setattr(handover, "WAIT_S", 0)
+    broker = serve()
+    job = begin(broker)
+    member = Member(broker)
+    assert take(member, partition) == 0
+    assert hold(job, member) == 0
+    broker.broker.stop()
+    restarted = serve()
+    member.wire = restarted.wire()
+    job.wire = restarted.wire()
+    assert take(member) == 0
+    assert job.commit() == result

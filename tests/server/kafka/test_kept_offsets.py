@@ -178,17 +178,21 @@ GIVING_OFFSETS = {
     "ListOffsets": lambda wire: latest_offset(wire, "t"),
     "OffsetForLeaderEpoch": lambda wire: end_of_epoch(wire, wire.epoch("t")),
     "OffsetFetch": fetch_from_deleted_group,
-    "Produce": lambda wire: wire.produce("t", batch([b"d"])),
-    "Produce in a transaction": produce_and_abort,
     "DeleteRecords": trim_nothing,
     "DescribeProducers": lambda wire: producers_of(wire, "t"),
 }
+NOT_FOR_READERS = {
+    "Metadata": lambda wire: wire.epoch("t"),
+    "Produce": lambda wire: wire.produce("t", batch([b"d"])),
+    "Produce in a transaction": produce_and_abort,
+}
 
 
-@pytest.mark.parametrize("api", [*GIVING_OFFSETS, "Metadata"])
+@pytest.mark.parametrize("api", [*GIVING_OFFSETS, *NOT_FOR_READERS])
 def test_only_a_reply_with_an_offset_marks_its_topic(broker, api):
+    """An acknowledgement does not count."""
     create(broker.store)
-    GIVING_OFFSETS.get(api, lambda wire: wire.epoch("t"))(broker.wire())
+    (GIVING_OFFSETS | NOT_FOR_READERS)[api](broker.wire())
     broker.store.delete_rows("t", "value = 'a'")
     assert broker.store.topic("t").offsets()[0].start == (api in GIVING_OFFSETS)
 
@@ -223,3 +227,24 @@ def test_listed_topics_are_marked_together_and_once(shared, serve, monkeypatch):
             wire.call("ListOffsets", topics=asked)
         trips.append(costs.round_trips)
     assert trips == [6, 1]
+
+
+def test_an_earlier_epoch_ends_where_the_replacement_begins(broker):
+    create(broker.store)
+    wire = broker.wire()
+    wire.fetch("t", 0)
+    earlier_epoch = wire.epoch("t") - 1  # the replacement may come within the same second
+    broker.store.overwrite_topic("t", [b"d"])
+    assert end_of_epoch(wire, earlier_epoch) == 3
+
+
+def test_a_group_counts_no_moved_record_as_lost(broker):
+    store = broker.store
+    create(store).push_many(list("xxxd"))
+    wire = broker.wire()
+    wire.fetch("t", 0)
+    store.delete_rows("t", "value = 'x'")
+    assert wire.commit("g", "t", 1) == 0
+    assert store.group("g").lost == 0
+    store.topic("t").trim(5)
+    assert [group.lost for group in store.groups()] == [2]

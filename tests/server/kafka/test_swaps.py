@@ -160,8 +160,7 @@ def test_empty_fetch_repeats_the_epoch_only_for_a_client_that_would_forget_it(br
 
 
 @pytest.mark.parametrize("has_group", [False, True])
-def test_sequences_survive_a_correction(each_broker, has_group, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.produce.keep_offsets", lambda *_: None)  # as an older broker wrote
+def test_sequences_survive_a_correction(each_broker, has_group):
     store, wire = each_broker.store, each_broker.wire()
     store.create_topic("t")
     for sequence in range(3):

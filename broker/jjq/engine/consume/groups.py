@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
+from jjq.access.kept_offsets import translate
 from jjq.api.consume.groups import GroupInfo, GroupMember, GroupPartition
 from jjq.catalog.groups import GroupState, check_unused, not_found
 from jjq.engine.bases import unread_rows
@@ -27,6 +28,7 @@ def find_all(context: Context, topics: Collection[str] | None) -> list[GroupInfo
     current = _offsets(context, used if topics is None else used.intersection(topics))
     found = [_describe(context, name, *each, current) for name, each in groups.items()]
     _add_bases(context, found, current)
+    _discount_moved(context, found)
     return found if topics is None else [part for each in found if (part := each.limited_to(topics)).topics]
 
 
@@ -38,6 +40,7 @@ def find(context: Context, name: str) -> GroupInfo:
     current = _offsets(context, _topics(state, offsets))
     found = _describe(context, name, state, offsets, current)
     _add_bases(context, [found], current)
+    _discount_moved(context, [found])
     return found
 
 
@@ -96,6 +99,18 @@ def _add_bases(context: Context, groups: list[GroupInfo], current: dict[str, Top
         each = own[at]
         lost = 0 if each.position is None else max(base.start - each.position, 0)
         own[at] = replace(each, records=rows + max(each.end - base.end, 0), lost=lost)
+
+
+def _discount_moved(context: Context, groups: list[GroupInfo]) -> None:
+    """Takes the offsets that a correction or replacement has left unused out of the groups' lost records."""
+    if not any(group.lost for group in groups):
+        return
+    topics = {topic.name: topic for topic in context.catalog.topics()}
+    for group in groups:
+        for index, lag in enumerate(group.partitions):
+            if lag.lost and lag.position is not None and lag.topic in topics:
+                unused = translate(topics[lag.topic], None, lag.partition, lag.position).offset - lag.position
+                group.partitions[index] = replace(lag, lost=max(lag.lost - unused, 0))
 
 
 def _describe(

@@ -49,8 +49,14 @@ def lineage_of(topic: Topic, current: int, epoch: int, known: Callable[[], Itera
 
 
 def end_of_lineage(topic: Topic, offsets: PartitionOffsets, lineage: int | None) -> int:
-    """The offset up to which records that were read in a lineage are still those of the log."""
+    """The offset up to which records that were read in a lineage are still those of the log.
+
+    A position in an earlier topic is valid up to this one's first offset, because a fetch from there skips nothing.
+    """
     if lineage is None:
-        return 0
+        found = topic.row.swap.continuation
+        if found is None or offsets.partition >= len(found.lowest):
+            return 0
+        return found.starts[offsets.partition]
     reused = None if lineage == offsets.lineage else topic.reader.check_lineage(offsets.partition, offsets.end, lineage)
     return offsets.end if reused is None else reused

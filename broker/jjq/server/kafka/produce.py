@@ -44,7 +44,7 @@ from jjq.server.kafka.small_batches import SMALL_BYTES
 from jjq.server.kafka.state import Client, Failed, check_partition
 from jjq.server.kafka.transactions import coordinator, holding
 from jjq.server.memory import Hold
-from jjq.server.operations.internals import internals, keep_offsets, store_time_us
+from jjq.server.operations.internals import internals, store_time_us
 from jjq.server.operations.limits import check_limit
 from jjq.server.workers import LARGE_WRITE_BYTES
 
@@ -286,12 +286,6 @@ class ProduceGroup:
     def write(self, *, may_block: bool = True) -> None:
         """Raises TooManyRequests, without writing, while the token is over its rate. It continues after WouldBlock."""
         if self._writes and not self._has_begun:
-            try:
-                with self._client.translated():
-                    self._mark() if may_block else without_blocking(self._mark)
-            except KafkaError as error:
-                self.refuse(error)
-                return
             self._client.caller.spend(self._records, self._bytes)
             self._has_begun = True
         if self._transaction is not None and self._writes:
@@ -320,11 +314,6 @@ class ProduceGroup:
             if not write.is_answered:
                 by_topic.setdefault(write.topic.id, []).append(write)
         return by_topic
-
-    def _mark(self) -> None:
-        """An acknowledgement has an offset, from which a reader may start later."""
-        if self.hold_s < math.inf:
-            keep_offsets(self._client.state.store, self.topics)
 
     def refuse(self, error: KafkaError) -> None:
         """Answer the requests without writing."""

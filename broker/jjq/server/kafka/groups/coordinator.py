@@ -140,8 +140,8 @@ class Coordinator:
             group.heartbeat(body.member_id, body.group_instance_id, body.generation_id)
             session_s = group.members[body.member_id].application.session_s
             is_overdue = time.monotonic() - began > min(handover.WAIT_S, session_s / 2)
-        if group.generation == body.generation_id:
-            group.owners = {key: owner for key, owner in group.owners.items() if owner in group.members} | gained
+        if gained and group.generation == body.generation_id:
+            await group.set_owners(gained)
 
     async def heartbeat(self, client: Client, request: Request) -> Reply:
         body = request.body

@@ -10,7 +10,7 @@ import asyncio
 import base64
 import contextlib
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterable
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from typing import Any, TypeVar
 
 from jjq.errors import JjqError, StoreReadOnly, Unauthorized
@@ -73,11 +73,14 @@ class SavedGroup(Group, _Saved):
         Group.__init__(self, self._start_generation, self._save_soon)
         _Saved.__init__(self, owner, name, saved)
         self._unsaved, self.loaded_kind = False, saved.kind
-        self.owners: dict[tuple[str, int], str] = {}  # the member to which this broker last handed each partition
+        self.owners: dict[tuple[str, int], str] = {}  # the member to which each partition was last handed over
         if (found := saved.membership) is not None:
             self.protocol_type, self.protocol, self.leader = found.protocol_type, found.protocol, found.leader
             members = [_loaded(each, found.protocol_type) for each in found.members]
             self.resume(saved.generation, members, stable=found.state == STABLE)
+            for member in found.members:
+                for topic, numbers in (member.handed_over or {}).items():
+                    self.owners.update({(topic, number): member.id for number in numbers})
 
     @property
     def subscriptions(self) -> Subscriptions:
@@ -86,6 +89,13 @@ class SavedGroup(Group, _Saved):
     @property
     def lifetime_s(self) -> float:
         return _lifetime_s(member.application.session_s for member in self.members.values())
+
+    async def set_owners(self, gained: Mapping[tuple[str, int], str]) -> None:
+        """Save who has received these partitions, so that the next coordinator knows too. Raises KafkaError."""
+        self.owners = {partition: owner for partition, owner in self.owners.items() if owner in self.members}
+        self.owners.update(gained)
+        self._unsaved = True
+        await self.save()
 
     async def save(self) -> None:
         """Wait until the catalog has every change. Raises KafkaError."""
@@ -111,7 +121,10 @@ class SavedGroup(Group, _Saved):
             return await self._write(new_generation=True)
 
     async def _write(self, *, new_generation: bool) -> int:
-        members = [_saved(each) for each in self.members.values()]
+        owned: dict[str, dict[str, list[int]]] = {}
+        for (topic, number), owner in self.owners.items():
+            owned.setdefault(owner, {}).setdefault(topic, []).append(number)
+        members = [_saved(member)._replace(handed_over=owned.get(member.id)) for member in self.members.values()]
         membership = Membership(self.state, self.protocol_type, self.protocol, self.leader, members)
         generation = None if new_generation else self.saved_generation
         self._unsaved = False

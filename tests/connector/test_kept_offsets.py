@@ -187,3 +187,26 @@ def test_starting_offsets_from_before_a_correction_skip_nothing(store):
         reader = readers.batch(store, startingOffsets=json.dumps(given))
         assert ids(readers.rows(reader, reader.partitions())) == expected
         assert drain(skipping(store, startingOffsets=json.dumps(given)))[1] == expected
+
+
+@pytest.mark.parametrize("is_erased", [False, True])
+def test_stream_gets_only_the_appends_around_rows_that_were_written_back(store, is_erased):
+    push(store, 3, 4)
+    at, _ = drain(skipping(store))
+    push(store, 5, 6)
+    rows = store.topic("t").read(where="id = 1", metadata=["_partition", "_timestamp"]).read_all()
+    store.overwrite_topic("t", rows, "id IN (1, 3)")
+    if is_erased:
+        store.erase_replaced("t")
+    push(store, 7)
+    assert drain(skipping(store), at)[1] == [5, 6, 7]
+
+
+def test_a_batch_refuses_a_saved_range_whose_records_were_replaced(store):
+    old = store.topic("t")
+    old.keep_offsets()
+    starts = json.dumps({"t": {bounds.partition: bounds.start for bounds in old.offsets()}})
+    ends = json.dumps({"t": {bounds.partition: bounds.end for bounds in old.offsets()}})
+    store.overwrite_topic("t", [{"id": 9}])
+    with pytest.raises(jjq.OffsetOutOfRange):
+        readers.batch(store, startingOffsets=starts, endingOffsets=ends).partitions()

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import functools
 import logging
+from collections.abc import Callable
 
+from jjq.errors import OffsetOutOfRange
 from jjq.history.continuation import Moved
 from jjq.model import TopicRow
 
@@ -33,6 +35,25 @@ def resume_at(row: TopicRow, topic_id: TopicRow | str | None, partition: int, of
         )
         _log.warning(message, partition, row.name)
     return moved
+
+
+def check_range(row: TopicRow, partition: int, start: int | None, end: int, current_end: Callable[[int], int]) -> None:
+    """Raises OffsetOutOfRange if a range is from before a correction or replacement that moved records out of it.
+
+    Only an offset below the topic's first one shows that. `start` is None unless it was given as an offset.
+    """
+    found = row.swap.continuation
+    if found is None or partition >= len(found.lowest) or end <= max(start or 0, found.lowest[partition]):
+        return
+    first = found.starts[partition]
+    is_outdated = end < first or (start is not None and start < first)
+    has_lost_records = end <= first or end < found.highest_floors[partition]
+    if is_outdated and has_lost_records and end < current_end(partition):
+        raise OffsetOutOfRange(
+            f"partition {partition} of topic {row.name!r} was corrected or replaced, and now starts at offset {first}, "
+            f"so the range up to offset {end} no longer has its records; read without an end, or read a version that "
+            f"`jjq topic versions {row.name}` lists"
+        )
 
 
 @functools.lru_cache(maxsize=4096)

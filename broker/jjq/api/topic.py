@@ -381,6 +381,7 @@ class Topic(HidesInternals, TableSource):
         current, skip = scan.current, scan.skip
         self._check_offsets(end, partitions=partitions)
         self._check_start(start, partitions)
+        self._check_ranges(start, end, partitions)
         if current or scan.where is not None or scan.version is not None:
             parts, rows = open_scan(scan)
             if scan.version is not None:

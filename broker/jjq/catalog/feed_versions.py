@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from jjq.catalog import commit_times
-from jjq.catalog.rows import MAX_OFFSET, Driver, topic_row
+from jjq.catalog.rows import MAX_OFFSET, Driver, Statements, topic_row
 from jjq.model import TopicRow
 
 _NEWEST = 4  # most searches end among this many versions
@@ -27,7 +27,7 @@ class Row(NamedTuple):
     current_until: int
 
 
-def _rows(reads: Driver, statement: str, topic: TopicRow, number: int, count: int) -> list[Row]:
+def _rows(reads: Statements | Driver, statement: str, topic: TopicRow, number: int, count: int) -> list[Row]:
     """Oldest first. Of a version that is in both tables, it takes the row with `current_until`."""
     found = reads.rows(statement, topic_id=topic.id, origin=topic.origin, number=number, count=count)
     distinct = {row[0]: row for row in sorted(found, key=lambda row: (row[0], row[5]))}
@@ -38,7 +38,7 @@ def up_to(reads: Driver, topic: TopicRow, number: int, count: int = 1) -> list[R
     return _rows(reads, "feed_versions_up_to", topic, number, count)[-count:]
 
 
-def after(reads: Driver, topic: TopicRow, number: int, count: int) -> list[Row]:
+def after(reads: Statements | Driver, topic: TopicRow, number: int, count: int) -> list[Row]:
     return _rows(reads, "feed_versions_after", topic, number, count)[:count]
 
 

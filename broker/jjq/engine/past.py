@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -16,7 +17,7 @@ from jjq.engine.swaps import hidden_topics
 from jjq.errors import DamagedSegment, DataLoss, StoreError, StoreReadOnly, TopicDeleted
 from jjq.history.versions import Version
 from jjq.model import PastState, TopicRow, visible_name
-from jjq.scans.history import check_replaced, was_away
+from jjq.scans.history import check_replaced, first_starts, was_away
 from jjq.scans.past import find_gap
 from jjq.start import At
 from jjq.storage.context import Context
@@ -57,18 +58,33 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
     if ids - {topic.id}:
         name = visible_name(topic.name)
         kept += filter(None, (context.catalog.topic(name), *hidden_topics.replaced(context, name)))
-    checks = {key: _completeness(context, row) for key, row in {row.id: row for row in kept}.items() if key in ids}
+    holders = {row.id: row for row in kept}
+    completeness = functools.cache(lambda topic_id: _completeness(context, holders[topic_id]))
+
+    def is_readable(state: versions.State, recorded_at: int) -> bool:
+        # A read may use the version's own topic or any copy of it.
+        found = [own for holder in holders.values() if (own := _state_in(holder, state, recorded_at))]
+        return bool(found) and all(completeness(own.topic_id)(own, recorded_at) for own in found)
+
     return [
-        Version(
-            number,
-            at,
-            *summary,
-            state.topic_id in checks and checks[state.topic_id](state, at),
-            state.topic_id,
-            state.places,
-        )
+        Version(number, at, *summary, is_readable(state, at), state.topic_id, state.places)
         for number, at, summary, state, _ in rows
     ]
+
+
+def _state_in(topic: TopicRow, state: versions.State, recorded_at: int) -> versions.State | None:
+    """Returns a state in the offsets of a topic, if it is of that topic or a revert has copied it there."""
+    if state.topic_id == topic.id:
+        return state
+    original = topic.swap.original(state.topic_id)
+    if original is None or recorded_at < original.emptied_at:
+        return None
+    places = original.places_in_copy(state.places, state.starts)
+    if places is None:
+        return None
+    ends = [end for end, _ in places]
+    lineages = [lineage for _, lineage in places]
+    return state._replace(topic_id=topic.id, starts=sum(first_starts(topic)), ends=ends, lineages=lineages)
 
 
 def record_current(

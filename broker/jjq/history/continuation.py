@@ -227,7 +227,7 @@ class Copied(NamedTuple):
 
     end: int
     rows: int  # in the corrected copy
-    removed: int = 0
+    removed: int = 0  # less the new rows that take their offsets, if the topic keeps those
     first_removed: int = 0
     floor: int = 0  # the offset after the last removed record
     first_changed: int = -1  # of the updated and removed records, if there are any

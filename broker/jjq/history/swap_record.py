@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jjq.history.continuation import Continuation
+from jjq.history.originals import Original
 
 _ANY_SETTING = "*"
 
@@ -26,6 +27,9 @@ class SwapRecord(NamedTuple):
     continues: Mapping[str, Any] | None = None  # a `Continuation`
     pushed_before: Sequence[int] = ()  # the table's pushed records and bytes, less those that this topic counts itself
     former_ends: Sequence[int] = ()  # of all partitions, if a replacement of the marked table has removed some
+    # Only the copy that a revert has made has the following.
+    copy_of: Sequence[Mapping[str, Any]] = ()  # each is an `Original`
+    base_until: int = 0  # its records up to this timestamp were the rows of a base, so they are not a history
     # Only a draft has the following.
     mode: str | None = None
     replaces: Sequence[Any] | None = None  # with `removed`, a `SwapState`
@@ -33,6 +37,7 @@ class SwapRecord(NamedTuple):
     pipes: Sequence[str] = ()
     # Only the draft of a correction has the following.
     keeps_offsets: bool = False
+    is_only_marked: bool = False  # the topic keeps its offsets, but has no consumer that the store knows
     copied: Sequence[Sequence[int]] = ()  # a `Copied` for each partition
     is_strict: bool = False  # appends and retention conflict too
 
@@ -53,6 +58,10 @@ class SwapRecord(NamedTuple):
     def originals(self) -> Sequence[str]:
         """See `Continuation.originals`."""
         return found.originals if (found := self.continuation) else ()
+
+    def original(self, topic_id: str) -> Original | None:
+        """Describes the topic with that ID, if a revert has created this one as its copy."""
+        return next((Original.load(stored) for stored in self.copy_of if stored["id"] == topic_id), None)
 
     @property
     def last_replaced_at(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
@@ -11,7 +12,7 @@ import pyarrow as pa
 
 from jjq.access.partitioning import split
 from jjq.api.topic import Topic
-from jjq.base.checks import short_repr
+from jjq.base.checks import counted, short_repr
 from jjq.columns import compute as pc
 from jjq.columns.keys import column_keys, key_bytes
 from jjq.errors import InvalidArgument
@@ -22,12 +23,14 @@ from jjq.plans.keeping import Offsets, copy_records
 from jjq.plans.losses import is_compacted, missing_record_keys
 from jjq.plans.tally import Tally
 from jjq.plans.target import WriteStore
+from jjq.plans.vacated_offsets import EarlyRows, choose_offsets, find_early_rows
 from jjq.reports import no_progress
-from jjq.scans.latest import partition_runs
+from jjq.scans.latest import numbers_of, partition_runs
 
 KEPT, REMOVED, _NEW = range(3)  # what a correction does with a record
 Marked = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
 _LAST_US = 2**63 - 1
+_log = logging.getLogger("jjq.topic")
 
 
 def required_keys(name: str, rows: pa.Table, key: Sequence[str]) -> list[pa.Array]:
@@ -51,8 +54,15 @@ def copy_remaining(
     """Give the draft the records that do not match, as `copy_records` does. Returns how many match."""
     topic, searched, removed = records.topic, records._replace(progress=no_progress), 0
     pending = _sorted_by_partition(topic, dated)
-    # Consumers would miss new records among the old ones.
-    pending, appended = ({}, pending) if tally.keeps_offsets else (pending, {})
+    appended: dict[int | None, pa.Table] = {}
+    if tally.keeps_offsets:
+        order = "_offset"
+        appended = pending
+        pending = _take_early_rows(searched, where, appended, tally)
+        insertions = _refilled_offsets(pending, tally)
+    else:
+        order = "_timestamp"
+        insertions = _insertion_points(searched, pending, tally)
 
     def removed_offsets() -> Iterator[Offsets]:
         for partition, offsets in _offsets(searched.matching(where, ["_offset"])):
@@ -61,21 +71,21 @@ def copy_remaining(
 
     def marked(batches: Iterable[pa.RecordBatch], new: dict[int | None, pa.Table]) -> Iterable[Marked]:
         marks = ((batch, pc.if_else(matches(where, batch), REMOVED, KEPT)) for batch in batches)
-        return _merged_by_time(marks, new) if new else marks
+        return _merged(marks, new, order) if new else marks
 
     def rewrite(changed: Records) -> Iterator[pa.RecordBatch]:
         nonlocal removed
-        for batch, marks in marked(changed.read_whole(where.stored.values()), pending):
+        for batch, marks in marked(changed.read_whole([order, *where.stored.values()]), pending):
             removed += pc.equal(marks, REMOVED).true_count
             yield remaining(batch, marks)
 
     if is_compacted(topic):
         keys = pa.chunked_array([batch["_key"] for batch in searched.matching(where, ["_key"])], pa.binary())
         new = dict(pending)
-        old = marked(searched.read(["_key", *["_timestamp"] * bool(new), *where.stored.values()]), new)
+        old = marked(searched.read(["_key", *[order] * bool(new), *where.stored.values()]), new)
         last = ((batch, pa.repeat(_NEW, len(batch))) for batch in _latest(appended or new))
         check_current(topic, itertools.chain(old, last), keys.drop_null().unique(), appended_keys)
-    changed = itertools.chain(removed_offsets(), _insertion_points(searched, pending, tally))
+    changed = itertools.chain(removed_offsets(), insertions)
     copy_records(store, draft, records, files, changed, rewrite, before_fill=functools.partial(tally.send, records))
     if appended or pending:
         stage_records(store.stage, store.topic(draft), _latest(appended or pending), files)
@@ -91,8 +101,58 @@ def _offsets(batches: Iterable[pa.RecordBatch]) -> Iterator[Offsets]:
     return ((partition, rows["_offset"]) for batch in batches for partition, rows in partition_runs(batch))
 
 
+def _take_early_rows(
+    records: Records, where: Filter, dated: dict[int | None, pa.Table], tally: Tally
+) -> dict[int | None, pa.Table]:
+    """Take the rows out of `dated` that go among the records of a topic that keeps its offsets.
+
+    In the result, `_offset` is the offset after which each row goes.
+    """
+    taken = _early_rows(records, where, dated)
+    if not taken:
+        return {}
+    # Consumers must get all new rows. So must every reader if the overwrite replaces nothing.
+    if not tally.is_only_marked or not records.has_match(where):
+        _log.warning(
+            "topic %r has readers that would miss %s among its older records, so those go last despite their "
+            "_timestamp. A start or end time can then select other rows; use a filter on _timestamp instead",
+            records.topic.name,
+            counted(sum(len(early.times) for early in taken.values()), "new row"),
+        )
+        return {}
+    removed: dict[int, list[int]] = {}
+    for partition, offsets in _offsets(records.matching(where, ["_offset"])):
+        removed.setdefault(partition, []).extend(numbers_of(offsets))
+    placed: dict[int | None, pa.Table] = {}
+    for partition, early in taken.items():
+        chosen = choose_offsets(records.topic.name, partition, early, removed.get(partition, []))
+        previous = pa.array([offset - 1 for offset in chosen], pa.int64())
+        rows = dated[partition]
+        placed[partition] = rows[: len(chosen)].append_column("_offset", previous)
+        dated[partition] = rows[len(chosen) :]
+    return placed
+
+
+def _early_rows(records: Records, where: Filter, dated: dict[int | None, pa.Table]) -> dict[int, EarlyRows]:
+    found = {}
+    for part in records.plan() if dated else ():
+        partition = part.part.rows.partition
+        if partition in dated:
+            found[partition] = find_early_rows(records, part, where, dated[partition])
+    return {partition: early for partition, early in found.items() if early.times}
+
+
+def _refilled_offsets(placed: dict[int | None, pa.Table], tally: Tally) -> Iterator[Offsets]:
+    """The offsets of the records before which `_take_early_rows` has placed a row."""
+    for partition, rows in placed.items():
+        assert partition is not None
+        offsets = pc.add(rows["_offset"].combine_chunks(), 1)
+        tally.note_refilled(partition, offsets[0].as_py(), len(offsets))
+        yield partition, offsets
+
+
 def _insertion_points(records: Records, pending: dict[int | None, pa.Table], tally: Tally) -> Iterator[Offsets]:
-    """The offsets of the records before which `_merged_by_time` may put a pending one."""
+    """The offsets of the records before which `_merged` may put a pending one."""
     for part in records.plan() if pending else ():
         if (new := pending.get(part.part.rows.partition)) is None:
             continue
@@ -110,7 +170,7 @@ def _insertion_points(records: Records, pending: dict[int | None, pa.Table], tal
 
 
 def _latest(pending: dict[int | None, pa.Table]) -> Iterator[pa.RecordBatch]:
-    """The records that `_merged_by_time` has left, because they follow all others."""
+    """The records that `_merged` has left, because they follow all others."""
     for table in pending.values():
         yield from table.to_batches()
 
@@ -125,19 +185,19 @@ def _sorted_by_partition(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dic
     return {partition: pa.Table.from_batches(parts).sort_by("_timestamp") for partition, parts in routed.items()}
 
 
-def _merged_by_time(marked: Iterable[Marked], pending: dict[int | None, pa.Table]) -> Iterator[Marked]:
-    """Put each pending record before the first one of its partition with a later timestamp, as a time seek expects."""
+def _merged(marked: Iterable[Marked], pending: dict[int | None, pa.Table], column: str) -> Iterator[Marked]:
+    """Put each pending record before the first one of its partition with a higher value in that column."""
     for batch, all_marks in marked:
         for partition, old in by_partition(batch):
             marks = all_marks.filter(pc.equal(batch["_partition"], partition))
-            reached = pc.cumulative_max(old["_timestamp"].cast(pa.int64()))
+            reached = pc.cumulative_max(old[column].cast(pa.int64()))
             new = pending.get(partition)
-            due = 0 if new is None else pc.sum(pc.less(new["_timestamp"].cast(pa.int64()), reached[-1])).as_py()
+            due = 0 if new is None else pc.sum(pc.less(new[column].cast(pa.int64()), reached[-1])).as_py()
             if new is None or not due:
                 yield old, marks
                 continue
             new, pending[partition] = new[:due].select(old.schema.names).cast(old.schema), new[due:]
-            order = pc.sort_indices(pa.concat_arrays([reached, *new["_timestamp"].cast(pa.int64()).chunks]))  # stable
+            order = pc.sort_indices(pa.concat_arrays([reached, *new[column].cast(pa.int64()).chunks]))  # stable
             both = pa.concat_batches([old, *new.to_batches()])
             yield both.take(order), pa.concat_arrays([marks, pa.repeat(_NEW, due)]).take(order)
 

@@ -99,16 +99,12 @@ class Restore:
         if self.changes_nothing:
             return
         check_may_change(self._topic)
-        if self.forgotten:
-            _log.warning("%s", self.forgotten)
+        self.warn_of_forgotten()
         store, files = self._store, list[StagedFile]()
         plan = self._begin_swap() if self.replaces_topic else ChangeRows(self._point)
         with plan.aborting(store, files):
             if isinstance(plan, Swap):
-                if self.source is self._topic:
-                    self._removed = sum(self._point.ends.values()) - sum(self.ends.values())
-                records = Records(self.source, self._places, False, progress)
-                copy_records(store, plan.draft, records, files, keeps_age=self._operation == "revert")
+                self.copy_to(plan.draft, files, progress)
             else:
                 stage_records(store.stage, self._topic, self._reversed_changes(progress), files)
             if isinstance(self._when, int):
@@ -118,6 +114,18 @@ class Restore:
             _log.warning(
                 "the restore of topic %r lowered %s; `jjq topic alter` changes that", self._topic.name, lowered
             )
+
+    def warn_of_forgotten(self) -> None:
+        if self.forgotten:
+            _log.warning("%s", self.forgotten)
+
+    def copy_to(self, draft: str, files: list[StagedFile], progress: Progress = no_progress) -> Change:
+        """Copies the earlier records to a draft, as `copy_records` does. Returns the label for its version."""
+        if self.source is self._topic:
+            self._removed = sum(self._point.ends.values()) - sum(self.ends.values())
+        records = Records(self.source, self._places, False, progress)
+        copy_records(self._store, draft, records, files, keeps_age=self._operation == "revert")
+        return Change(self._operation, self._removed)
 
     def _earlier_config(self) -> TopicConfig:
         """The current settings, except for those that a replacement has changed since the source was current."""
@@ -141,8 +149,8 @@ class Restore:
         """Describes the limits that the restore lowers, if there are any."""
         return lowered_limits(self._topic.config, self._config)
 
-    def _begin_swap(self) -> Swap:
-        """The draft has the earlier columns, partitions and settings."""
+    def definition(self) -> tuple[str, pa.Schema | None, dict[str, Any]]:
+        """Returns the mode, columns and settings of a draft for the earlier state."""
         topic, source = self._topic, self.source
         schema = without_deleted(source.schema) if source.key else source.schema
         mode, settings = "overwrite", {}
@@ -150,8 +158,13 @@ class Restore:
             mode = "replace"
             for name, value in self._config.to_dict().items():
                 settings[name.removesuffix("_us")] = format_duration(value) if value and name.endswith("_us") else value
+        return mode, schema, settings
+
+    def _begin_swap(self) -> Swap:
+        mode, schema, settings = self.definition()
+        partitions = self.source.partitions
         return Swap.begin(
-            self._store, topic.name, mode, self._point, schema=schema, partitions=source.partitions, **settings
+            self._store, self._topic.name, mode, self._point, schema=schema, partitions=partitions, **settings
         )
 
     def _earlier_rows(self, keys: pa.Array, progress: Progress) -> Iterator[pa.RecordBatch]:

@@ -17,6 +17,7 @@ class Tally:
         self._draft, self._point, self._is_strict = draft, point, is_strict
         self._parts = [Copied(end, 0) for end, _ in point.places]
         self.keeps_offsets = draft.row.swap.keeps_offsets
+        self.is_only_marked = draft.row.swap.is_only_marked
 
     def note(self, partition: int, changed: pa.Array, removed: pa.Array) -> None:
         """Takes ascending offsets that follow those of the partition's last call. `changed` includes `removed`."""
@@ -35,6 +36,12 @@ class Tally:
         part = self._parts[partition]
         first = min(first, part.first_removed) if part.floor else first
         self._parts[partition] = part._replace(first_removed=first, floor=max(part.floor, last))
+
+    def note_refilled(self, partition: int, first: int, count: int) -> None:
+        """Notes that new rows, from offset `first` on, take `count` removed offsets. Call this after the last `note`."""
+        part = self._parts[partition]
+        first = min(first, part.first_removed)
+        self._parts[partition] = part._replace(first_removed=first, removed=part.removed - count)
 
     def send(self, records: Records, rows: Counter[int]) -> None:
         if self._draft.row.swap.mode != CORRECT:

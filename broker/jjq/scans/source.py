@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import logging
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,7 +13,7 @@ from typing import Any, Self, TypeVar
 import pyarrow as pa
 
 from jjq.access.data_loss import plan_or_raise, plan_skipping_loss, read_skipping_loss
-from jjq.access.kept_offsets import resume_at, translate
+from jjq.access.kept_offsets import check_range, resume_at, translate
 from jjq.access.topic_log import TopicLog, TopicReader
 from jjq.access.topic_state import TopicState
 from jjq.config import has_bases, has_snapshots
@@ -117,6 +118,20 @@ class TableSource(TopicState):
                 if isinstance(offset, int) and offset > 0:
                     resume_at(self._row, None, partition, offset)
 
+    def _check_ranges(self, start: Any, end: Any, partitions: Sequence[int] | None) -> None:
+        """Raises OffsetOutOfRange for a range of offsets whose records have moved to later ones."""
+        if not isinstance(end, int | Mapping) or not self._row.swap.continues:
+            return
+        offsets = functools.cache(self.offsets)
+
+        def current_end(partition: int) -> int:
+            return offsets()[partition].end
+
+        for partition in range(self.partitions):
+            last = _given_offset(end, partition)
+            if last is not None and (partitions is None or partition in partitions):
+                check_range(self._row, partition, _given_offset(start, partition), last, current_end)
+
     def _fixed(self) -> Self:
         """A handle for a lazy read, which a push through this one cannot move to a successor."""
         return copy.copy(self).stay()
@@ -165,6 +180,9 @@ class TableSource(TopicState):
     def table_snapshots(self) -> list[TableSnapshot]:
         return self._log.snapshots() if self.uses_snapshots() else []
 
+    def sized_snapshots(self) -> list[tuple[TableSnapshot, int]]:
+        return self._log.sized_snapshots() if self.uses_snapshots() else []
+
     def read_table(self, request: TableRead) -> Iterator[pa.RecordBatch]:
         return self._log.read_table(self, request)
 
@@ -183,6 +201,12 @@ class TableSource(TopicState):
     def _bases(self) -> dict[int, TableSnapshot]:
         found = self.table_snapshots() if has_bases(self.row.config) else []
         return {each.partition: each for each in found if each.is_base}
+
+
+def _given_offset(position: Any, partition: int) -> int | None:
+    """Returns a partition's part of a position, if that is a plain offset."""
+    own = position.get(partition) if isinstance(position, Mapping) else position
+    return own if isinstance(own, int) and own >= 0 else None
 
 
 class LogAccess:

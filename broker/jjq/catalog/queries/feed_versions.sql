@@ -46,3 +46,7 @@ DELETE FROM feed_versions WHERE topic_id = :topic_id AND number > :after AND num
 -- name: commit_times_since
 SELECT committed_at, offsets FROM commit_times WHERE topic_id = :topic_id AND committed_at >= :ts
 ORDER BY committed_at LIMIT :count
+
+-- name: add_copied_feed_version
+INSERT INTO feed_versions (topic_id, number, recorded_at, operation, ends, lineages, current_until)
+VALUES (:topic_id, :number, :recorded_at, :operation, :ends, :lineages, :current_until)

@@ -47,8 +47,8 @@ def mark(context: Context, topics: Iterable[TopicRow]) -> None:
         context.metadata(row.id).is_marked = True
 
 
-def needs_offsets(context: Context, topic: TopicRow) -> bool:
-    """Whether anything holds positions in a topic. Raises TopicInUse if a pipe's rebuild is about to replace it."""
+def has_consumers(context: Context, topic: TopicRow) -> bool:
+    """Whether the store holds positions in a topic. Raises TopicInUse if a pipe's rebuild is about to replace it."""
     catalog = context.catalog
     pipes = PipeCatalog(catalog.driver).all()
     for pipe in pipes:
@@ -57,8 +57,7 @@ def needs_offsets(context: Context, topic: TopicRow) -> bool:
             message = f"topic {topic.name!r} cannot be corrected while {user} is being rebuilt; wait for that to end"
             raise TopicInUse(message, topic=topic.name, users=[user])
     return (
-        is_marked(catalog.driver, topic)
-        or any(pipe.source_id == topic.id or pipe.settings.dead_letter == topic.name for pipe in pipes)
+        any(pipe.source_id == topic.id or pipe.settings.dead_letter == topic.name for pipe in pipes)
         or any(
             kind != "switching" for kind, _ in catalog.driver.rows("topic_users", topic_id=topic.id, name=topic.name)
         )

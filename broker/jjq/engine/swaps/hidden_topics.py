@@ -148,13 +148,18 @@ def _is_needed_by_a_load(context: Context, row: TopicRow) -> bool:
 def _surplus(context: Context, name: str, now: int) -> list[TopicRow]:
     """Returns the earlier replaced topics beyond the limit.
 
-    Those that were current for longest are kept, because a faulty job replaces a topic many times in a row.
+    Those that were current for longest are kept, because a faulty job replaces a topic many times in a row. One that a
+    revert has copied comes last, since its copy has the same past.
     """
     rows = replaced(context, name)
     origin = next((row.origin for row in rows if row.name == replaced_name(name)), None)
     earlier = [row for row in rows if row.name == earlier_name(row)]
     usable = [row for row in earlier if row.origin == origin and _current_us(row) and now - _hidden_at(row) < KEPT_US]
-    kept = sorted(usable, key=_current_us, reverse=True)[:_EARLIER_KEPT]
+    usable.sort(key=_current_us, reverse=True)
+    if len(usable) > _EARLIER_KEPT:
+        others = [*rows, *filter(None, [context.catalog.topic(name)])]
+        usable.sort(key=lambda row: any(other.swap.original(row.id) for other in others))
+    kept = usable[:_EARLIER_KEPT]
     return [row for row in earlier if row not in kept]
 
 

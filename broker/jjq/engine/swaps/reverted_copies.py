@@ -8,6 +8,7 @@ from dataclasses import replace
 from jjq.catalog.pipes import Progress, copy_positions
 from jjq.catalog.rows import Statements
 from jjq.catalog.versions import closed_offsets
+from jjq.engine.swaps import inherited_past
 from jjq.history.continuation import Continuation
 from jjq.model import SWAP, PartitionOffsets, TopicRow
 
@@ -33,4 +34,5 @@ def take_over(tx: Statements, original: TopicRow, copy: TopicRow, offsets: Seque
     own = own._replace(originals=[*original.swap.originals, *original.earlier_ids, original.id][-_ORIGINALS:])
     if tx.row("has_route_from", topic_id=original.id):
         own = own._replace(piped_floors=[bounds.end for bounds in before])
-    return replace(copy, config=copy.config | {SWAP: copy.swap._replace(continues=own._asdict()).stored()})
+    record = inherited_past.inherit(tx, original, before, copy, offsets)
+    return replace(copy, config=copy.config | {SWAP: record._replace(continues=own._asdict()).stored()})

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.access.read_point import ReadPoint, inherit_redaction_time
+from jjq.access.read_point import inherit_redaction_time
 from jjq.access.stage import CommitRequest
 from jjq.catalog import continuations, renames, versions
 from jjq.catalog.pipes import PipeRow, inherit_positions
@@ -30,16 +30,14 @@ from jjq.engine import topics
 from jjq.engine.early_closes import close_early
 from jjq.engine.swaps import hidden_topics, inherited_retention, reverted_copies, subscriber_moves, succession
 from jjq.engine.swaps.continuation import Handover
-from jjq.engine.swaps.correction_drafts import needs_offsets, reuses_offsets, start_at, used_ends, with_former_ends
+from jjq.engine.swaps.correction_drafts import has_consumers, reuses_offsets, start_at, used_ends, with_former_ends
 from jjq.engine.swaps.drafts import OpenTopic, staged_for
-from jjq.engine.swaps.hidden_topics import KEPT_US, draft_to_swap, earlier_name, erase_after_rename
-from jjq.engine.swaps.overwrites import last_load
+from jjq.engine.swaps.hidden_topics import draft_to_swap, earlier_name, erase_after_rename
 from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.write import objects, staging
 from jjq.engine.write.repeats import check_swap_in_effect, find_repeat
 from jjq.errors import (
     CommitConflict,
-    Hint,
     InvalidArgument,
     JjqError,
     TopicDeleted,
@@ -62,11 +60,8 @@ from jjq.model import (
     replaced_name,
     visible_name,
 )
-from jjq.plans.corrections import Correction
 from jjq.plans.holds import HOLD, HOLD_SCHEMA
 from jjq.plans.preconditions import Precondition, may_copy_again
-from jjq.plans.restoring import Restore
-from jjq.plans.target import WriteStore
 from jjq.scans.history import first_starts
 from jjq.storage.context import Context
 
@@ -79,7 +74,7 @@ _Offsets = Callable[[str], list[PartitionOffsets]]  # of a locked topic, by its 
 Plan = Callable[[Statements, Mapping[str, TopicRow], _Offsets], Mapping[str, str]]
 
 
-class _Label(NamedTuple):
+class Label(NamedTuple):
     """What the version of a replacement says. Without a change, it names the draft's mode."""
 
     change: Change | None = None
@@ -95,8 +90,12 @@ def draft(
     settings: Mapping[str, Any],
     *,
     pipes: Collection[str] = (),
+    gap: int = 0,
 ) -> TopicRow:
-    """See `Store.draft_topic`. The `pipes`, given by ID, may use the topic, and keep the draft from expiring."""
+    """See `Store.draft_topic`. The `pipes`, given by ID, may use the topic, and keep the draft from expiring.
+
+    The replacement of a marked topic starts `gap` offsets after that topic's ends.
+    """
     old, defaults, state = context.catalog.topic(name), None, SwapRecord(mode=mode, pipes=list(pipes))
     _check_lasting(name, settings, *([old.config] if old else []))
     offsets: list[PartitionOffsets] = []
@@ -106,7 +105,10 @@ def draft(
         if mode == CORRECT and schema == HOLD_SCHEMA:
             state = state._replace(mode=HOLD)
         elif mode == CORRECT:
-            state = state._replace(keeps_offsets=needs_offsets(context, old))
+            if has_consumers(context, old):
+                state = state._replace(keeps_offsets=True)
+            elif continuations.is_marked(context.catalog.driver, old):
+                state = state._replace(keeps_offsets=True, is_only_marked=True)
         else:
             check_unused(context, name, pipes=pipes)
         context.metadata(old.id).drafted_version = old.schema_version  # older handles must copy every column too
@@ -134,7 +136,7 @@ def draft(
     if old and version > 1:
         context.catalog.driver.run("copy_earlier_schemas", durable=True, old=old.id, new=new.id, version=version)
     if old and mode != CORRECT and (ends := used_ends(context.catalog.driver, old, offsets)):
-        return start_at(context, new, ends)
+        return start_at(context, new, [end + gap for end in ends])
     return new
 
 
@@ -146,7 +148,7 @@ def swap(
     check_unchanged: bool = True,
     expected: TopicOffsets | None = None,
     also: Callable[[Statements], None] | None = None,
-    label: _Label | None = None,
+    label: Label | None = None,
     handover: Handover | None = None,
 ) -> None:
     """Gives the drafts their names in one transaction. `also` runs at its start, and rolls it back by raising."""
@@ -180,7 +182,7 @@ def swap(
         [*(each.name for each in drafts), *names, *map(replaced_name, names)],
         plan,
         pipes,
-        label or _Label(),
+        label or Label(),
         handover,
     )
 
@@ -254,7 +256,7 @@ def _swap_once(
             if writer is not None and known_batch(context.catalog.driver, *writer) is not None:
                 raise _Repeated
             handover.prepare()
-        label = _Label(batch.change, writer[0] if writer else None)
+        label = Label(batch.change, writer[0] if writer else None)
         swap(context, [new], expected=expected, also=record, label=label, handover=handover)
     except _Repeated:
         if (repeated := find_repeat(context, batch)) is None:  # the writer has just been reset
@@ -279,67 +281,17 @@ def _discarding_on_error(context: Context, new: TopicRow) -> Iterator[None]:
         raise
 
 
-def revert(
-    context: Context,
-    open_topic: OpenTopic,
-    store: WriteStore,
-    name: str,
-    force: bool,
-    authorize: Callable[[TopicRow], object] = bool,
-) -> TopicRow:
-    """See `Store.revert_topic`. `authorize` gets the replaced topic while it is locked, and may raise."""
-    kept, row = replaced_name(name), context.catalog.topic(name)
-    if row and (load := last_load(context, row, context.now_us() - KEPT_US)):  # it left no replaced topic
-        correction = Correction(store, open_topic(context, row))
-        if not force and sum(correction.point.ends.values()) > sum(load.before.ends.values()) + load.rows:
-            raise _gained_records(name)
-        Restore(correction, load.before, is_revert=True).run()
-        return topics.find(context, name)
-    if row and continuations.is_marked(context.catalog.driver, row) and (earlier := context.catalog.topic(kept)):
-        # Its own offsets would make readers skip records, so a copy follows the current end.
-        authorize(earlier)
-        correction = Correction(store, open_topic(context, row))
-        if correction.topic.id != row.id:
-            raise Precondition.SAME_TOPIC.failed(name)
-        if not force and sum(correction.point.ends.values()) > row.swap.written:
-            raise _gained_records(name)
-        copy = Restore(correction, ReadPoint.of(correction.topic.pinned(earlier.id)), is_revert=True)
-        if not force and copy.forgotten:
-            raise _needs_force(copy.forgotten, topic=name, forgotten_deletes=copy.forgotten_deletes)
-        copy.run()
-        return topics.find(context, name)
+def swap_back(context: Context, name: str, check: Callable[[Statements, TopicRow, TopicRow | None], None]) -> TopicRow:
+    """Gives the replaced topic its name back. `check` gets that topic and the current one, both locked, and may raise."""
+    kept = replaced_name(name)
 
-    def plan(tx: Statements, found: Mapping[str, TopicRow], offsets: _Offsets) -> dict[str, str]:
+    def plan(tx: Statements, found: Mapping[str, TopicRow], _: _Offsets) -> dict[str, str]:
         if kept not in found:
             raise TopicNotFound(f"there is no earlier topic {name!r} to revert to; a replaced topic is kept for a day")
-        authorize(found[kept])
-        current = found.get(name)
-        if current and not force and _written(offsets(current.id)) > current.swap.written:
-            raise _gained_records(name)
-        if current and continuations.is_marked(tx, current):
-            raise Precondition.SAME_READERS.failed(name)
+        check(tx, found[kept], found.get(name))
         return {kept: name, name: kept}
 
-    return _move(context, [name, kept], plan, label=_Label(Change("revert")))[name]
-
-
-def _gained_records(name: str) -> CommitConflict:
-    return _needs_force(
-        f"topic {name!r} has gained records since it was overwritten or swapped in, and the earlier topic lacks them",
-        topic=name,
-    )
-
-
-def _needs_force(message: str, **details: Any) -> CommitConflict:
-    return CommitConflict(
-        message,
-        hint=Hint(
-            "pass force=True to revert anyway",
-            cli="add --force to revert anyway",
-            http="add force=true to revert anyway",
-        ),
-        **details,
-    )
+    return _move(context, [name, kept], plan, label=Label(Change("revert")))[name]
 
 
 def rename(context: Context, name: str, new_name: str) -> TopicRow:
@@ -374,7 +326,7 @@ def _move(
     names: Sequence[str],
     plan: Plan,
     pipes: Collection[str] = (),
-    label: _Label | None = None,
+    label: Label | None = None,
     handover: Handover | None = None,
 ) -> dict[str, TopicRow]:
     """Locks the named topics, and gives them the new names that `plan` returns. Returns them by those names.
@@ -487,7 +439,7 @@ def _take_name(
     new: TopicRow,
     found: Mapping[str, TopicRow],
     offsets: _Offsets,
-    label: _Label | None,
+    label: Label | None,
     handover: Handover | None,
 ) -> tuple[TopicRow, list[PartitionOffsets]]:
     """Finishes renaming `source` to `new`. Returns the topic to save, and its offsets.

@@ -1,0 +1,168 @@
+"""Undoes a topic's last replacement or load.
+
+Usually the replaced topic gets its name back. A load has left no such topic, and the readers of a marked topic would skip
+records in it, so those two cases copy the earlier records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from jjq.access.read_point import ReadPoint
+from jjq.catalog import continuations, versions
+from jjq.catalog.rows import Statements, topic_row
+from jjq.engine import topics
+from jjq.engine.swaps import swap
+from jjq.engine.swaps.drafts import OpenTopic
+from jjq.engine.swaps.hidden_topics import KEPT_US
+from jjq.engine.swaps.overwrites import last_load
+from jjq.engine.swaps.swap_state import SwapState, check_state
+from jjq.errors import CommitConflict, Hint
+from jjq.model import StagedFile, TopicRow, replaced_name
+from jjq.plans.corrections import Correction
+from jjq.plans.plan import Swap
+from jjq.plans.preconditions import Precondition, check_may_change
+from jjq.plans.repeating import losing_as_conflict
+from jjq.plans.restoring import Restore
+from jjq.plans.target import WriteStore
+from jjq.storage.context import Context
+
+_COPIES = 6
+_GAP_FACTOR = 10  # a copy leaves room for this many times the records that arrived during the earlier attempts
+_LEAST_GAP = 1000
+
+
+def revert(
+    context: Context,
+    open_topic: OpenTopic,
+    store: WriteStore,
+    name: str,
+    force: bool,
+    authorize: Callable[[TopicRow], object] = bool,
+) -> TopicRow:
+    """See `Store.revert_topic`. `authorize` gets the replaced topic, and may raise."""
+    row = context.catalog.topic(name)
+    if row and (load := last_load(context, row, context.now_us() - KEPT_US)):
+        correction = _correction(context, open_topic, store, row)
+        check_may_change(correction.topic)
+        written = sum(load.before.ends.values()) + load.rows
+        return _Copy(context, correction, load.before, written, force).run()
+    if row and continuations.is_marked(context.catalog.driver, row):
+        earlier = context.catalog.topic(replaced_name(name))
+        if earlier is not None:
+            authorize(earlier)
+            correction = _correction(context, open_topic, store, row)
+            point = ReadPoint.of(correction.topic.pinned(earlier.id))
+            return _Copy(context, correction, point, row.swap.written, force).run()
+
+    def check(tx: Statements, replaced: TopicRow, current: TopicRow | None) -> None:
+        authorize(replaced)
+        if current is None:
+            return
+        if not force and sum(bounds.end for bounds in versions.closed_offsets(tx, current.id)) > current.swap.written:
+            raise _gained_records(name)
+        if continuations.is_marked(tx, current):
+            raise Precondition.SAME_READERS.failed(name)
+
+    try:
+        return swap.swap_back(context, name, check)
+    except CommitConflict as error:
+        if not Precondition.SAME_READERS.has_failed(error):
+            raise
+    return revert(context, open_topic, store, name, force, authorize)  # the topic has just been marked
+
+
+def _correction(context: Context, open_topic: OpenTopic, store: WriteStore, row: TopicRow) -> Correction:
+    correction = Correction(store, open_topic(context, row))
+    if correction.topic.id != row.id:
+        raise Precondition.SAME_TOPIC.failed(row.name)
+    return correction
+
+
+class _Copy:
+    """Replaces a topic with a copy of the state at `point`. Without `force`, its ends must still add up to `written`."""
+
+    def __init__(self, context: Context, correction: Correction, point: ReadPoint, written: int, force: bool) -> None:
+        self._context = context
+        self._store = correction.store
+        self._topic = correction.topic
+        self._name = correction.topic.name
+        self._read_at = correction.point
+        self._written = written
+        self._force = force
+        self._check_written(sum(correction.point.ends.values()))
+        self._restore = Restore(correction, point, is_revert=True)
+        self._undoes_load = point.topic_id == correction.topic.id
+
+    def run(self) -> TopicRow:
+        restore = self._restore
+        if restore.forgotten and not (self._force or self._undoes_load):
+            raise _needs_force(restore.forgotten, topic=self._name, forgotten_deletes=restore.forgotten_deletes)
+        if not restore.changes_nothing:
+            restore.warn_of_forgotten()
+            with losing_as_conflict(self._name):
+                self._outrun_writers()
+        return topics.find(self._context, self._name)
+
+    def _outrun_writers(self) -> None:
+        """Repeats the copy at later offsets until it starts after all that the present topic has given out."""
+        gap = 0
+        for _ in range(_COPIES - 1):
+            try:
+                return self._copy_and_swap(gap)
+            except CommitConflict as error:
+                if not Precondition.SAME_READERS.has_failed(error):
+                    raise
+            ends = self._read_at.ends
+            gained = max(bounds.end - ends.get(bounds.partition, 0) for bounds in self._topic.offsets())
+            if gained:
+                gap = max(_LEAST_GAP, gained * _GAP_FACTOR)
+        return self._copy_and_swap(gap)
+
+    def _copy_and_swap(self, gap: int) -> None:
+        mode, schema, settings = self._restore.definition()
+        partitions = self._restore.source.partitions
+        draft = swap.draft(self._context, self._name, mode, partitions, schema, settings, gap=gap)
+        files: list[StagedFile] = []
+        with Swap(draft.name).aborting(self._store, files), losing_as_conflict(draft.name):
+            change = self._restore.copy_to(draft.name, files)
+            self._store.commit(files)
+            swap.swap(
+                self._context,
+                [draft],
+                check_unchanged=False,
+                also=lambda tx: self._check(tx, draft),
+                label=swap.Label(change),
+            )
+
+    def _check(self, tx: Statements, draft: TopicRow) -> None:
+        """Checks the present topic in the swap's transaction. Its trims matter only if it is also the copy's source."""
+        found = tx.row("topic_by_name", name=self._name)
+        current = topic_row(found) if found else None
+        if current is None or current.id != self._read_at.topic_id:
+            raise Precondition.SAME_TOPIC.failed(self._name)
+        offsets = versions.closed_offsets(tx, current.id)
+        self._check_written(sum(bounds.end for bounds in offsets))
+        seen = SwapState.seen_by(draft.swap)
+        assert seen is not None
+        seen = seen._replace(records=None, removed=seen.removed if self._undoes_load else None)
+        check_state(self._name, seen, SwapState.of(current, offsets))
+
+    def _check_written(self, written: int) -> None:
+        if written > self._written and not self._force:
+            raise _gained_records(self._name)
+
+
+def _gained_records(name: str) -> CommitConflict:
+    return _needs_force(
+        f"topic {name!r} has gained records since it was overwritten or swapped in, and the earlier topic lacks them",
+        topic=name,
+    )
+
+
+def _needs_force(message: str, **details: Any) -> CommitConflict:
+    hint = Hint(
+        "pass force=True to revert anyway", cli="add --force to revert anyway", http="add force=true to revert anyway"
+    )
+    return CommitConflict(message, hint=hint, **details)

@@ -1,0 +1,56 @@
+"""Finds an earlier state of a topic in the copy that a revert has made of it. This module does no I/O.
+
+The copy has the same records in the same order, so each partition's offsets differ by one number. A base is the
+exception: its rows are copied without their gaps, but no state from before its end can be read anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+
+class Original(NamedTuple):
+    """A topic that a revert has copied, as it was then. The sequences have an entry for each partition."""
+
+    id: str
+    starts: Sequence[int]  # of its log
+    lineages: Sequence[int]
+    removed: int  # the sum of its table's first offsets
+    emptied_at: int
+    shifts: Sequence[int]  # how much higher the offsets are in the copy
+    copy_lineages: Sequence[int]
+
+    @classmethod
+    def load(cls, stored: Mapping[str, Any]) -> Original:
+        return cls(**{name: stored[name] for name in cls._fields})
+
+    def offset_in_copy(self, partition: int, offset: int) -> int:
+        """Converts an offset. One from before the start of the log counts as that start."""
+        return max(offset, self.starts[partition]) + self.shifts[partition]
+
+    def places_in_copy(self, places: Sequence[tuple[int, int]], removed: int | None) -> list[tuple[int, int]] | None:
+        """Converts the ends and lineages of a state, or returns None if the copy may lack some of its records.
+
+        `removed` is the sum of that state's first offsets, if it matters.
+        """
+        if len(places) > len(self.starts) or (removed is not None and removed < self.removed):
+            return None
+        added_later = [(0, lineage) for lineage in self.lineages[len(places) :]]
+        converted = []
+        for partition, (end, lineage) in enumerate([*places, *added_later]):
+            if end < self.starts[partition] or lineage != self.lineages[partition]:
+                return None
+            converted.append((self.offset_in_copy(partition, end), self.copy_lineages[partition]))
+        return converted
+
+    def through(self, copy: Original) -> Original | None:
+        """Describes this topic for a copy of its `copy`. Returns None if that has other partitions or lineages now."""
+        if list(copy.lineages) != list(self.copy_lineages):
+            return None
+        starts = []
+        shifts = []
+        for partition, shift in enumerate(self.shifts):
+            starts.append(max(self.starts[partition], copy.starts[partition] - shift))
+            shifts.append(shift + copy.shifts[partition])
+        return self._replace(starts=starts, shifts=shifts, copy_lineages=copy.copy_lineages)

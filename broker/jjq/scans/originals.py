@@ -1,0 +1,30 @@
+"""Moves the read points and versions of a topic to the copy that a revert has made of it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from jjq.access.read_point import ReadPoint
+from jjq.history.versions import Version
+from jjq.model import Place, TopicRow
+from jjq.scans.history import first_starts
+
+
+def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) -> ReadPoint:
+    """Returns the same state as a point of `copy`, or the given point if the copy does not have that state."""
+    original = copy.swap.original(point.topic_id)
+    if original is None or point.emptied_at != original.emptied_at:
+        return point
+    removed = point.removed if needs_all_records else None
+    places = original.places_in_copy(point.places, removed)
+    if places is None:
+        return point
+    if removed is not None:
+        removed = sum(first_starts(copy))
+    return replace(point, topic_id=copy.id, places=tuple(places), emptied_at=0, removed=removed)
+
+
+def version_in_copy(copy: TopicRow, version: Version) -> list[Place] | None:
+    """Returns the ends of a readable version in `copy`, or None unless that is a copy of the version's topic."""
+    original = copy.swap.original(version.topic_id)
+    return None if original is None else original.places_in_copy(version.places, None)

@@ -1,0 +1,182 @@
+"""The mark changes neither what a revert or an overwrite does, nor what an earlier time, version or range gives."""
+
+import random
+import time
+from datetime import UTC, datetime
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from jjq import recovery
+from jjq.engine.swaps import swap as swapping
+from tests.support.continued_topics import create, numbers, rows, stored
+
+
+def read(topic, *positions, **options):
+    return topic.read(*positions, **options).read_all()["n"].to_pylist()
+
+
+def push_before_each_swap(monkeypatch, topic):
+    """Returns the list that gets the pushed offsets."""
+    offsets = []
+
+    def push_and_swap(*arguments, swap=swapping.swap, **options):
+        offsets.append(topic.push({"n": 99}).offset)
+        swap(*arguments, **options)
+
+    monkeypatch.setattr(swapping, "swap", push_and_swap)
+    return offsets
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("mistake", ["n = 1", "n = 7"], ids=["correction", "load"])
+def test_only_a_forced_revert_finishes_beside_a_producer(store, monkeypatch, mistake):
+    create(store).keep_offsets()
+    topic = store.overwrite_topic("t", rows(7), f"n = 7 OR {mistake}")
+    pushed = push_before_each_swap(monkeypatch, topic)
+    with pytest.raises(jjq.CommitConflict):
+        store.revert_topic("t")
+    assert numbers(store)[-2:] == [7, 99]
+    reverted = store.revert_topic("t", force=True)
+    assert len(pushed) == 3
+    assert read(reverted, pushed[-1] + 1) == [0, 1, 2, 3]
+    assert {hidden["kind"] for hidden in store.stats()["hidden"]} == {"replaced"}
+
+
+@pytest.mark.embedded
+def test_a_revert_that_meets_the_first_mark_makes_a_copy(store, monkeypatch):
+    create(store)
+    topic = store.overwrite_topic("t", rows(7))
+
+    def mark_and_swap(*arguments, swap=swapping.swap_back):
+        topic.keep_offsets()
+        return swap(*arguments)
+
+    monkeypatch.setattr(swapping, "swap_back", mark_and_swap)
+    store.revert_topic("t")
+    assert stored(store) == [(1, 0), (2, 1), (3, 2), (4, 3)]
+
+
+def test_a_reverted_table_keeps_its_times_versions_and_read_points(store):
+    topic = create(store, key="n")
+    topic.keep_offsets()
+    version = topic.versions()[0].version
+    point = jjq.ReadPoint.of(topic)
+    with store.stage() as stage:
+        stage.write(topic, pa.table({"n": [4]}))
+        files = stage.finish()
+    before_commit = datetime.now(UTC)
+    store.commit(files)
+    store.swap_topic(store.draft_topic("t", mode="overwrite"))
+    while_replaced = datetime.now(UTC)
+    reverted = store.revert_topic("t")
+    store.erase_replaced("t")
+    assert read(reverted, end=before_commit, latest_by_key=True) == [0, 1, 2, 3]
+    assert read(reverted, version=version) == [0, 1, 2, 3]
+    changes = reverted.change_feed(point, metadata=["_commit_version"]).read_all()
+    assert changes.to_pylist() == [{"n": 4, "_change_type": "insert", "_commit_version": version + 1}]
+    with pytest.raises(jjq.DataLoss):
+        reverted.table(end=while_replaced)
+
+
+@pytest.mark.embedded
+def test_a_rebuilt_catalog_keeps_the_past_of_a_reverted_table(directory, backend):
+    with jjq.open(directory, maintenance=False) as store:
+        topic = create(store, key="n")
+        topic.keep_offsets()
+        then = datetime.now(UTC)
+        topic.push({"n": 4})
+        store.swap_topic(store.draft_topic("t", mode="overwrite"))
+        store.revert_topic("t")
+        store.erase_replaced("t")
+    for path in directory.glob("catalog*"):
+        path.unlink()
+    recovery.repair(directory)
+    with jjq.open(directory, maintenance=False) as store:
+        assert read(store.topic("t"), end=then, latest_by_key=True) == [0, 1, 2, 3]
+
+
+@pytest.mark.embedded
+def test_the_copies_of_reverts_displace_no_other_replaced_topic(store, monkeypatch):
+    topic = create(store)
+    topic.keep_offsets()
+    version = topic.versions()[0].version
+    for n in (7, 8):
+        store.overwrite_topic("t", rows(n))
+        monkeypatch.setattr(time, "time_ns", lambda clock=time.time_ns: clock() + 3600 * 10**9)
+    for _ in range(3):
+        store.revert_topic("t")
+    assert read(store.topic("t"), version=version) == [0, 1, 2, 3]
+
+
+def test_a_saved_range_whose_records_have_moved_is_refused(store):
+    create(store).keep_offsets()
+    store.delete_rows("t", "n = 2")
+    with pytest.raises(jjq.OffsetOutOfRange):
+        read(store.topic("t"), 0, 2)
+    assert read(store.topic("t"), 0, 3) == [0, 1]
+    replaced = store.overwrite_topic("t", rows(7, 8))
+    with pytest.raises(jjq.OffsetOutOfRange):
+        read(replaced, 3, 4)
+    assert read(replaced, 3, 6) == [7, 8]
+    assert read(replaced, 4, 4) == []
+
+
+def day(number):
+    return datetime(2020, 1, number, tzinfo=UTC)
+
+
+def dated(days):
+    return [{"n": n, "_timestamp": day(number)} for n, number in days.items()]
+
+
+def create_days(store, days):
+    """Creates a marked topic whose rows have the given days as their timestamps."""
+    store.create_topic("t", schema={"n": int}, sync="none", segment_rows=3)
+    store.overwrite_topic("t", dated(days)).keep_offsets()
+
+
+def test_rows_that_are_written_back_stay_in_their_range_of_time(store):
+    create_days(store, {10: 1, 20: 2, 21: 2, 30: 3})
+    topic = store.overwrite_topic("t", dated({22: 2, 23: 2}), "n BETWEEN 20 AND 29")
+    assert read(topic, day(2), day(3)) == [22, 23]
+    assert stored(store) == [(0, 10), (1, 22), (2, 23), (3, 30)]
+
+
+@pytest.mark.parametrize("new", [{21: 2, 22: 2}, {21: 4}], ids=["more rows", "later rows"])
+def test_earlier_rows_without_room_are_refused(store, new):
+    create_days(store, {10: 1, 20: 2, 30: 3, 50: 5})
+    with pytest.raises(jjq.InvalidArgument):
+        store.overwrite_topic("t", dated(new), "n BETWEEN 20 AND 29")
+    assert numbers(store) == [10, 20, 30, 50]
+    store.overwrite_topic("t", rows(*new), "n BETWEEN 20 AND 29")
+    assert numbers(store) == [10, 30, 50, *new]
+
+
+@pytest.mark.parametrize("has_consumer", [False, True])
+def test_earlier_rows_that_readers_must_get_go_last_with_a_warning(store, caplog, has_consumer):
+    if has_consumer:
+        create_days(store, {10: 1, 20: 2, 30: 3})
+        store.create_subscriber("t", "s", start="latest")
+    else:
+        create_days(store, {10: 1, 30: 3})
+    store.overwrite_topic("t", dated({20: 2}), "n = 20")
+    assert numbers(store) == [10, 30, 20]
+    assert ("t", "1 new row") in [record.args for record in caplog.records]
+
+
+@pytest.mark.embedded
+@pytest.mark.sampled(8, fast=2)
+@pytest.mark.parametrize("seed", range(40))
+def test_a_write_back_keeps_the_order_of_time_and_moves_no_record_down(store, seed):
+    draw = random.Random(seed)
+    days = dict(enumerate(sorted(draw.choices(range(1, 6), k=12))))
+    create_days(store, days)
+    removed = draw.sample(sorted(days), draw.randrange(1, 9))
+    new = {100 + n: days[n] for n in draw.sample(removed, draw.randint(1, len(removed)))}
+    topic = store.overwrite_topic("t", dated(new), f"n >= 100 OR n IN ({', '.join(map(str, removed))})")
+    expected = {n: number for n, number in days.items() if n not in removed} | new
+    for number in range(1, 6):
+        assert sorted(read(topic, day(number))) == sorted(n for n in expected if expected[n] >= number)
+    assert all(offset >= n for offset, n in stored(store) if n < 100)

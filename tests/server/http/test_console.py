@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 def test_overview_updates_and_keeps_the_focus(console: Console, store: jjq.Store) -> None:
     console.open()
-    console.expect("#lag .legend", ["Subscribers 110", "Channels 59", "Groups 0"])
+    console.expect("#lag .legend", ["Subscribers 110", "Channels 59", "Groups 0", "Pipes 0", "Jobs 0"])
     console.expect_column("Lag", ["110", "59"])
     console.expect_column("Addresses", [console.url])
     console.type("Sort topics", "Most")

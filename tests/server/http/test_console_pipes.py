@@ -43,3 +43,5 @@ def test_protobuf_pipe_shows_its_message_and_warnings(front, browser):  # noqa: 
     console.open("topic/orders/pipes")
     console.see("#panel", "Protobuf (Order)")
     console.see("#panel", "#2")
+    console.open()
+    console.see("#alerts", "#2")

@@ -25,14 +25,27 @@ const pipeAlert = ({ name, source, state, problem }) => (
   element("li", {}, "Pipe ", topicLink(source, "pipes", name), ` is ${state}: ${problem}`)
 );
 
+const pipeWarning = ({ name, source, warnings }) => (
+  element("li", {}, "Pipe ", topicLink(source, "pipes", name), ` warns: ${warnings.join("; ")}`)
+);
+
+function jobAlert(title, jobs) {
+  if (!jobs.length) return [];
+  const names = jobs.map((job) => job.name).sort().slice(0, MAX_NAMES).join(", ");
+  return element("li", {}, `${title} (${number(jobs.length)}): ${names}`, jobs.length > MAX_NAMES ? ", …" : "");
+}
+
 const showItems = keyedList(byId("alerts"), (node) => node.textContent, (node) => ({ node, update() {} }));
 
-export function showAlerts({ topics, subscribers, channels, groups, pipes, damaged, cold }) {
+export function showAlerts({ topics, subscribers, channels, groups, pipes, jobs = [], damaged, cold }) {
   const damagedTopics = [...new Set(damaged.map((each) => each.topic))].map((name) => ({ name }));
   const items = [
     alertFor("Damaged topics; stop the broker and run jjq repair", damagedTopics),
     cold?.warning ? element("li", {}, `Cold store: ${cold.warning}`) : [],
     pipes.filter((each) => each.problem).slice(0, MAX_NAMES).map(pipeAlert),
+    pipes.filter((pipe) => pipe.warnings.length).slice(0, MAX_NAMES).map(pipeWarning),
+    jobAlert("Jobs that are behind and not committing", jobs.filter((job) => job.state === "behind")),
+    jobAlert("Jobs whose unread records were deleted", jobs.filter((job) => job.lost)),
     alertFor(
       "Small batches keep a broker busy; raise linger.ms in the Kafka producers of these topics",
       topics.filter((topic) => topic.small_batches_per_s),

@@ -26,6 +26,8 @@ export class StatsHistory {
       subscribers: sum(stats.subscribers, (each) => each.records),
       channels: sum(stats.channels, (each) => each.depth),
       groups: sum(stats.groups, (each) => each.records),
+      pipes: sum(stats.pipes, (pipe) => pipe.lag),
+      jobs: sum(stats.jobs ?? [], (job) => job.lag),
     });
   }
 

@@ -1,12 +1,15 @@
-// The overview page: storage, charts, topics, consumers, writers and brokers.
+// The overview page: storage, the flow, charts, topics, jobs, consumers, writers and brokers.
 
 import { hasNewDeadLetters } from "./alerts.js";
 import { apiPath, get } from "./api.js";
 import { chart } from "./chart.js";
 import { card, element, figures } from "./dom.js";
+import { flowCard } from "./flow.js";
 import { age, number, rate, size, sum } from "./format.js";
+import { jobTable } from "./jobs.js";
 import { pipeTable } from "./pipes.js";
 import { groupLink, topicLink } from "./routes.js";
+import { spaceCard } from "./space.js";
 import { numberColumn, OVERVIEW_ROWS, table, textColumn } from "./table.js";
 import { topicList } from "./topic-list.js";
 import { transactionTable } from "./transactions.js";
@@ -32,10 +35,13 @@ function totals(stats, session) {
     ["Topics", number(stats.topics.length)],
     ["Records", number(total("records"))],
     ...storageFigures(tiers, stats, session),
+    ...(stats.store.disk ? [["Disk used", size(stats.store.disk_bytes)]] : []),
+    ...(stats.store.bucket ? [["Bucket used", size(stats.store.bucket_bytes)]] : []),
     ...(session.shared || !stats.cold ? [] : [["Free disk", size(stats.store.disk_free_bytes)]]),
   ];
 }
 
+const LAG_SERIES = { subscribers: "Subscribers", channels: "Channels", groups: "Groups", pipes: "Pipes", jobs: "Jobs" };
 const GROUP = "Kafka group";
 
 function consumerLink({ kind, topic, name }) {
@@ -91,9 +97,13 @@ export function overviewPage({ history, session }) {
   const summary = figures({ id: "totals", class: "figures tiles" });
   const charts = [
     chart("throughput", "Throughput", { pushed: "Records/s" }, rate),
-    chart("lag", "Lag in records", { subscribers: "Subscribers", channels: "Channels", groups: "Groups" }, number),
+    chart("lag", "Lag in records", LAG_SERIES, number),
   ];
   const [topics, consumers, writers, brokers] = [topicList(history, session), consumerTable(), writerTable(since), brokerTable(since)];
+  const flow = flowCard(history);
+  const space = spaceCard();
+  const jobs = jobTable(session);
+  const jobsCard = card("Jobs", [], jobs.node);
   const pipes = pipeTable();
   const pipesCard = card("Pipes", [], pipes.node);
   const transactions = transactionTable();
@@ -101,18 +111,25 @@ export function overviewPage({ history, session }) {
   const readsAll = session.can.includes("read");
   const node = element("div", { class: "stack overview" },
     summary.node,
+    flow.node,
     element("div", { class: "pair" }, ...charts.map((each) => each.node)),
     topics.node,
+    jobsCard,
     pipesCard,
     card("Consumers", [], consumers.node),
     transactionsCard,
+    space.node,
     element("div", { class: "pair", hidden: !readsAll },
       card("Spark and other writers", [], writers.node), card("Brokers", [], brokers.node)));
 
   function update(stats) {
     summary.update(totals(stats, session));
     for (const each of charts) each.update(history.samples);
+    flow.update();
     topics.update();
+    space.update(stats.store);
+    jobs.update(stats.jobs ?? []);  // a cluster may still have an older broker
+    jobsCard.hidden = !stats.jobs?.length;
     pipes.update(stats.pipes);
     pipesCard.hidden = stats.pipes.length === 0;
     transactions.update([...stats.transactions].sort((a, b) => b.seconds - a.seconds));

@@ -50,20 +50,20 @@ export function recordTable(topic, extraColumns = []) {
     kind: NUMERIC.test(type) ? "value n" : "value",
     node: (record) => preview(...display(record.value?.[name], type)),
   })) ?? [{ title: "Value", kind: "value raw", node: (record) => preview(...displayRaw(record)) }];
+  const metadata = [
+    numberColumn("Partition", (record) => String(record.partition)),
+    { title: "Offset", kind: "n", node: (record) => offsetButton(record, !topic.columns) },
+    textColumn("Time (UTC)", (record) => time(record.timestamp)),
+    { title: "Key", node: (record) => preview(...displayKey(record.key)) },
+  ];
+  // A topic's own columns come first. A plain value is wide, so it follows its position and key.
+  const leading = topic.columns ? [...values, ...metadata] : [...metadata, ...values];
   return table({
     id: "records",
     label: "Records",
     key: (record) => `${record.partition}:${record.offset}`,
     empty: "",
     pageRows: Infinity,
-    columns: [
-      numberColumn("Partition", (record) => String(record.partition)),
-      { title: "Offset", kind: "n", node: (record) => offsetButton(record, !topic.columns) },
-      textColumn("Time (UTC)", (record) => time(record.timestamp)),
-      { title: "Key", node: (record) => preview(...displayKey(record.key)) },
-      ...values,
-      { title: "Headers", node: headers },
-      ...extraColumns,
-    ],
+    columns: [...leading, { title: "Headers", node: headers }, ...extraColumns],
   });
 }

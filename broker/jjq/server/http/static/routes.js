@@ -4,7 +4,8 @@ import { element } from "./dom.js";
 
 export const topicHash = (name, tab) => `#/topic/${encodeURIComponent(name)}${tab ? `/${tab}` : ""}`;
 export const topicLink = (name, tab, label = name) => element("a", { href: topicHash(name, tab) }, label);
-export const groupLink = (name, label = name) => element("a", { href: `#/group/${encodeURIComponent(name)}` }, label);
+export const groupHash = (name) => `#/group/${encodeURIComponent(name)}`;
+export const groupLink = (name, label = name) => element("a", { href: groupHash(name) }, label);
 
 // Records a tab's parameters in the address without navigating. Empty ones are omitted.
 export function showInAddress(name, tab, parameters) {

@@ -1,0 +1,139 @@
+// Turns statistics into a graph of topics and of whatever reads or writes them.
+//
+// A node is {key, kind, name, detail, href, attention, inputs, outputs}. The last two are sets of nodes.
+
+import { age, compact } from "./format.js";
+import { jobKind, jobNeedsAttention } from "./jobs.js";
+import { groupHash, topicHash } from "./routes.js";
+
+export const newNode = (fields) => ({ ...fields, inputs: new Set(), outputs: new Set() });
+
+export function connect(from, to) {
+  from.outputs.add(to);
+  to.inputs.add(from);
+}
+
+const joined = (...parts) => parts.filter(Boolean).join(" · ");
+const lagText = (records) => (records === null ? "" : `lag ${compact(records)}`);
+const lostText = (records) => (records ? `${compact(records)} lost` : "");
+
+class Graph {
+  nodes = new Map();
+
+  constructor(history) {
+    this.history = history;
+    this.topics = new Map(history.stats.topics.map((topic) => [topic.name, topic]));
+  }
+
+  add(fields) {
+    if (!this.nodes.has(fields.key)) this.nodes.set(fields.key, newNode(fields));
+    return this.nodes.get(fields.key);
+  }
+
+  topic(name) {
+    const fields = { key: `topic ${name}`, kind: "Topic", name, href: topicHash(name), isTopic: true };
+    const topic = this.topics.get(name);
+    if (!topic) return this.add({ ...fields, detail: "no statistics" });
+    const rate = this.history.rate(topic);
+    return this.add({
+      ...fields,
+      kind: joined(topic.key ? "Keyed topic" : "Topic", topic.paused && "paused"),
+      detail: joined(`${compact(topic.records)} records`, rate >= 0.1 && `${compact(rate)}/s`),
+      attention: topic.paused,
+    });
+  }
+
+  source({ kind, topic }) {
+    if (kind === "topic") return this.topic(topic);
+    return this.add({ key: `${kind} ${topic}`, kind: kind === "kafka" ? "Kafka topic" : "Not in this store", name: topic, detail: "" });
+  }
+
+  addJob(job) {
+    const node = this.add({
+      key: `job ${job.id}`,
+      kind: joined(jobKind(job), job.state),
+      name: job.name,
+      shortName: job.location?.split("/").findLast(Boolean),
+      detail: joined(lagText(job.lag), lostText(job.lost), `${age(job.seconds)} ago`),
+      attention: jobNeedsAttention(job),
+    });
+    for (const source of job.sources) if (source.topic !== null) connect(this.source(source), node);
+    for (const target of job.targets) connect(node, this.topic(target));
+    this.addDeadLetters(node, job);
+  }
+
+  addPipe(pipe) {
+    const node = this.add({
+      key: `pipe ${pipe.name}`,
+      kind: joined("Pipe", pipe.state),
+      name: pipe.name,
+      detail: joined(lagText(pipe.lag), pipe.warnings.length && "warning"),
+      href: topicHash(pipe.source, "pipes"),
+      attention: pipe.state !== "running" || pipe.warnings.length > 0,
+    });
+    connect(this.topic(pipe.source), node);
+    connect(node, this.topic(pipe.target));
+    this.addDeadLetters(node, pipe);
+  }
+
+  addDeadLetters(node, writer) {
+    if (writer.dead && this.topics.has(writer.dead_letter)) connect(node, this.topic(writer.dead_letter));
+  }
+
+  addConsumer(kind, consumer, lag, href = topicHash(consumer.topic, "consumers")) {
+    connect(this.topic(consumer.topic), this.add({
+      key: `${kind} ${consumer.topic} ${consumer.name}`,
+      kind: joined(kind, consumer.paused && "paused"),
+      name: consumer.name,
+      detail: joined(lagText(lag), lostText(consumer.lost)),
+      href,
+      attention: consumer.paused || consumer.lost > 0,
+    }));
+  }
+}
+
+// Returns the nodes. A topic that nothing reads or writes has none.
+export function flowNodes(history) {
+  const { jobs = [], pipes, subscribers, channels, groups } = history.stats;
+  const graph = new Graph(history);
+  for (const job of jobs) graph.addJob(job);
+  for (const pipe of pipes) graph.addPipe(pipe);
+  for (const subscriber of subscribers) graph.addConsumer("Subscriber", subscriber, subscriber.records);
+  for (const channel of channels) graph.addConsumer("Channel", channel, channel.depth);
+  for (const group of groups) graph.addConsumer("Kafka group", group, group.records, groupHash(group.name));
+  return [...graph.nodes.values()];
+}
+
+function reachable(starts, neighbours) {
+  const found = new Set(starts);
+  for (const node of found) for (const next of neighbours(node)) found.add(next);
+  return found;
+}
+
+// Keeps the matching nodes, and those upstream and downstream of them.
+export function narrow(nodes, matches) {
+  const matching = nodes.filter(matches);
+  const kept = new Set([...reachable(matching, (node) => node.inputs), ...reachable(matching, (node) => node.outputs)]);
+  for (const node of matching) node.isMatch = true;
+  for (const node of kept) {
+    node.inputs = new Set([...node.inputs].filter((input) => kept.has(input)));
+    node.outputs = new Set([...node.outputs].filter((output) => kept.has(output)));
+  }
+  return [...kept];
+}
+
+const collator = new Intl.Collator("en", { numeric: true });
+export const byKey = (a, b) => collator.compare(a.key, b.key);
+
+// Divides the nodes into flows that have no connection. Those with a problem come first, and then the largest.
+export function separateFlows(nodes) {
+  const remaining = new Set([...nodes].sort(byKey));
+  const flows = [];
+  for (const first of remaining) {
+    const flow = [...reachable([first], (node) => [...node.inputs, ...node.outputs])];
+    for (const node of flow) remaining.delete(node);
+    flows.push(flow.sort(byKey));
+  }
+  const hasProblem = (flow) => flow.some((node) => node.attention);
+  return flows.sort((a, b) => hasProblem(b) - hasProblem(a) || b.length - a.length);
+}

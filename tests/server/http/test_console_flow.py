@@ -1,0 +1,80 @@
+"""The console's flow and its table of jobs."""
+
+import itertools
+
+import pytest
+
+from tests.support.console import Console
+from tests.support.console_fixtures import MARKUP, browser, chromium
+from tests.support.job_commits import backdated, commit_query, offsets_in, record_export
+
+__all__ = ["browser", "chromium"]
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+NAMES = "#flow li b"
+BOXES = "return [...document.querySelectorAll('#flow li')].map((node) => node.getBoundingClientRect().toJSON())"
+
+
+def assert_no_overlap(browser):
+    for a, b in itertools.combinations(browser.run(BOXES), 2):
+        side_by_side = a["right"] <= b["left"] or b["right"] <= a["left"]
+        stacked = a["bottom"] <= b["top"] or b["bottom"] <= a["top"]
+        assert side_by_side or stacked
+
+
+def test_flow_joins_topics_and_an_operator_retires_a_stalled_job(front, browser):
+    store = front.store
+    store.create_topic("raw").push(b'{"n": 1}')
+    orders = store.create_topic("orders", schema={"n": int})
+    store.create_pipe("raw", "orders", name="decode")
+    orders.push_many([{"n": n} for n in range(5)])
+    with backdated():
+        commit_query(store, "spark:1", [offsets_in(orders, 2)], ["late", "raw"], name=MARKUP)  # with a cycle
+    commit_query(store, "mirror", ['{"events":{"0":1}}'], ["raw"])
+    record_export(store, "late", "s3://lake/finance")
+    store.create_subscriber("late", "billing").close()
+
+    console = Console(browser, front.url)
+    console.open()
+    console.expect(NAMES, ["events", "mirror", "raw", "decode", "orders", MARKUP, "late", "finance", "billing"])
+    console.see("#flow .problem", f"behind{MARKUP}lag 3")
+    console.see("#alerts", MARKUP)
+    console.see("#lag .legend", "Pipes 1")
+    console.expect_column("Lag", ["3", "–", "0"], "#jobs")  # noqa: RUF001
+    console.expect_column("Where", ["Disk"], "#space")
+    assert_no_overlap(browser)
+
+    console.confirm(f"Retire job {MARKUP}", "Retire")
+    console.expect_column("Job", ["mirror", "s3://lake/finance"], "#jobs")
+    console.expect("#alerts li", [])
+
+    console.open("topic/orders")
+    console.expect("#panel th:first-child", ["nint64"])
+
+
+def test_problem_stands_out_among_200_topics_and_any_other_can_be_found(front, browser):
+    store = front.store
+    hub = store.create_topic("hub")
+    hub.push(b"x")
+    for number in range(100):
+        commit_query(store, f"split-{number}", [offsets_in(hub, 1)], [f"part-{number}"])
+        store.create_topic(f"alone-{number}")
+        record_export(store, f"alone-{number}", f"/copy-{number}")
+    with backdated():
+        commit_query(store, "stalled", [offsets_in(hub, 0)], ["waiting"])
+
+    console = Console(browser, front.url)
+    console.open()
+    console.expect("#flow .problem b", ["stalled"])
+    console.expect("#flow .summary b", ["96 more", "96 more"])
+    assert_no_overlap(browser)
+    console.press("Show more of the flow")
+    console.expect("#flow .summary b", ["78 more", "78 more"])
+    assert_no_overlap(browser)
+
+    console.type("Search the flow", "part-77")
+    console.expect(NAMES, ["hub", "split-77", "part-77"])
+    console.type("Search the flow", "Backspace")
+    console.type("problems", "Space")
+    console.expect(NAMES, ["hub", "stalled", "waiting"])

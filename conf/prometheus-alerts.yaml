@@ -81,6 +81,32 @@ groups:
             {{ or $labels.subscriber $labels.group $labels.channel }} read them.
           description: Lengthen the topic's retention, or name the consumer in its retention_waits.
 
+  # Spark queries and Delta exports. The label `job` is Prometheus's own, and `name` names the query or export.
+  - name: jjq-jobs
+    rules:
+      # Exclude a job that runs on a schedule, as in jjq_job_behind{name!="nightly"}.
+      - alert: JjqJobStalled
+        expr: max by (job, id, name) (jjq_job_behind) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Job {{ $labels.name }} is behind, and has not committed for 15 minutes."
+          description: "Check that it runs. If it has ended for good, run `jjq writer retire {{ $labels.id }}`."
+      - alert: JjqJobDeadLetters
+        expr: >-
+          max by (job, id, name) (
+            increase(jjq_job_dead_total[10m]) > 0
+            or (
+              jjq_job_dead_total > 0
+              unless jjq_job_dead_total offset 10m
+              and on (job, instance) jjq_healthy offset 10m == 1
+            )
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: "Job {{ $labels.name }} has written dead letters."
+          description: "`jjq writer show {{ $labels.id }}` names the topic that has the rows and the reasons."
+
   - name: jjq-kafka
     rules:
       # A series begins with its first refusal, which increase() does not see. The second half finds such new series.

@@ -16,6 +16,7 @@ SUBSCRIBER = 'jjq_subscriber_lag_records{topic="t",subscriber="s"}'
 GROUP = 'jjq_group_lag_records{topic="t",group="g"}'
 CHANNEL = '{topic="t",channel="c"}'
 PIPE = '{pipe="p",source="t",target="u"}'
+JOB = '{id="w",name="late",kind="query"}'
 DROPPED = 'jjq_kafka_refused_batches_total{topic="t",code="invalid_record",retriable="false"}'
 RETRIED = 'jjq_kafka_refused_batches_total{topic="t",code="request_timed_out",retriable="true"}'
 REQUESTS, ERRORS = 'jjq_bucket_requests_total{operation="write"}', 'jjq_bucket_errors_total{operation="write"}'
@@ -50,6 +51,11 @@ CASES = {
     "pipe_delayed": ({f"jjq_pipe_delayed{PIPE}": "1x4 0 1x20"}, {15: [], 16: ["JjqPipeDelayed"]}),
     "dead_letter": ({f"jjq_pipe_dead_total{PIPE}": "3x19 4x30"}, {5: [], 20: ["JjqPipeDeadLetters"], 31: []}),
     "new_pipe_with_dead_letters": ({f"jjq_pipe_dead_total{PIPE}": "_x20 4x30"}, {20: ["JjqPipeDeadLetters"], 31: []}),
+    "job_stalls": ({f"jjq_job_behind{JOB}": "0x9 1x30"}, {14: [], 15: ["JjqJobStalled"]}),
+    "job_wakes_after_a_quiet_time": ({f"jjq_job_behind{JOB}": "0x19 1 0x20"}, {20: [], 25: []}),
+    "job_is_retired": ({f"jjq_job_behind{JOB}": "1x19 stale"}, {19: ["JjqJobStalled"], 20: []}),
+    "job_dead_letter": ({f"jjq_job_dead_total{JOB}": "3x19 4x30"}, {5: [], 20: ["JjqJobDeadLetters"], 31: []}),
+    "new_job_with_dead_letters": ({f"jjq_job_dead_total{JOB}": "_x20 4x30"}, {20: ["JjqJobDeadLetters"], 31: []}),
     "records_deleted": (
         {
             'jjq_subscriber_lag_lost{topic="t",subscriber="s"}': "0x19 5x4 0x20",

@@ -10,6 +10,7 @@ import pytest
 import jjq
 from tests.support import services
 from tests.support.brokers import create_token_secret, serving
+from tests.support.job_commits import backdated, commit_query, offsets_in
 from tests.support.kafka import Wire, batch
 from tests.support.prometheus import CONF, RULES, Prometheus, eventually
 from tests.support.service_fixtures import required
@@ -34,6 +35,8 @@ def create_faults(store, cold, registry):
     store.create_subscriber("trimmed", "late").close()
     trimmed.trim(2)
     store.create_topic("typed", schema={"id": "int64"})
+    with backdated():
+        commit_query(store, "stalled", [offsets_in(orders, 1)], ["typed"])
     cold.mkdir()
     store.set_cold_store(cold)
     cold.rename(cold.with_name("unmounted"))
@@ -89,6 +92,7 @@ def test_each_fault_raises_its_alert(prometheus):
         ("JjqUnreadRecordsDeleted", "late", "trimmed"),
         ("JjqKafkaRecordsRefused", "invalid_record", "typed"),
         ("JjqKafkaProducersRetrying", "unknown_topic_or_partition", "orders"),
+        ("JjqJobStalled", "stalled", "stalled"),
         ("JjqPipeStopped", "current"),
         ("JjqPipeDelayed", "decoded"),
         ("JjqMaintenanceFailing",),

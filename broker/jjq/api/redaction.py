@@ -34,16 +34,21 @@ def run_steps(steps: Iterable[RedactionStep], progress: Progress | None) -> Reda
 
 
 def describe_copies(copies: Sequence[dict[str, Any]]) -> str:
-    places = ", ".join(
-        f"the topics that {copy['topic']!r} has replaced (`jjq topic erase-replaced {copy['topic']}` deletes them)"
-        if copy["kind"] == "replaced"
-        else f"{copy['topic']!r} ({copy['kind'].replace('_', ' ')})"
-        for copy in copies
-        if "records" not in copy
-    )
+    places = ", ".join(_describe_copy(copy) for copy in copies if "records" not in copy)
     return "; ".join(
         filter(None, [places and f"copies of the values may remain in {places}", *describe_effects(copies)])
     )
+
+
+def _describe_copy(copy: dict[str, Any]) -> str:
+    topic = copy["topic"]
+    if copy["kind"] == "replaced":
+        return f"the topics that {topic!r} has replaced (`jjq topic erase-replaced {topic}` deletes them)"
+    if copy["kind"] == "delta_export":
+        return (
+            f"the Delta export of {topic!r} at {copy['location']!r} (export it now, and again after its grace period)"
+        )
+    return f"{topic!r} ({copy['kind'].replace('_', ' ')})"
 
 
 def describe_effects(copies: Iterable[dict[str, Any]]) -> Iterator[str]:

@@ -6,8 +6,17 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jjq.cli import output
+from jjq.cli.job_tables import job_blocks
 
 Stats = Mapping[str, Any]
+
+_USES = {
+    "records_bytes": "records",
+    "snapshot_bytes": "snapshots",
+    "replaced_bytes": "replaced topics",
+    "obsolete_bytes": "awaiting deletion",
+    "other_bytes": "other",
+}
 
 
 def with_rates(now: Stats, before: Stats | None) -> dict[str, Any]:
@@ -70,6 +79,7 @@ def blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Block]:
         output.Table([_group_row(each) for each in groups]),
         output.Table(list(map(_transaction_row, stats.get("transactions", [])))),
         *pipe_blocks(stats.get("pipes", [])),
+        *job_blocks(stats.get("jobs", [])),
         "\n".join(f"subscribed: {output.plain(each)}" for each in subscriptions),
         _hot_store(stats["hot"]),
     ]
@@ -102,10 +112,9 @@ def pipe_blocks(pipes: Sequence[Stats], empty: str = "") -> list[output.Block]:
 
 def _head(stats: Stats) -> list[str]:
     size = output.size(sum(each["bytes"] for each in stats["topics"]))
-    free = output.size(stats["store"]["disk_free_bytes"])
-    result = [
-        f"{stats['store']['path']}: {output.count(len(stats['topics']), 'topic')}, {size}, {free} free on the disk"
-    ]
+    store = stats["store"]
+    result = [f"{store['path']}: {output.count(len(stats['topics']), 'topic')}, {size}, {_free_space(store)}"]
+    result += [_used_space(store, medium) for medium in ("disk", "bucket") if store.get(medium)]
     if (cold := stats.get("cold")) and cold["url"]:
         sizes = ", ".join(f"{output.size(cold[f'{name}_bytes'])} {name}" for name in ("local", "cold", "backlog"))
         result.append(f"cold store {cold['url'].partition('?')[0]}: {sizes}")
@@ -124,6 +133,19 @@ def _head(stats: Stats) -> list[str]:
         waiting = last["did"].get("waiting", [])
         result += [f"retention of {each}" for each in waiting]
     return [output.plain(line) for line in result]
+
+
+def _free_space(store: Stats) -> str:
+    free = output.size(store["disk_free_bytes"])
+    is_shared = store.get("bucket") and not store.get("disk")
+    if is_shared:
+        return f"room for {free} of recent records in the database"
+    return f"{free} free on the disk"
+
+
+def _used_space(store: Stats, medium: str) -> str:
+    parts = ", ".join(f"{output.size(store[medium][key])} {use}" for key, use in _USES.items())
+    return f"{medium}: {output.size(store[f'{medium}_bytes'])} used; {parts}"
 
 
 def _short(value: Any) -> str:

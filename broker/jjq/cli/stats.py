@@ -14,6 +14,7 @@ import click
 import jjq
 from jjq.cli import arguments, output
 from jjq.cli.invocation import Invocation
+from jjq.cli.job_tables import job_document
 from jjq.cli.overview import Stats, blocks, with_rates
 from jjq.cli.parsing import Command, option
 from jjq.system import posix
@@ -55,7 +56,8 @@ def top(cli: Invocation, topic: str | None, interval: float, once: bool) -> int:
 
 def _document(snapshot: Stats) -> Stats:
     hidden = [output.with_instants(topic, "at") for topic in snapshot.get("hidden", [])]
-    return output.with_instants(snapshot, "at") | {"hidden": hidden}
+    jobs = [job_document(job) for job in snapshot.get("jobs", [])]
+    return output.with_instants(snapshot, "at") | {"hidden": hidden, "jobs": jobs}
 
 
 def _snapshots(store: jjq.Store, topic: str | None) -> Iterator[Stats]:

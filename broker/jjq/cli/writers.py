@@ -1,18 +1,25 @@
-"""`jjq writer`: exactly-once writers."""
+"""`jjq writer`: exactly-once writers, Spark queries and Delta exports."""
 
 from __future__ import annotations
 
+import json
+from collections.abc import Sequence
 from dataclasses import asdict
+from typing import Any
 
 import click
 
+from jjq.api.jobs import Job, kafka_topics_in
 from jjq.base.suggestions import which
 from jjq.cli import arguments, output
 from jjq.cli.invocation import Invocation, confirm
-from jjq.cli.parsing import Group
-from jjq.errors import JjqError
+from jjq.cli.job_tables import job_blocks, job_document, job_warnings, source_name
+from jjq.cli.parsing import Group, option
+from jjq.errors import InvalidArgument, JjqError
+from jjq.history.queries import topics_in
+from jjq.model import WriterInfo
 
-group = Group("writer", "List and reset exactly-once writers, including Spark's.")
+group = Group("writer", "Inspect Spark queries, Delta exports and other exactly-once writers.")
 
 
 class WriterNotFound(JjqError):
@@ -21,22 +28,65 @@ class WriterNotFound(JjqError):
 
 @group.command("list", examples=["jjq writer list"])
 def list_writers(cli: Invocation) -> None:
-    """List writers and their last committed batches."""
+    """List Spark queries and Delta exports with their lag, and other writers."""
     with cli.open() as store:
         writers = store.writers()
+        jobs = store.backend.jobs().all(None)
+    jobs_by_id = {job["id"]: job for job in jobs}
     rows = [
         {
-            "WRITER": each.id,
-            "QUERY": each.query_id,
-            "LAST BATCH": each.last_batch,
-            "UPDATED": output.ago(each.updated_at),
+            "WRITER": writer.id,
+            "QUERY": writer.query_id,
+            "LAST BATCH": writer.last_batch,
+            "UPDATED": output.ago(writer.updated_at),
         }
-        for each in writers
+        for writer in writers
+        if writer.id not in jobs_by_id
     ]
     cli.show(
-        [output.with_instants(asdict(each), "updated_at") for each in writers],
+        [_document(writer, jobs_by_id.get(writer.id)) for writer in writers],
         output.Table(rows, "no writers; `jjq push --writer ID --batch N` creates one"),
+        *job_blocks(jobs),
     )
+
+
+@group.command(examples=["jjq writer show loader"])
+@click.argument("writer")
+@option("--offsets", "Print only the value for startingOffsets, on one line for each source.")
+def show(cli: Invocation, writer: str, offsets: bool) -> None:
+    """Show a writer's last commit, and the offsets at which its query ended.
+
+    WRITER is an ID, the name of a query or the location of an export.
+    """
+    with cli.open() as store:
+        writers = store.writers()
+        jobs = store.backend.jobs().all(None)
+    writer_id = _find_id(writer, writers, jobs)
+    found = next((candidate for candidate in writers if candidate.id == writer_id), None)
+    job = next((candidate for candidate in jobs if candidate["id"] == writer_id), None)
+    if offsets:
+        values = _required_offsets(writer, found)
+        cli.show(values, "\n".join(values))
+    elif found is not None:
+        document = _document(found, job) | {"starting_offsets": _starting_offsets(found)}
+        cli.show(document, *_details(found, job))
+    else:
+        assert job is not None
+        cli.show({"id": writer_id, "job": job_document(job)}, *job_blocks([job]))
+
+
+@group.command(examples=["jjq writer retire late-flights"])
+@click.argument("job")
+def retire(cli: Invocation, job: str) -> None:
+    """Leave a query or export out of the statistics and alerts, until it commits again.
+
+    JOB is an ID, the name of a query or the location of an export. Its commits and offsets are kept.
+    """
+    with cli.open() as store:
+        job_id = _find_id(job, store.writers(), store.backend.jobs().all(None))
+        if not store.retire_job(job_id):
+            raise InvalidArgument(f"writer {job!r} is not listed as a Spark query, so there is nothing to retire")
+    cli.show({"id": job_id, "retired": True}, f"job {job_id} retired; it is listed again if it commits")
 
 
 @group.command(examples=["jjq writer reset loader --yes"])
@@ -55,3 +105,85 @@ def reset(cli: Invocation, writer: str, yes: bool) -> None:
         output.with_instants(asdict(writers[writer]), "updated_at"),
         f"writer {writer} reset; it had committed up to batch {last}",
     )
+
+
+def _find_id(given: str, writers: Sequence[WriterInfo], jobs: Sequence[Job]) -> str:
+    """Return the ID of the only writer or job with this ID or name. A listed job goes before a retired one."""
+    ids = {writer.id for writer in writers} | {job["id"] for job in jobs}
+    if given in ids:
+        return given
+    named: list[str] = [job["id"] for job in jobs if job["name"] == given]
+    if not named:
+        named = [writer.id for writer in writers if writer.query is not None and writer.query.name == given]
+    if len(named) > 1:
+        raise InvalidArgument(f"{len(named)} jobs are named {given!r}; give one of their IDs: {', '.join(named)}")
+    if not named:
+        known = sorted(ids | {job["name"] for job in jobs})
+        raise WriterNotFound(f"there is no writer {given!r}; {which(given, known) or 'there are none'}")
+    return named[0]
+
+
+def _document(writer: WriterInfo, job: Job | None) -> dict[str, Any]:
+    document = output.with_instants(asdict(writer), "updated_at")
+    document["job"] = None if job is None else job_document(job)
+    return document
+
+
+def _details(writer: WriterInfo, job: Job | None) -> list[output.Block]:
+    summary: dict[str, object] = {
+        "writer": writer.id,
+        "query ID": writer.query_id,
+        "last batch": writer.last_batch,
+        "last commit": f"{output.instant(writer.updated_at)} ({output.ago(writer.updated_at)})",
+    }
+    query = writer.query
+    if query is None:
+        return [output.pairs(summary)]
+    summary["name"] = query.name
+    summary["application"] = query.application
+    summary["application ID"] = query.application_id
+    summary["dead letters"] = output.number(query.dead_letters)
+    offsets = "\n".join(map(_offsets_line, query.source_offsets))
+    if job is None:
+        summary["state"] = "not listed"
+        return [output.pairs(summary), offsets]
+    summary["dead-letter topic"] = job["dead_letter"]
+    summary["targets"] = ", ".join(job["targets"]) or None
+    summary["state"] = job["state"]
+    sources = [{"SOURCE": source_name(source), "LAG": output.number(source["lag"])} for source in job["sources"]]
+    return [output.pairs(summary), output.Table(sources), job_warnings([job]), offsets]
+
+
+def _why_unusable(source_offsets: str) -> str | None:
+    """Return the reason that one source's offsets are no value for startingOffsets, or None if they are."""
+    if kafka_topics_in(source_offsets):
+        return None
+    if topics_in(source_offsets) is None:
+        return "it is not a jjq or Kafka source, or has no offsets yet"
+    if "backlog" in json.loads(source_offsets):
+        return "eventTimeOrder was reading a backlog, so no offsets divide the read records from the others"
+    return None
+
+
+def _offsets_line(source_offsets: str) -> str:
+    reason = _why_unusable(source_offsets)
+    if reason is None:
+        return f"startingOffsets  {output.plain(source_offsets)}"
+    return f"one source has no startingOffsets: {reason}"
+
+
+def _starting_offsets(writer: WriterInfo) -> list[str | None]:
+    if writer.query is None:
+        return []
+    return [None if _why_unusable(offsets) else offsets for offsets in writer.query.source_offsets]
+
+
+def _required_offsets(name: str, writer: WriterInfo | None) -> list[str]:
+    """Return the offsets of every source. A script must never start a query from only some of them."""
+    if writer is None or writer.query is None or not writer.query.source_offsets:
+        raise InvalidArgument(f"the last commit of {name!r} has no source offsets; only streaming queries record them")
+    for offsets in writer.query.source_offsets:
+        reason = _why_unusable(offsets)
+        if reason is not None:
+            raise InvalidArgument(f"a source of {name!r} has no value for startingOffsets: {reason}")
+    return list(writer.query.source_offsets)

@@ -7,10 +7,10 @@ from jjq.base.checks import check_int, list_of, short_repr
 from jjq.catalog.job_list import ExportRecord, JobListCatalog
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.writers import described_writers
+from jjq.config import MAX_PARTITIONS
 from jjq.engine.jobs.status import export_status, query_status
 from jjq.engine.jobs.tables import Tables
 from jjq.errors import InvalidArgument
-from jjq.model import MAX_PARTITIONS
 from jjq.storage.context import Context
 
 MAX_LISTED = 500  # of each kind, because every job is a series in the metrics

@@ -1,15 +1,18 @@
-"""Finds the other topics that may have the values of a redacted record."""
+"""Finds the other topics and the exports that may have the values of a redacted record."""
 
 from __future__ import annotations
 
+from jjq.catalog.job_list import JobListCatalog
 from jjq.catalog.pipes import PipeCatalog
+from jjq.catalog.writers import described_writers
+from jjq.engine.jobs.tables import Tables
 from jjq.engine.swaps import hidden_topics
 from jjq.model import TopicRow, visible_name
 from jjq.storage.context import Context
 
 
 def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
-    """Follows pipes and channels in both directions, and from those topics onwards."""
+    """Follows pipes and channels in both directions and Spark queries forwards, and goes on from those topics."""
     catalog, pipes = context.catalog, PipeCatalog(context.catalog.driver)
     names = catalog.topic_ids()
     links = [(channel.topic, channel.dead_letter, "dead_letters") for channel in catalog.channels()]
@@ -27,9 +30,32 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
         if dead in names:  # the stored name stands in for a source that a correction has replaced
             links.append((visible_name(names.get(source, value.split()[0])), visible_name(names[dead]), "dead_letters"))
     links += [(target, source, "source") for source, target, _ in links]
+    tables = Tables(context)
+    links += _query_links(context, tables)
     kinds, existing = {topic.name: ""}, set(names.values())
     while new := {to: kind for source, to, kind in links if source in kinds and to not in kinds and to in existing}:
         kinds |= new
     replaced = {visible_name(row.name) for row in hidden_topics.replaced(context, None)}
     found = [*kinds.items(), *((name, "replaced") for name in replaced.intersection(kinds))]
-    return [{"topic": name, "kind": kind} for name, kind in sorted(found) if kind]
+    copies = [{"topic": name, "kind": kind} for name, kind in sorted(found) if kind]
+    for export in JobListCatalog(catalog.driver).entries().exports:
+        row = tables.current(export.origin)
+        if row is not None and row.name in kinds:
+            copies.append({"topic": row.name, "kind": "delta_export", "location": export.location})
+    return copies
+
+
+def _query_links(context: Context, tables: Tables) -> list[tuple[str, str, str]]:
+    """Links each query's sources to its targets, and both to its dead letters. A retired query has left copies too."""
+    links = []
+    for writer in described_writers(context.catalog.driver):
+        query = writer.query
+        if query is None:
+            continue
+        sources = [tables.current(source.id, source.name) for source in query.sources]
+        targets = [tables.current(target.origin) for target in query.targets]
+        links += [(source, target, "query_target") for source in sources for target in targets]
+        if query.dead_letter is not None:
+            dead_letter = tables.current(query.dead_letter.origin)
+            links += [(row, dead_letter, "dead_letters") for row in sources + targets]
+    return [(source.name, target.name, kind) for source, target, kind in links if source and target]

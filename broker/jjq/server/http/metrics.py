@@ -64,6 +64,13 @@ _PIPE = {
     "delayed": "1 if the pipe is retrying after a failure.",
     "paused": "1 if the pipe is paused.",
 }
+_JOB = {
+    "lost_records": "Records deleted before a Spark query read them.",
+    "commit_age_seconds": "Time since the last commit of a Spark query, or the last run of a Delta export.",
+    "behind": "1 if the job has work to do, and has not committed for ten minutes.",
+    "dead_total": "Dead letters.",
+}
+_JOB_LAG = {"lag_records": "Records of this store that a Spark query or Delta export has yet to commit."}
 _CHANNEL = {
     "depth": "Records waiting for a consumer.",
     "in_flight": "Records in flight.",
@@ -141,6 +148,8 @@ def _request_metrics(prefix: str, result_label: str, requests: Requests) -> Iter
 def _store_metrics(stats: dict[str, Any]) -> Iterator[Metric]:
     topics = stats["topics"]
     yield family("jjq_disk_free_bytes", "Free bytes on the store's disk.", {(): stats["store"]["disk_free_bytes"]})
+    yield from _space_metrics(stats["store"])
+    yield from _job_metrics(stats["jobs"])
     yield family("jjq_damaged", "Topics with damaged files.", {each["topic"]: 1 for each in stats["damaged"]}, "topic")
     yield from _families("jjq_topic", _TOPIC, topics, topic="name")
     cold = stats["cold"] | {"bytes": stats["cold"]["cold_bytes"]}
@@ -173,6 +182,29 @@ def _store_metrics(stats: dict[str, Any]) -> Iterator[Metric]:
         for run in filter(None, [stats["maintenance"]])
     ]
     yield from _families("jjq_maintenance", _MAINTENANCE, runs)
+
+
+def _space_metrics(store: dict[str, Any]) -> Iterator[Metric]:
+    for medium in ("disk", "bucket"):
+        sizes = store[medium] or {}
+        samples = {key.removesuffix("_bytes"): size for key, size in sizes.items()}
+        yield family(f"jjq_{medium}_used_bytes", f"Bytes that the store takes of its {medium}.", samples, "use")
+
+
+def _job_metrics(jobs: list[dict[str, Any]]) -> Iterator[Metric]:
+    rows = [
+        {
+            **job,
+            "lag_records": job["lag"],
+            "lost_records": job["lost"],
+            "commit_age_seconds": job["seconds"],
+            "behind": job["state"] == "behind",
+        }
+        for job in jobs
+    ]
+    labels = {"id": "id", "name": "name", "kind": "kind"}  # Prometheus reserves `job`
+    yield from _families("jjq_job", _JOB, rows, **labels)
+    yield from _families("jjq_job", _JOB_LAG, [row for row in rows if row["lag"] is not None], **labels)
 
 
 def _families(prefix: str, fields: dict[str, str], rows: list[dict[str, Any]], **labels: str) -> Iterator[Metric]:

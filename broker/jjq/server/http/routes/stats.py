@@ -21,6 +21,7 @@ from jjq.server.http.routes.pipes import with_instant
 from jjq.server.http.routing import EVENTS, TEXT, Table, query
 from jjq.server.http.shared_call import in_own_thread
 from jjq.server.http.sse import Stream
+from jjq.server.operations.jobs import visible_jobs
 from jjq.server.operations.json_rows import encode_json
 from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
@@ -37,6 +38,7 @@ _SCRAPE_SHARE = 0.75  # the share of the timeout spent collecting; the rest is f
 def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
     """Add the broker's counters to store statistics, and remove what the caller may not see."""
     store = {name: value for name, value in found["store"].items() if name != "path"}
+    jobs = visible_jobs(request.caller, found["jobs"])
     found = {
         **found,
         "store": store,
@@ -46,6 +48,7 @@ def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
         "retired": [row for row in found["retired"] if request.can_read(row["topic"])],
         "damaged": request.visible_damage(found["damaged"]),
         "pipes": visible_pipes(request.store, request.caller, map(with_instant, found["pipes"])),
+        "jobs": [job | {"committed_at": instant(job["committed_at"])} for job in jobs],
         "broker": request.state.broker_stats() | {"urls": request.state.tcp_urls()},
     }
     if request.caller.can("read", None):
@@ -56,6 +59,7 @@ def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
         "broker": found["broker"],
         "store": {},
         "pipes": found["pipes"],
+        "jobs": found["jobs"],
         "hidden": found["hidden"],
         "retired": found["retired"],
         "topics": [each for each in found["topics"] if each["name"] in readable],
@@ -82,6 +86,7 @@ def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
         groups=OBJECTS,
         transactions=OBJECTS,
         pipes=OBJECTS,
+        jobs=OBJECTS,
         hidden=OBJECTS,
         damaged=[DAMAGE],
         broker=dict,

@@ -1,4 +1,4 @@
-"""Routes for exactly-once writers."""
+"""Routes for exactly-once writers and jobs."""
 
 from __future__ import annotations
 
@@ -38,3 +38,16 @@ async def reset_writer(request: Request) -> None:
     name = request.arguments["writer"]
     if not await request.run(request.store.reset_writer, name):
         raise RequestError(f"writer {short_repr(name)} not found", "writer_not_found")
+
+
+@table.operation(
+    "POST",
+    "/api/jobs/{job}/retire",
+    "job.retire",
+    "Leave a Spark query or Delta export out of the statistics, until it commits again.",
+    parameters=[path("job", "The `id` of an entry of `jobs` in the statistics.")],
+)
+async def retire_job(request: Request) -> None:
+    job_id = request.arguments["job"]
+    if not await request.run(request.store.retire_job, job_id):
+        raise RequestError(f"job {short_repr(job_id)} not found", "writer_not_found")

@@ -1,0 +1,178 @@
+"""The Spark queries and Delta exports in the statistics."""
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from jjq.api.jobs import ExportRun
+from jjq.api.redaction import run_steps
+from tests.support.job_commits import backdated, commit_query, offsets_in, record_export
+
+
+@pytest.fixture
+def orders(store):
+    topic = store.create_topic("orders", schema={"n": int})
+    topic.push_many([{"n": n} for n in range(10)])
+    return topic
+
+
+def by_name(store, key, topic=None):
+    return {job["name"]: job[key] for job in store.stats(topic)["jobs"]}
+
+
+def test_query_shows_its_topics_and_the_lag_of_each_source(store, orders):
+    clicks = store.create_topic("clicks", partitions=2)
+    clicks.push_many([b"a", b"b"], partition=0)
+    clicks.push(b"not assigned", partition=1)
+    sources = [offsets_in(orders, 4), offsets_in(clicks, 1), '{"orders":{"0":7}}', '{"logOffset":3}', "-"]
+    commit_query(store, "spark:1", sources, ["out"], name="join", dead_letter="bad", dead_letters=2)
+
+    [job] = store.stats()["jobs"]
+    assert [(source["kind"], source["topic"], source["lag"]) for source in job["sources"]] == [
+        ("topic", "orders", 6),
+        ("topic", "clicks", 1),
+        ("kafka", "orders", None),
+        ("other", None, None),
+        ("other", None, None),
+    ]
+    assert (job["targets"], job["dead_letter"], job["dead"]) == (["out"], "bad", 2)
+    assert job["committed_at"] == store.writers()[0].updated_at
+    for name in ("orders", "out", "bad"):
+        assert by_name(store, "lag", name) == {"join": 7}
+    store.create_topic("unrelated")
+    assert by_name(store, "lag", "unrelated") == {}
+
+
+def test_unnamed_query_has_the_name_of_its_writer_or_application(store):
+    commit_query(store, "spark:1", [], ["out"], application="etl")
+    commit_query(store, "chosen", [], ["out"], application="etl")
+    assert by_name(store, "id") == {"etl": "spark:1", "chosen": "chosen"}
+
+
+def test_lag_follows_corrections_and_renames(store, orders):
+    commit_query(store, "job", [offsets_in(orders, 4)], ["out"])
+    store.delete_rows("orders", "n = 1")
+    assert by_name(store, "lag") == {"job": 6}
+    store.erase_replaced("orders")
+    assert by_name(store, "lag") == {"job": 6}
+
+    commit_query(store, "job", [offsets_in(store.topic("orders"), 5)], ["out"], batch=1)
+    store.rename_topic("orders", "sales")
+    store.rename_topic("out", "report")
+    assert by_name(store, "sources") == {"job": [{"kind": "topic", "topic": "sales", "lag": 4, "lost": 0}]}
+    assert by_name(store, "targets") == {"job": ["report"]}
+
+
+def test_all_rows_of_a_replaced_source_are_unread(store, orders):
+    store.overwrite_topic("orders", pa.table({"n": [1, 2]}))
+    commit_query(store, "job", [offsets_in(store.topic("orders"), 2)], ["out"])
+    store.overwrite_topic("orders", pa.table({"n": [3, 4, 5]}))
+    store.erase_replaced("orders")
+    assert by_name(store, "lag") == {"job": 3}
+
+
+def test_job_does_not_keep_its_records_or_topics(store, orders):
+    commit_query(store, "job", [offsets_in(orders, 4)], ["out"])
+    record_export(store, "orders", "/copy")
+    orders.trim(7)
+    assert by_name(store, "lost") == {"job": 3, "/copy": 0}
+    assert by_name(store, "lag") == {"job": 3, "/copy": 0}
+
+    store.delete_topic("orders")
+    store.create_topic("orders").push(b"of another topic")
+    assert by_name(store, "sources") == {"job": [{"kind": "unknown", "topic": "orders", "lag": None, "lost": 0}]}
+    store.delete_topic("out")
+    assert store.stats()["jobs"] == []
+
+
+def test_retired_job_keeps_its_writer_and_returns_with_its_next_commit(store, orders):
+    commit_query(store, "job", [offsets_in(orders, 4)], ["out"])
+    record_export(store, "orders", "/copy")
+    writers = store.writers()
+    for job_id in by_name(store, "id").values():
+        assert store.retire_job(job_id)
+    assert not store.retire_job("missing")
+    assert store.stats()["jobs"] == []
+    assert store.writers() == writers
+
+    commit_query(store, "job", [offsets_in(orders, 5)], ["out"], batch=1)
+    record_export(store, "orders", "/copy")
+    assert by_name(store, "lag") == {"job": 5, "/copy": 0}
+
+
+def test_export_counts_new_partitions_and_is_outdated_by_erasures(store, orders):
+    record_export(store, "orders", "/copy")
+    store.alter_topic("orders", partitions=2).push({"n": 10}, partition=1)
+    assert by_name(store, "lag") == {"/copy": 1}
+    erasures = [
+        lambda: store.redact("orders", "n = 1"),
+        lambda: store.delete_rows("orders", "n = 2"),
+        lambda: store.empty_topic("orders"),
+    ]
+    for erase in erasures:
+        assert by_name(store, "outdated") == {"/copy": False}
+        erase()
+        assert by_name(store, "outdated") == {"/copy": True}
+        record_export(store, "orders", "/copy")
+
+
+def test_redaction_names_the_copies_of_queries_and_exports_even_if_retired(store, orders):
+    commit_query(store, "job", [offsets_in(orders, 4)], ["out"], dead_letter="bad")
+    store.create_topic("unrelated")
+    for name in ("out", "unrelated"):
+        record_export(store, name, f"/{name}")
+    for job_id in by_name(store, "id").values():
+        store.retire_job(job_id)
+    assert run_steps(store.backend.redact("orders", "n = 1", None, False), None).copies == [
+        {"topic": "bad", "kind": "dead_letters"},
+        {"topic": "out", "kind": "query_target"},
+        {"topic": "out", "kind": "delta_export", "location": "/out"},
+    ]
+
+
+def test_malformed_export_is_refused(store, orders):
+    valid = ExportRun("/copy", orders.id, [1], 0, 1)
+    for fault in ({"location": 1}, {"location": "x" * 5000}, {"ends": ["1"]}, {"ends": [-1]}, {"redacted_at": None}):
+        with pytest.raises(jjq.InvalidArgument):
+            store.backend.jobs().record_export(valid._replace(**fault))
+    assert store.stats()["jobs"] == []
+
+
+@pytest.mark.embedded
+def test_job_is_behind_only_with_unread_records_and_no_recent_commit(store, orders):
+    commit_query(store, "busy", [offsets_in(orders, 4)], ["out"])
+    with backdated():
+        commit_query(store, "quiet", [offsets_in(orders, 10)], ["out"])
+        commit_query(store, "stalled", [offsets_in(orders, 9)], ["out"])
+    assert by_name(store, "state") == {"busy": "active", "quiet": "idle", "stalled": "behind"}
+
+
+@pytest.mark.embedded
+def test_list_keeps_the_latest_jobs(store, orders, monkeypatch):
+    monkeypatch.setattr("jjq.engine.jobs.listing.MAX_LISTED", 2)
+    monkeypatch.setattr("jjq.catalog.job_list.KEPT_EXPORTS", 1)
+    for name in "abc":
+        commit_query(store, name, [], ["out"])
+        record_export(store, "orders", f"/{name}")
+    assert list(by_name(store, "id")) == ["c", "b", "/c"]
+
+
+@pytest.mark.embedded
+def test_damaged_source_hides_no_other_job(store, orders, directory, reopen):
+    broken = store.create_topic("broken")
+    broken.push(b"x")
+    commit_query(store, "a", [offsets_in(broken, 0)], ["out"])
+    commit_query(store, "b", [offsets_in(orders, 4)], ["out"])
+    store.close()
+    for index in (directory / "topics" / broken.id).rglob("*.index"):
+        index.unlink()
+    assert by_name(reopen(), "lag") == {"a": None, "b": 6}
+
+
+@pytest.mark.embedded
+def test_real_export_is_recorded_unless_the_store_is_read_only(store, orders, directory, tmp_path):
+    store.export_delta("orders", tmp_path / "copy")
+    orders.push({"n": 10})
+    with jjq.open(directory, read_only=True) as reader:
+        assert reader.export_delta("orders", tmp_path / "other").records == 11
+    assert by_name(store, "lag") == {str(tmp_path / "copy"): 1}

@@ -1,0 +1,60 @@
+"""What a broker tells each token about jobs, and their metrics."""
+
+import httpx
+from prometheus_client.parser import text_string_to_metric_families
+
+import jjq
+from tests.support.brokers import create_token_secret, serving
+from tests.support.http import http_serving
+from tests.support.job_commits import backdated, commit_query, offsets_in, record_export
+
+
+def test_token_sees_and_records_only_the_jobs_of_its_topics(tmp_path):
+    path = tmp_path / "store"
+    with jjq.open(path, maintenance=False) as store:
+        own = offsets_in(store.create_topic("own.in"), 0)
+        commit_query(store, "visible", [own], ["own.out"])
+        commit_query(store, "a", [own], ["own.out", "secret"])
+        commit_query(store, "b", [own, offsets_in(store.topic("secret"), 0)], ["own.out"])
+        commit_query(store, "c", [own], ["own.out"], dead_letter="secret")
+        commit_query(store, "d", [own, '{"secret":{"0":1}}'], ["own.out"])
+        commit_query(store, "e", [], [])
+        record_export(store, "secret", "/secret")
+    token = create_token_secret(path, "team", read="own.*", write="own.out")
+
+    with serving(path) as broker, jjq.connect(broker.ready["flight"], token=token) as remote:
+        record_export(remote, "own.in", "/not-permitted")
+        record_export(remote, "own.out", "/permitted")
+        with httpx.Client(base_url=broker.http, headers={"authorization": f"Bearer {token}"}, trust_env=False) as http:
+            stats = http.get("/api/stats")
+            assert http.post("/api/jobs/visible/retire").status_code == 403
+        assert "secret" not in stats.text
+        for jobs in (stats.json()["jobs"], remote.stats("own.out")["jobs"], remote.backend.jobs().all(None)):
+            assert [job["name"] for job in jobs] == ["visible", "/permitted"]
+
+
+def samples(server, metric, label):
+    families = text_string_to_metric_families(server.client.get("/metrics").text)
+    found = [sample for family in families for sample in family.samples if sample.name == metric]
+    return {sample.labels[label]: sample.value for sample in found}
+
+
+def test_metrics_have_the_jobs_that_are_not_retired_and_the_use_of_the_disk(tmp_path):
+    name = 'a "name"\\\n'
+    with http_serving(tmp_path / "store") as server:
+        orders = server.store.create_topic("orders")
+        orders.push_many([b"x"] * 5)
+        with backdated():
+            commit_query(server.store, "stalled", [offsets_in(orders, 2)], ["out"], name=name, dead_letters=4)
+            commit_query(server.store, "kafka", ['{"t":{"0":1}}'], ["out"])
+            commit_query(server.store, "spark:1", [offsets_in(orders, 0)], ["out"])
+        server.json("POST", "/api/jobs/spark:1/retire", status=204)
+        assert server.code("POST", "/api/jobs/missing/retire") == (404, "writer_not_found")
+
+        assert samples(server, "jjq_job_lag_records", "name") == {name: 3}
+        assert samples(server, "jjq_job_behind", "id") == {"stalled": 1, "kafka": 0}
+        assert samples(server, "jjq_job_dead_total", "id") == {"stalled": 4, "kafka": 0}
+        disk = samples(server, "jjq_disk_used_bytes", "use")
+        assert disk.keys() == {"records", "snapshot", "replaced", "obsolete", "other"}
+        assert disk["records"] == server.store.stats()["store"]["disk"]["records_bytes"]
+        assert samples(server, "jjq_bucket_used_bytes", "use") == {}

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
+from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow, start_lineage, update_partition
 from jjq.catalog.snapshot_rows import drop_some
@@ -59,11 +60,27 @@ def capture(root: Path, copy: Path) -> dict[str, int]:
         with locked(root / layout.CATALOG_LOCK):
             tx = stack.enter_context(driver.snapshot())
             rows = [PartitionRow(*each[1:]) for each in tx.rows("partitions_by_topic")]
-            sizes = {row.active: _size(root / _key(row, row.active, layout.INDEX)) for row in rows if row.active}
+            indexes = {row.active: root / _key(row, row.active, layout.INDEX) for row in rows if row.active}
+            sizes = _sizes_at_one_moment(indexes)
         try:
             tx.connection.backup(stack.enter_context(contextlib.closing(connect_exclusively(copy))))
         except sqlite3.OperationalError as error:
             raise StoreError(f"cannot copy the catalog to {copy.parent}: {error}", path=str(copy)) from error
+    return sizes
+
+
+def _sizes_at_one_moment(indexes: dict[str, Path]) -> dict[str, int]:
+    """Returns sizes that include no push without those that finished before it, in the way of `directory/ends.py`.
+
+    A second pass adds the pushes that began before the first pass ended.
+    """
+    sizes = {name: _size(path) for name, path in indexes.items()}
+    moment = now_us()
+    for name, path in indexes.items():
+        for size in range(sizes[name] + ENTRY_SIZE, _size(path) + 1, ENTRY_SIZE):
+            if last_entry(path, size).appended_at > moment:
+                break
+            sizes[name] = size
     return sizes
 
 

@@ -30,6 +30,7 @@ from typing import Any, Literal, NamedTuple
 
 CORRECT = "correct"  # the mode of a draft that continues its topic
 RETENTION_WAITS_US = 3600 * 10**6  # for such a draft; an older one may have been abandoned
+_BEFORE_RENAME = 33  # entries of `before_rename`
 _REMOVALS = 128  # entries of `earlier_removals`
 # The parts of a successor's ID after its random beginning: its number in the series plus the tag, a tag for the series, and
 # that number. The first part is for HTTP cursors, which hold only the characters before the tag.
@@ -75,6 +76,7 @@ class Continuation(NamedTuple):
     first_id: str = ""  # of the topic before the first one with the tag of `last_id`
     last_id: str = ""  # this topic's ID, if `successor_id` gave it
     originals: Sequence[str] = ()  # the IDs of the topics whose records a revert has copied to begin this series
+    before_rename: Sequence[str] = ()  # the IDs of the latest topics of earlier series whose offsets this one keeps
 
     @classmethod
     def load(cls, stored: Mapping[str, Any]) -> Continuation:
@@ -117,6 +119,11 @@ class Continuation(NamedTuple):
     def keeps_offsets_of(self, topic_id: str) -> bool:
         steps = self.distance(topic_id)
         return topic_id == self.numbered_by or (steps is not None and steps <= self.kept)
+
+    def ids_with_same_offsets(self) -> list[str]:
+        """Returns the `before_rename` for the series that begins when this topic gets another name."""
+        own = [self.numbered_by, *self.earlier[-self.kept :]] if self.kept else []
+        return list(dict.fromkeys([*self.before_rename, *own]))[-_BEFORE_RENAME:]
 
     def translate(
         self,
@@ -185,6 +192,7 @@ class Continuation(NamedTuple):
         inserted = zip_longest(self.inserted, last.inserted if last else (), fillvalue=0)
         return self._replace(
             originals=last.originals if last else (),
+            before_rename=last.before_rename if last and self.kept else (),
             inserted=[own + before for own, before in inserted],
             total_shifts=[own + before for own, before in totals],
             series_floors=[max(own, before) - shift for own, before, shift in floors],

@@ -45,7 +45,7 @@ from jjq.errors import (
     TopicInUse,
     TopicNotFound,
 )
-from jjq.history.continuation import CORRECT, successor_id
+from jjq.history.continuation import CORRECT, Continuation, successor_id
 from jjq.history.swap_record import SwapRecord
 from jjq.history.versions import Change
 from jjq.model import (
@@ -413,9 +413,9 @@ def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], offsets: _Off
             state = SwapRecord(origin=origin, history_from=now if state.replaces else 0, continues=state.continues)
         state = state._replace(at=now, names=names)
         if not is_hidden(name) and state.continues:  # it begins a new series, with the same starts
-            state = state._replace(
-                continues={**state.continues, "since": now, "earlier": [], "numbered_by": row.id, "kept": 0}
-            )
+            series = {"since": now, "earlier": [], "numbered_by": row.id, "kept": 0}
+            series["before_rename"] = Continuation.load(state.continues).ids_with_same_offsets()
+            state = state._replace(continues={**state.continues, **series})
         if not is_hidden(row.name):
             periods = [*state.current_during, [row.named_at if state.continues else row.created_at, now]]
             state = state._replace(current_during=[periods[0], *periods[1:][-_LATER_PERIODS:]])

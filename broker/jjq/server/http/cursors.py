@@ -151,8 +151,17 @@ def continued(topic: Topic, cursors: Mapping[str, TopicCursor]) -> TopicCursor |
     row = topic.row
     for topic_id, cursor in earlier_cursors(row, cursors):
         if row.keeps_offsets_of(topic_id):
-            return cursor._replace(offsets={p: resume_at(row, topic_id, p, at) for p, at in cursor.offsets.items()})
+            return _moved_to(row, topic_id, cursor)
+    continuation = row.swap.continuation
+    for key in map(topic_key, continuation.before_rename if continuation else ()):
+        if key in cursors:
+            return _moved_to(row, None, cursors[key])
     return None
+
+
+def _moved_to(row: TopicRow, topic_id: str | None, cursor: TopicCursor) -> TopicCursor:
+    offsets = {partition: resume_at(row, topic_id, partition, offset) for partition, offset in cursor.offsets.items()}
+    return cursor._replace(offsets=offsets)
 
 
 def resumed(topic: Topic, text: str, partitions: Sequence[int] | None = None) -> Places | None:

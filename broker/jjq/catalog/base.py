@@ -334,11 +334,15 @@ class Catalog:
         self.history.advance_starts(topic_id, {partition: start}, garbage, due_at)
 
     @transaction
-    def alter_topic(self, after: TopicRow, boot_id: str, prefix_max_ts: int) -> None:
+    def alter_topic(
+        self, after: TopicRow, boot_id: str, prefix_max_ts: int, also: Callable[[Statements], None] | None = None
+    ) -> None:
         """Saves new settings, a new schema or more partitions. Consumers start new partitions at offset 0."""
         with self.driver.write(durable=True) as tx:
             if not (rows := tx.rows("topic_with_each_schema", id=after.id)):
                 raise self.deleted(after.id)
+            if also is not None:
+                also(tx)
             row, schemas = rows[0], [after.schema, *(schema_of_bytes(each[6]) for each in rows)]
             if after.schema_version != row[4]:
                 insert_schema(tx, after.id, after.schema_version, after.schema)

@@ -83,35 +83,35 @@ class HistoryCatalog:
         _drop(tx, spans, self._driver.now_us())
 
     @transaction
-    def advance_starts(
-        self,
-        topic_id: str,
-        starts: Mapping[int, int],
-        garbage: Sequence[str],
-        due_at: int,
-        *,
-        move_cursors: bool = False,
-    ) -> None:
-        """Sets the first offsets of partitions, and drops the segments that end at or before them.
-
-        `move_cursors` also advances subscribers and channels, so that a deliberate deletion is not reported to them
-        as data loss, and drops the table's snapshots. It needs the topic's lock.
-        """
-        spans = _prefixes(topic_id, starts)
+    def advance_starts(self, topic_id: str, starts: Mapping[int, int], garbage: Sequence[str], due_at: int) -> None:
+        """Sets the first offsets of partitions, and drops the segments that end at or before them."""
         with self._write(topic_id) as tx:
-            tx.run_many("advance_start", spans)
-            record_removal(tx, topic_id, self._driver.now_us())
-            self._drop(tx, spans)
-            if move_cursors:  # including past records that retention removed earlier
-                drop_snapshots(tx, topic_id, due_at, self._driver.now_us())
-                lineages = {row[1]: row[6] for row in tx.rows("partitions", topic_id=topic_id)}
-                places = [
-                    {"topic_id": topic_id, "partition": number, "next_offset": start, "lineage": lineages[number]}
-                    for number, start in starts.items()
-                ]
-                for name in ("move_topic_cursors", "move_topic_channels", "drop_topic_leases_below"):
-                    tx.run_many(name, places)
+            self._advance_starts(tx, topic_id, starts, self._driver.now_us())
             add_garbage(tx, garbage, due_at)
+
+    def _advance_starts(self, tx: Statements, topic_id: str, starts: Mapping[int, int], now: int) -> None:
+        spans = _prefixes(topic_id, starts)
+        tx.run_many("advance_start", spans)
+        record_removal(tx, topic_id, now)
+        self._drop(tx, spans)
+
+    def empty_in(
+        self, tx: Statements, topic_id: str, ends: Mapping[int, int], garbage: Sequence[str], due_at: int, now: int
+    ) -> None:
+        """Drops the records and snapshots of a locked topic, in the caller's transaction.
+
+        Subscribers and channels move to `ends`, so that a deliberate deletion is not reported to them as data loss.
+        """
+        self._advance_starts(tx, topic_id, ends, now)
+        drop_snapshots(tx, topic_id, due_at, now)
+        lineages = {row[1]: row[6] for row in tx.rows("partitions", topic_id=topic_id)}
+        places = [
+            {"topic_id": topic_id, "partition": number, "next_offset": end, "lineage": lineages[number]}
+            for number, end in ends.items()
+        ]
+        for name in ("move_topic_cursors", "move_topic_channels", "drop_topic_leases_below"):
+            tx.run_many(name, places)
+        add_garbage(tx, garbage, due_at)
 
     @transaction
     def trim(

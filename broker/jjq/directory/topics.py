@@ -11,7 +11,7 @@ from pathlib import Path
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
-from jjq.catalog.rows import PartitionRow
+from jjq.catalog.rows import PartitionRow, Statements
 from jjq.directory import layout, topic_file
 from jjq.directory.ends import consistent_ends
 from jjq.directory.log import linking
@@ -157,9 +157,9 @@ class _TopicLock:
             linking.link(self._catalog, rows, segments, writer=None, positions={}, now=now_us())
         self._locks.changed()
 
-    def save(self, row: TopicRow) -> None:
+    def save(self, row: TopicRow, also: Callable[[Statements], None] | None = None) -> None:
         _add_partitions(self._root, self._catalog, row.id, range(self._row.partitions, row.partitions))
-        self._catalog.alter_topic(row, self._boot_id, NO_TS)
+        self._catalog.alter_topic(row, self._boot_id, NO_TS, also)
         self._row = row
         topic_file.write(self._root, self._catalog, row)
         self._locks.changed()

@@ -238,11 +238,14 @@ def empty(context: Context, topic: TopicState) -> None:
         covered = context.reader(topic.id, topic.name).source.cover(ranges)
         garbage = [key for offsets, segments in covered for key in segment_keys(topic.id, offsets.partition, segments)]
         ends = {each.partition: each.end for each in ranges}
-        context.catalog.history.advance_starts(topic.id, ends, garbage, context.now_us() + GRACE_US, move_cursors=True)
-        # Lets a latest-by-key read tell this from expiry.
-        emptied = {"at": context.now_us(), "offsets": [ends[partition] for partition in sorted(ends)]}
+        now = context.now_us()
+        # Lets a latest-by-key read tell this from expiry, so it must be committed with the removal.
+        emptied = {"at": now, "offsets": [ends[partition] for partition in sorted(ends)]}
         emptied["removed_before"] = sum(row.start_offset for row in rows)  # for the row count of its version
-        lock.save(replace(topic.row, config=topic.row.config | {EMPTIED: emptied}))
+        lock.save(
+            replace(topic.row, config=topic.row.config | {EMPTIED: emptied}),
+            also=lambda tx: context.catalog.history.empty_in(tx, topic.id, ends, garbage, now + GRACE_US, now),
+        )
 
     _change(context, topic, drop_records)
 

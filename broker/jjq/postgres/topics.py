@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from jjq.catalog.base import Catalog
+from jjq.catalog.rows import Statements
 from jjq.format.codec import NO_TS
 from jjq.model import PartitionOffsets, TopicOffsets, TopicRow
 from jjq.postgres.driver import PostgresDriver
@@ -73,8 +74,8 @@ class _TopicLock:
     def close_active(self, reason: str) -> None:
         self._driver.call("close_tails", topic_id=self._topic_id, due=None)
 
-    def save(self, row: TopicRow) -> None:
-        self._catalog.alter_topic(row, BOOT_ID, NO_TS)
+    def save(self, row: TopicRow, also: Callable[[Statements], None] | None = None) -> None:
+        self._catalog.alter_topic(row, BOOT_ID, NO_TS, also)
 
     def renaming(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()

@@ -81,8 +81,11 @@ class TopicLock(Protocol):
     def close_active(self, reason: str) -> None:
         """Closes the active segments and adds them to the catalog."""
 
-    def save(self, row: TopicRow) -> None:
-        """Stores a new definition after `close_active`, also in any copy that is kept outside the catalog."""
+    def save(self, row: TopicRow, also: Callable[[Statements], None] | None = None) -> None:
+        """Stores a new definition after `close_active`, also in any copy that is kept outside the catalog.
+
+        `also` runs first in the same transaction.
+        """
 
     def renaming(self) -> AbstractContextManager[None]:
         """Surrounds a transaction that may rename the topic, and updates any copy that is kept outside the catalog."""

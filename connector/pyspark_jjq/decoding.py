@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import logging
 import uuid
 import warnings
 from collections.abc import Iterator, Sequence
@@ -13,13 +14,21 @@ from pyspark_jjq.errors import message_first
 
 if TYPE_CHECKING:
     import pyarrow as pa
-    from pyspark.sql import DataFrame
+    from pyspark.sql import DataFrame, SparkSession
     from pyspark.sql.types import StructType
 
-    from jjq.integration import Decoding, Rules
+    from jjq.integration import Decoding, FieldHistory, Rules
+
+log = logging.getLogger("jjq.spark")
 
 _KAFKA = ("key", "topic", "partition", "offset", "timestamp", "headers")
 _RETRY_S = 30.0  # for which a request to a busy or restarting registry is repeated
+
+
+def _new_history() -> FieldHistory:
+    from jjq.integration import FieldHistory
+
+    return FieldHistory()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -32,6 +41,7 @@ class _Call:
     subject: str | None
     id: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)
     field_names: dict[str, str] = dataclasses.field(default_factory=dict, compare=False)  # as the driver found them
+    history: FieldHistory = dataclasses.field(default_factory=_new_history, compare=False)
 
 
 @functools.lru_cache(16)
@@ -44,6 +54,7 @@ def _decoder(call: _Call, *, infers: bool) -> Any:
         settings, rescue=rescue, ignore_new=call.has_schema and not rescue, subject=call.subject, retry_s=_RETRY_S
     )
     reader.field_names = call.field_names
+    reader.history = call.history
     return reader
 
 
@@ -85,10 +96,9 @@ def decode(
     declared = pa.schema([])
     if schema is not None:
         declared = check_schema(topic_schema(frame.sparkSession.createDataFrame([], schema).schema))
-    call, names = (
-        _Call(with_compiled_proto(decoding, declared), on_error, schema is not None, subject),
-        (key,) if isinstance(key, str) else tuple(key or ()),
-    )
+    decoding = with_compiled_proto(decoding, declared, ignore_new=schema is not None and on_error != "rescue")
+    call = _Call(decoding, on_error, schema is not None, subject)
+    names = (key,) if isinstance(key, str) else tuple(key or ())
     columns = _columns(frame, call, declared, Rules(names))
     if key:
         columns, names = declare(columns, names)
@@ -97,12 +107,45 @@ def decode(
         columns = pa.schema([*(each for each in columns if each.name != RESCUED.name), RESCUED])
     kept = [each for each in frame.schema if each.name != "value" and not (key and each.name == "_key")]
     errors = pa.schema({"_error": pa.string(), "_value": pa.binary()} if on_error == "keep" else {})
-    result = types.StructType([*map(spark_field, columns), *kept, *map(spark_field, errors)])
+    time_type = pa.time64("ns") if _has_time_type(frame.sparkSession) else pa.string()
+    sent = pa.schema([_with_time_type(field, time_type) for field in columns])
+    result = types.StructType([*map(spark_field, sent), *kept, *map(spark_field, errors)])
     if len({name.lower() for name in result.names}) < len(result):
         raise SchemaMismatch(f"a column of the frame has the name of a decoded one; the result would be {result.names}")
+    kept_names = [field.name for field in kept]
+    retyped = [field for field, column in zip(sent, columns, strict=True) if field.type != column.type]
     return frame.mapInArrow(
-        functools.partial(_decode_batches, call, columns, rules, [each.name for each in kept]), result
+        functools.partial(_decode_batches, call, columns, rules, kept_names, retyped=retyped), result
     )
+
+
+def _has_time_type(spark: SparkSession) -> bool:
+    """Return whether the session has the type TIME, which Spark 4.0 lacks and later versions can turn off."""
+    from pyspark.errors import PySparkException
+    from pyspark.sql import types
+
+    if not hasattr(types, "TimeType"):
+        return False
+    try:
+        return str(spark.conf.get("spark.sql.timeType.enabled")).lower() == "true"
+    except PySparkException:  # a version without the switch
+        return True
+
+
+def _with_time_type(field: pa.Field, time_type: pa.DataType) -> pa.Field:
+    """Give the times of day in a field, at any depth, the type in which Spark takes them."""
+    import pyarrow as pa
+
+    kind = field.type
+    if pa.types.is_time(kind):
+        kind = time_type
+    elif pa.types.is_struct(kind):
+        kind = pa.struct([_with_time_type(inner, time_type) for inner in kind])
+    elif pa.types.is_map(kind):
+        kind = pa.map_(_with_time_type(kind.key_field, time_type), _with_time_type(kind.item_field, time_type))
+    elif pa.types.is_list(kind):
+        kind = pa.list_(_with_time_type(kind.value_field, time_type))
+    return field.with_type(kind)
 
 
 def _columns(frame: DataFrame, call: _Call, declared: pa.Schema, rules: Rules) -> pa.Schema:
@@ -146,6 +189,8 @@ def _columns(frame: DataFrame, call: _Call, declared: pa.Schema, rules: Rules) -
         found = reader.common_columns([pa.ipc.read_schema(pa.py_buffer(bytes(row[0]))) for row in parts])
     if not len(found):
         raise InvalidArgument(f"the frame has no {decoding.format} values to infer columns from; pass schema")
+    for change in reader.history.changes:
+        warnings.warn(change, stacklevel=3)
     return declared if call.has_schema else found
 
 
@@ -180,7 +225,12 @@ def _infer(call: _Call, rules: Rules, batches: Iterator[pa.RecordBatch]) -> Iter
 
 
 def _decode_batches(
-    call: _Call, columns: pa.Schema, rules: Rules, kept: list[str], batches: Iterator[pa.RecordBatch]
+    call: _Call,
+    columns: pa.Schema,
+    rules: Rules,
+    kept: list[str],
+    batches: Iterator[pa.RecordBatch],
+    retyped: Sequence[pa.Field] = (),
 ) -> Iterator[pa.RecordBatch]:
     import pyarrow as pa
 
@@ -192,8 +242,11 @@ def _decode_batches(
         with message_first():
             values, keys = batch["value"].cast(pa.binary()), batch["_key"].cast(pa.binary()) if key else None
             topics = batch["_topic"].cast(pa.string()) if "_topic" in kept else None
+            reported = len(reader.history.changes)
             found = reader.decode(values, columns, rules, keys, topics=topics, headers=_headers(batch))
             reader.end_batch()
+            for change in reader.history.changes[reported:]:
+                log.warning("%s", change)
             if found.rejected and not keep_errors:
                 index = min(found.rejected)
                 where = [
@@ -204,6 +257,8 @@ def _decode_batches(
                     "pass on_error='keep' to get such records as rows"
                 )
         result = dict(zip(columns.names, found.columns, strict=True))
+        for field in retyped:
+            result[field.name] = result[field.name].cast(field.type)
         if key:
             result[DELETED] = result[DELETED].fill_null(False)
         rows = compute.index_in(compute.arange(0, len(batch)), found.indices)

@@ -241,7 +241,8 @@ def test_stream_warns_without_a_subject_and_with_one_follows_a_rename_in_any_typ
         [batch] = spark_decoding._decode_batches(call, columns, Rules(), [], [pa.record_batch({"value": values})])
         return batch.to_pydict()
 
-    assert read("orders-value") == {"b": [7, 7, 7]}
+    with pytest.warns(UserWarning, match="Order"):
+        assert read("orders-value") == {"b": [7, 7, 7]}
     with pytest.warns(UserWarning, match="subject"):
         read(None)
 

@@ -1,11 +1,13 @@
 """`pyspark_jjq.decode` on frames with Kafka's columns."""
 
-from datetime import datetime
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
 
 import pytest
 
 import jjq
 import pyspark_jjq
+from pyspark_jjq.versions import SPARK
 from tests.pipes.decoding import encoded
 from tests.support import protobuf
 from tests.support.registry import record, serialized, serving
@@ -113,7 +115,7 @@ def test_bare_protobuf_with_an_unknown_field_does_not_fit(spark):
         ({"schema": "number int", "subject": "orders-value"}, "number"),
     ],
 )
-@pytest.mark.filterwarnings("ignore:without subject:UserWarning")
+@pytest.mark.filterwarnings("ignore:without subject:UserWarning", "ignore:Order:UserWarning")
 def test_protobuf_with_ids_in_headers_and_a_renamed_field(spark, options, name):
     with serving() as registry:
         rows = []
@@ -123,3 +125,52 @@ def test_protobuf_with_ids_in_headers_and_a_renamed_field(spark, options, name):
         frame = spark.createDataFrame(rows, "value binary, headers array<struct<key: string, value: binary>>")
         decoded = pyspark_jjq.decode(frame, format="protobuf", registry=registry.url, **options).drop("_headers")
         assert [row.asDict() for row in decoded.collect()] == [{name: 1}, {name: 2}]
+
+
+@pytest.fixture(params=[True, False], ids=["time type", "time as text"])
+def noon(spark, request):
+    """Turns Spark's type TIME on or off, and gives the value of 12:00 in that session."""
+    spark.conf.set("spark.sql.timeType.enabled", request.param)
+    yield time(12) if request.param and SPARK >= (4, 1) else "12:00:00.000000"
+    spark.conf.unset("spark.sql.timeType.enabled")
+
+
+def test_protobuf_types_reach_spark_at_any_depth(spark, noon):
+    cases = [
+        ("google.type.TimeOfDay", {"hours": 12}, noon),
+        ("google.type.Date", {"year": 1, "month": 2, "day": 3}, date(1, 2, 3)),
+        ("google.type.Decimal", {"value": "1.5"}, Decimal("1.5")),
+        ("google.protobuf.Duration", {"seconds": 5}, timedelta(seconds=5)),
+        ("google.protobuf.Timestamp", {"seconds": int(TIME.timestamp())}, TIME),
+        ("google.protobuf.Any", {"type_url": "t", "value": b"v"}, ("t", b"v")),
+        ("float", 0.5, 0.5),
+    ]
+    imports = "".join(f'import "{kind.lower().replace(".", "/")}.proto";' for kind, _, _ in cases if "." in kind)
+    fields = "".join(f"{kind} f{n} = {n};" for n, (kind, _, _) in enumerate(cases, 1))
+    types = protobuf.Compiled(f"""{protobuf.PROTO3} {imports}
+        message M {{ message P {{ {fields} }} {fields} repeated P items = 20; map<uint64, P> by_id = 21; }}""")
+    sent = {f"f{n}": value for n, (_, value, _) in enumerate(cases, 1)}
+    expected = tuple(value for _, _, value in cases)
+    message = types["M"](**sent, items=[sent], by_id={1: types["M.P"](**sent)})
+    frame = frame_of(spark, [message.SerializeToString()]).select("value")
+    decoded = pyspark_jjq.decode(frame, format="protobuf", proto=types.data)
+    assert decoded.collect() == [(*expected, [expected], {1: expected})]
+
+
+def test_avro_types_reach_spark(spark, noon):
+    cases = [
+        ({"type": "int", "logicalType": "time-millis"}, time(12), noon),
+        ({"type": "array", "items": {"type": "long", "logicalType": "time-micros"}}, [time(12)], [noon]),
+        ({"type": "long", "logicalType": "timestamp-millis"}, TIME.astimezone(UTC), TIME),
+        ({"type": "long", "logicalType": "local-timestamp-millis"}, TIME, TIME),
+        ({"type": "bytes", "logicalType": "decimal", "precision": 4, "scale": 1}, Decimal("1.5"), Decimal("1.5")),
+        ({"type": "fixed", "name": "D", "size": 12, "logicalType": "duration"}, bytes(12), (0, 0, 0)),
+        (["int", "string"], "a", (None, "a")),
+        ("null", None, None),
+    ]
+    schema = record("R", **{f"f{n}": kind for n, (kind, _, _) in enumerate(cases)})
+    with serving() as registry:
+        values = serialized(registry.url, schema, [{f"f{n}": value for n, (_, value, _) in enumerate(cases)}])
+        frame = frame_of(spark, values).select("value")
+        decoded = pyspark_jjq.decode(frame, format="avro", registry=registry.url, subject="orders-value")
+        assert decoded.collect() == [tuple(value for _, _, value in cases)]

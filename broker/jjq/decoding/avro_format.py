@@ -12,7 +12,7 @@ import pyarrow as pa
 from jjq.columns.coercion import CONVERSION_ERRORS
 from jjq.columns.schema import check_schema
 from jjq.decoding.avro_schemas import translate
-from jjq.decoding.declared import AS_IS, top_level
+from jjq.decoding.declared import AS_IS, Unasked, top_level
 from jjq.decoding.extras import MissingExtra, require
 from jjq.decoding.framing import SchemaName, prefix_of, schema_name
 from jjq.decoding.names import NO_COLUMNS, column_name
@@ -26,13 +26,13 @@ _MAX_READERS = 1000
 class _Reader:
     """Reads the values of one schema. Raises ValueError if that is invalid or has no form as columns."""
 
-    def __init__(self, schemas: list[Any], table: pa.Schema, has_epoch_unit: bool) -> None:
+    def __init__(self, schemas: list[Any], table: pa.Schema, has_epoch_unit: bool, unasked: Unasked) -> None:
         require("avro")
         import fastavro
 
         self.table = table
         try:
-            plain, (self.type, self._fix), self.unions = translate(schemas, pa.struct(table), has_epoch_unit)
+            plain, (self.type, self._fix), self.unions = translate(schemas, pa.struct(table), has_epoch_unit, unasked)
             self._parsed = fastavro.parse_schema(plain)
             columns: dict[str, pa.Field] = {}
             for field in top_level(self.type):  # of names that differ only in case, the first gets the column
@@ -83,18 +83,21 @@ class _Reader:
 
 
 class AvroFormat:
-    def __init__(self, registry: Registry, has_epoch_unit: bool) -> None:
+    def __init__(self, registry: Registry, has_epoch_unit: bool, ignore_new: bool = False) -> None:
+        self._unasked = Unasked.IGNORED if ignore_new else Unasked.TYPED
         self._registry, self._has_epoch_unit = registry, has_epoch_unit
-        self._readers: dict[SchemaName, _Reader] = {}
+        self._readers: dict[tuple[SchemaName, Unasked], _Reader] = {}
 
-    def _reader(self, name: SchemaName | None, table: pa.Schema) -> _Reader:
+    def _reader(self, name: SchemaName | None, table: pa.Schema, unasked: Unasked = Unasked.TYPED) -> _Reader:
         if name is None:
             raise ValueError("invalid Avro: the value does not start with a zero byte and a schema ID")
-        if name not in self._readers or self._readers[name].table != table:
+        reader = self._readers.get((name, unasked))
+        if reader is None or reader.table != table:
             if len(self._readers) >= _MAX_READERS:
                 self._readers.clear()
-            self._readers[name] = _Reader(self._registry.schemas(name), table, self._has_epoch_unit)
-        return self._readers[name]
+            reader = _Reader(self._registry.schemas(name), table, self._has_epoch_unit, unasked)
+            self._readers[name, unasked] = reader
+        return reader
 
     def columns(self, prefix: bytes, subject: str | None, table: pa.Schema) -> pa.Schema:
         return self._reader(schema_name(prefix, subject), table).columns
@@ -121,7 +124,7 @@ class AvroFormat:
         self._registry.expect(by_schema)
         for name, records in by_schema.items():
             try:
-                reader = self._reader(schema_name(*name), rows.schema)
+                reader = self._reader(schema_name(*name), rows.schema, self._unasked)
             except MissingExtra:
                 raise
             except ValueError as error:
@@ -129,6 +132,8 @@ class AvroFormat:
                     rows.reject(index, error)
             else:
                 _read_version(reader, records, rows)
+                if rows.rescues_new_fields and (misfits := rows.take_rejected(records)):
+                    _read_version(self._reader(schema_name(*name), rows.schema, Unasked.PLAIN), misfits, rows)
 
 
 def _read_version(reader: _Reader, records: dict[int, bytes], rows: Rows) -> None:

@@ -16,7 +16,18 @@ import pyarrow as pa
 
 from jjq.columns.schema import MAX_COLUMNS, MAX_DIGITS, TIME, TIMESTAMP
 from jjq.decoding.connect_types import VARIABLE_DECIMAL, named_time, variable_decimal
-from jjq.decoding.declared import AS_IS, AS_JSON, NEW, Declared, field_type, list_of, map_of, struct_of, unscaled
+from jjq.decoding.declared import (
+    AS_IS,
+    AS_JSON,
+    NEW,
+    Declared,
+    Unasked,
+    field_type,
+    list_of,
+    map_of,
+    struct_of,
+    unscaled,
+)
 
 _PRIMITIVES = {
     "null": pa.string(),
@@ -49,13 +60,13 @@ _RECORD = b"jjq.avro_record"  # metadata of the first field of a nested record, 
 
 
 def translate(
-    schemas: Sequence[Any], table: pa.StructType, has_epoch_unit: bool
+    schemas: Sequence[Any], table: pa.StructType, has_epoch_unit: bool, unasked: Unasked
 ) -> tuple[dict[str, Any], Declared, set[pa.DataType]]:
     """The plain form and type of the last schema, which may refer to the others, and the structs that are unions.
 
     Any other type than a record is a field `value`. Values keep the form that they already have in the `table`.
     """
-    translator, last = _Translator(has_epoch_unit), schemas[-1]
+    translator, last = _Translator(has_epoch_unit, unasked), schemas[-1]
     for each in schemas[:-1]:
         translator.walk(each, "", NEW)
     if translator.record_fields(last, ""):
@@ -70,7 +81,8 @@ class _Translator:
     In each method, `column` is the type that the table has for the value.
     """
 
-    def __init__(self, has_epoch_unit: bool) -> None:
+    def __init__(self, has_epoch_unit: bool, unasked: Unasked) -> None:
+        self._unasked = unasked
         self._named: dict[str, tuple[dict[str, Any], str]] = {}  # with the namespace around the definition
         self._open: dict[str, str] = {}  # the plain name of each record that is being translated
         self._numbers, self._has_epoch_unit = itertools.count(), has_epoch_unit
@@ -126,7 +138,13 @@ class _Translator:
             return {"type": kind, "values": items}, map_of(Declared(pa.string(), AS_IS), item)
         else:
             plain, declared = self.walk(kind, namespace, column, is_nested)
+        if self._is_plain(column):
+            return plain, declared
         return plain, _logical(schema) or self._connect_time(schema, column) or declared
+
+    def _is_plain(self, column: pa.DataType) -> bool:
+        """Whether a value has no column to fill, and so needs no logical type, which might reject it."""
+        return bool(column == NEW and self._unasked is not Unasked.TYPED)
 
     def _connect_time(self, schema: dict[str, Any], column: pa.DataType) -> Declared | None:
         """A column that already takes the plain numbers or text keeps getting those."""
@@ -139,7 +157,8 @@ class _Translator:
         name = _branch_name(schema)
         is_branch = _has_branch(column, name) and name not in self.record_fields(schema, namespace)
         plain, (kind, fix) = self._define(schema, namespace, field_type(column, name) if is_branch else column)
-        if schema.get("connect.name") == VARIABLE_DECIMAL and (number := variable_decimal(column)):
+        is_decimal = schema.get("connect.name") == VARIABLE_DECIMAL and not self._is_plain(column)
+        if is_decimal and (number := variable_decimal(column)):
             return plain, number
         first, *others = kind
         declared = Declared(pa.struct([first.with_metadata({_RECORD: name}), *others]), fix)

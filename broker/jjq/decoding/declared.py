@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -20,6 +21,14 @@ class Declared(NamedTuple):
 
     def decode(self, value: Any) -> Any:
         return None if value is None else self.fix(value)
+
+
+class Unasked(enum.Enum):
+    """How a reader treats the fields for which the table has no column."""
+
+    TYPED = enum.auto()  # like all others
+    IGNORED = enum.auto()
+    PLAIN = enum.auto()  # without logical types such as dates, which do not hold every value
 
 
 def _unchanged(value: Any) -> Any:

@@ -22,6 +22,7 @@ from jjq.decoding.framing import KEY_HEADER, PREFIX_BYTES, VALUE_HEADER, framed,
 from jjq.decoding.inference import common_schema, width
 from jjq.decoding.json_format import JsonFormat
 from jjq.decoding.names import NO_COLUMNS, RESCUED, Rules, column_name
+from jjq.decoding.protobuf_history import FieldHistory
 from jjq.decoding.registry import Registry
 from jjq.decoding.rows import RECORD_ERRORS, Decoded, Rows, only_leaves
 from jjq.decoding.sizes import SizeLimit
@@ -41,6 +42,7 @@ class Decoder:
 
     `subject` is that of the values' schemas in the registry. By default it is named after each record's topic.
     `field_names` has the columns of Protobuf's field numbers, which the caller keeps from one decoder to the next.
+    After `subject_columns`, it also keeps `history`.
     """
 
     def __init__(
@@ -57,16 +59,18 @@ class Decoder:
         self._converters = Converters(settings.epoch_unit, settings.timezone, ignore_new, bool(settings.max_columns))
         self._json, self._is_json = JsonFormat(), settings.format == "json"
         self._registry = None if settings.registry is None else Registry(settings.registry, wait_s, retry_s)
-        self._avro = None if self._registry is None else AvroFormat(self._registry, settings.epoch_unit is not None)
+        has_epoch_unit = settings.epoch_unit is not None
+        self._avro = None if self._registry is None else AvroFormat(self._registry, has_epoch_unit, ignore_new)
         self._settings, self._ignore_new = settings, ignore_new
         self.field_names: dict[str, str] = {}
+        self.history = FieldHistory()
 
     @cached_property
     def _protobuf(self) -> ProtobufFormat:
         require(PROTOBUF)
         from jjq.decoding.protobuf_format import ProtobufFormat
 
-        return ProtobufFormat(self._settings, self._registry, self.field_names, self._ignore_new)
+        return ProtobufFormat(self._settings, self._registry, self.field_names, self.history, self._ignore_new)
 
     @property
     def _binary(self) -> AvroFormat | ProtobufFormat:
@@ -151,9 +155,12 @@ class Decoder:
         """The columns of all versions of a subject in the registry. Raises InvalidArgument or RegistryUnavailable."""
         assert self._registry is not None
         try:
-            return self._columns_of(
-                [(each.to_bytes(PREFIX_BYTES), subject) for each in self._registry.subject_ids(subject)], schema
-            )
+            schema_ids = self._registry.subject_ids(subject)
+            prefixes = [(schema_id.to_bytes(PREFIX_BYTES), subject) for schema_id in schema_ids]
+            if self._settings.format == PROTOBUF:
+                self._registry.expect(prefixes)
+                self._protobuf.learn_versions(subject, schema_ids)
+            return self._columns_of(prefixes, schema)
         except ValueError as error:
             raise InvalidArgument(f"subject {subject!r}: {error}") from None
 

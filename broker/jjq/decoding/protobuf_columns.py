@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import ptars
 import pyarrow as pa
-from google.protobuf import descriptor_pb2, descriptor_pool, json_format
+from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import FieldDescriptor as Field
 from google.protobuf.message_factory import GetMessageClass
 
@@ -26,8 +26,10 @@ from jjq.columns.coercion import exact_decimal
 from jjq.columns.evolution import holds
 from jjq.columns.provisional import innermost
 from jjq.columns.schema import MAX_COLUMNS, MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP
-from jjq.decoding.declared import NEW, field_type, unscaled
+from jjq.decoding.declared import NEW, Unasked, field_type, unscaled
 from jjq.decoding.names import column_name
+from jjq.decoding.protobuf_history import FieldHistory
+from jjq.decoding.protobuf_json import as_dict
 from jjq.decoding.protobuf_schemas import is_entry
 from jjq.decoding.rows import RECORD_ERRORS
 from jjq.decoding.sizes import fixed_bytes
@@ -73,10 +75,15 @@ class Layout:
 
     A field's *tag*, such as `shop.Order/2m/1s`, has the numbers and kinds of the fields that lead to it. `names` has the
     column name for each tag that earlier versions had, and gains the new tags. This lets a renamed field keep its column.
+    A reused number has a `+` for each earlier generation in the `history`.
     In each method, `column` is the type that the table has for the value.
     """
 
-    def __init__(self, message: Any, table: pa.Schema, names: dict[str, str]) -> None:
+    def __init__(
+        self, message: Any, table: pa.Schema, names: dict[str, str], history: FieldHistory, unasked: Unasked
+    ) -> None:
+        self._history = history
+        self._unasked = unasked
         self._names, self._open, self._count, self._item_bytes = dict(names), list[Any](), 0, 0
         self.warnings: list[str] = []
         self._absent: dict[str, list[str]] = {}  # by `_numbers`, the tags of the columns that this type does not fill
@@ -100,7 +107,7 @@ class Layout:
         for tag, field, name in self._placed:
             for old in self._absent.get(_numbers(tag), ()):
                 other, start = old.partition("/")[0], f"{field} has the number that {self._names[old]!r} had"
-                if other == message.full_name and old != tag:
+                if other == message.full_name and old.replace("+", "") != tag.replace("+", ""):
                     self.warnings.append(f"{start} with another type; its values are in {name!r}")
                 elif not of_type and not _has_type(message.file.pool, other):
                     of_type.append(f"{start} in {other}; if that type was renamed, each renamed field has two columns")
@@ -111,24 +118,36 @@ class Layout:
         return self._convert(messages)
 
     def _struct(self, message: Any, column: pa.DataType, parent: str) -> _Column:
-        fields, parts, named = _fields(message), [], list[pa.Field]()
+        fields = _fields(message)
+        read = []
+        parts = []
+        named: list[pa.Field] = []
+        given_names: set[str] = set()
         taken = {field.name.lower() for field in fields}
         for stored in column if pa.types.is_struct(column) else ():  # another pipe may have created the table
             if _TAG in (stored.metadata or ()):
                 self._names.setdefault(stored.metadata[_TAG].decode(), stored.name)
         self._open.append(message)
         for field in fields:
-            tag = f"{parent}/{field.number}{_FAMILIES.get(field.cpp_type, '')}{'*' * field.is_repeated}"
+            generation = self._history.generation(field)
+            kind = _FAMILIES.get(field.cpp_type, "")
+            tag = f"{parent}/{field.number}{kind}{'+' * generation}{'*' * field.is_repeated}"
             name = wanted = self._name(field, tag, column, taken)
-            while any(name.lower() == other.name.lower() for other in named):
+            while name.lower() in given_names:
                 name += f"_{field.number}"
             taken.add(name.lower())
+            given_names.add(name.lower())
             self._placed.append((tag, field.full_name, name))
+            if self._unasked is Unasked.IGNORED and field_type(column, name) == NEW:
+                continue
+            read.append(field)
             parts.append(self._field(field, innermost(field_type(column, name)), tag))
             named.append(pa.field(name, parts[-1].type, metadata={_TAG: tag} if name == wanted else None))
         self._open.pop()
         self._note_absent(column, parent, taken)
-        split = _splitter(fields)
+        if not read:
+            return _without_values(column)
+        split = _splitter(read)
 
         def convert(messages: pa.Array) -> pa.Array:
             return pa.StructArray.from_arrays(list(map(_with_nulls, parts, split(messages))), fields=named)
@@ -152,9 +171,15 @@ class Layout:
             self._names[tag] = name
         elif self._names.get(tag[:-1] if field.is_repeated else f"{tag}*") == name:
             has_column = False  # that column is for the versions that differ in `repeated`
-        chosen = name if has_column or earlier.lower() in taken else earlier
+        is_renumbered = has_column or earlier.lower() in taken or self._had_another_number(name, tag)
+        chosen = name if is_renumbered else earlier
         self.warnings.append(f"{field.full_name} has the number that {earlier!r} had; its values are in {chosen!r}")
         return chosen
+
+    def _had_another_number(self, name: str, tag: str) -> bool:
+        parent = tag.rpartition("/")[0]
+        namesakes = [other for other, known in self._names.items() if known.lower() == name.lower()]
+        return any(other.rpartition("/")[0] == parent and _numbers(other) != _numbers(tag) for other in namesakes)
 
     def _field(self, field: Any, column: pa.DataType, tag: str) -> _Column:
         self._count += 1
@@ -193,7 +218,8 @@ class Layout:
     def _value(self, field: Any, column: pa.DataType, tag: str) -> _Column:
         if (message := field.message_type) is None:
             return _scalar(field, column)
-        if not pa.types.is_struct(column) and (known := _well_known(field, column)):
+        keeps_fields = pa.types.is_struct(column) or (column == NEW and self._unasked is Unasked.PLAIN)
+        if not keeps_fields and (known := _well_known(field, column)):
             return known
         is_json = message.file.name == "google/protobuf/struct.proto" or column == pa.string()
         if is_json or message in self._open or not _fields(message):
@@ -204,13 +230,14 @@ class Layout:
 _to_json = json.JSONEncoder(ensure_ascii=False, sort_keys=True, separators=(",", ":")).encode
 
 
-def as_dict(message: Any) -> Any:
-    """Protobuf's JSON form. Raises ValueError."""
-    pool = message.DESCRIPTOR.file.pool
-    try:
-        return json_format.MessageToDict(message, True, preserving_proto_field_name=True, descriptor_pool=pool)
-    except Exception as error:  # noqa: BLE001 - the content of an Any raises many kinds
-        raise ValueError(str(error)) from None
+def _without_values(column: pa.StructType) -> _Column:
+    """Return the form of a message that has none of a struct column's fields."""
+    fields = [column.field(0)]  # a struct needs one
+
+    def convert(messages: pa.Array) -> pa.Array:
+        return pa.StructArray.from_arrays([pa.nulls(len(messages), field.type) for field in fields], fields=fields)
+
+    return _Column(pa.struct(fields), convert)
 
 
 def _numbers(tag: str) -> str:

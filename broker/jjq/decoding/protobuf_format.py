@@ -20,9 +20,12 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from jjq.columns.coercion import CONVERSION_ERRORS
 from jjq.columns.schema import check_schema
 from jjq.decoding import protobuf_schemas as schemas
-from jjq.decoding.declared import top_level
+from jjq.decoding.declared import Unasked, top_level
 from jjq.decoding.framing import PREFIX_BYTES, prefix_of, schema_name
-from jjq.decoding.protobuf_columns import Layout, Misfits, TooManyItems, as_dict, bytes_text
+from jjq.decoding.narrow_integers import NarrowIntegers
+from jjq.decoding.protobuf_columns import Layout, Misfits, TooManyItems, bytes_text
+from jjq.decoding.protobuf_history import FieldHistory
+from jjq.decoding.protobuf_json import as_dict
 from jjq.decoding.registry import Registry
 from jjq.decoding.rows import Rows
 from jjq.decoding.values import json_text
@@ -38,8 +41,12 @@ _HAS_ID = "; it seems to start with a schema ID, so set registry instead of prot
 class Reader:
     """Reads the messages of one type. Raises ValueError if that has no form as columns."""
 
-    def __init__(self, message: Any, table: pa.Schema, names: dict[str, str]) -> None:
-        self.table, self.name, self.layout = table, message.full_name, Layout(message, table, names)
+    def __init__(
+        self, message: Any, table: pa.Schema, names: dict[str, str], history: FieldHistory, unasked: Unasked
+    ) -> None:
+        self.table = table
+        self.name = message.full_name
+        self.layout = Layout(message, table, names, history, unasked)
         self.columns, self.parse = check_schema(top_level(self.layout.type)), GetMessageClass(message).FromString
 
     def normalised(self, records: dict[int, bytes]) -> tuple[dict[int, bytes], list[int], dict[int, str]]:
@@ -61,9 +68,18 @@ class Reader:
 class ProtobufFormat:
     """See `Layout` for `names`."""
 
-    def __init__(self, settings: Decoding, registry: Registry | None, names: dict[str, str], ignore_new: bool) -> None:
+    def __init__(
+        self,
+        settings: Decoding,
+        registry: Registry | None,
+        names: dict[str, str],
+        history: FieldHistory,
+        ignore_new: bool,
+    ) -> None:
         self._settings, self._registry, self._names, self._ignore_new = settings, registry, names, ignore_new
-        self._readers: dict[tuple[Any, bool], Reader] = {}
+        self._history = history
+        self._unasked = Unasked.IGNORED if ignore_new else Unasked.TYPED
+        self._readers: dict[tuple[Any, bool, Unasked], Reader] = {}
 
     def _message(self, frame: bytes, subject: str | None) -> Any:
         """The type that a frame names. Without indexes, that is the pipe's `message`, or else the first."""
@@ -86,19 +102,47 @@ class ProtobufFormat:
                 raise ValueError(schema)  # noqa: TRY004 - a cached failure
         return schema
 
+    def learn_versions(self, subject: str, schema_ids: Sequence[int]) -> None:
+        """Adds a subject's new versions to the history. The IDs are those of all versions, oldest first."""
+        self._history.subject = subject
+        for schema_id in schema_ids:
+            prefix = schema_id.to_bytes(PREFIX_BYTES)
+            if prefix not in self._history.prefixes:
+                with contextlib.suppress(ValueError):  # a record of this version is rejected when it is read
+                    self._history.add_version(self._schema(prefix, subject).all_messages())
+                self._history.prefixes.add(prefix)
+
+    def _update_history(self, frame: bytes) -> None:
+        """Reads the subject's versions again if a record's schema is new to the history."""
+        subject = self._history.subject
+        if self._registry is None or subject is None or prefix_of(frame) in self._history.prefixes:
+            return
+        with contextlib.suppress(ValueError):  # the subject was deleted, but its schemas may still be served
+            self.learn_versions(subject, self._registry.subject_ids(subject))
+        self._history.prefixes.add(prefix_of(frame))
+
+    def _note_changes(self, layout: Layout) -> None:
+        self._history.changes += [warning for warning in layout.warnings if warning not in self._history.changes]
+
     def learn_names(self, frame: bytes, subject: str | None, table: pa.Schema) -> None:
         """Notes the field names of all types in a schema, since records may have any of them. Raises ValueError."""
         for message in self._schema(frame, subject).main_messages():
             with contextlib.suppress(ValueError):  # a record of this type is rejected when it is read
-                Layout(message, table, self._names)
+                self._note_changes(Layout(message, table, self._names, self._history, self._unasked))
 
-    def _reader(self, frame: bytes, subject: str | None, table: pa.Schema, is_key: bool = False) -> Reader:
+    def _reader(
+        self, frame: bytes, subject: str | None, table: pa.Schema, unasked: Unasked, is_key: bool = False
+    ) -> Reader:
         message = self._message(frame, subject)
-        if (reader := self._readers.get((message, is_key))) is None or reader.table != table:
+        if (reader := self._readers.get((message, is_key, unasked))) is None or reader.table != table:
             if len(self._readers) >= _MAX_READERS:
                 self._readers.clear()
+            if not is_key:
+                self._update_history(frame)
             with _unusable():
-                reader = self._readers[message, is_key] = Reader(message, table, self._names)
+                reader = Reader(message, table, self._names, self._history, unasked)
+            self._readers[message, is_key, unasked] = reader
+            self._note_changes(reader.layout)
         return reader
 
     def frame_of(self, data: bytes) -> bytes:
@@ -106,7 +150,7 @@ class ProtobufFormat:
         return b"" if self._registry is None else data[: _indexes(data)[1]]
 
     def columns(self, frame: bytes, subject: str | None, table: pa.Schema) -> pa.Schema:
-        return self._reader(frame, subject, table).columns
+        return self._reader(frame, subject, table, self._unasked).columns
 
     def value(self, data: bytes, subject: str | None) -> Any:
         """A value in Protobuf's JSON form. Raises ValueError."""
@@ -120,7 +164,7 @@ class ProtobufFormat:
 
     def key(self, data: bytes, subject: str | None, columns: Sequence[pa.Field]) -> Any:
         """The value of a key that has this format. Raises ValueError."""
-        reader = self._reader(frame := self.frame_of(data), subject, pa.schema(columns), True)
+        reader = self._reader(frame := self.frame_of(data), subject, pa.schema(columns), Unasked.TYPED, is_key=True)
         valid, _, invalid = reader.normalised({0: data[len(frame) :]})
         if invalid:
             raise ValueError(invalid[0])
@@ -146,15 +190,19 @@ class ProtobufFormat:
         if self._registry is not None:
             self._registry.expect(by_type)
         for name, records in by_type.items():
-            try:
-                reader = self._reader(*name, rows.schema)
-            except ValueError as error:
-                for index in records:
-                    rows.reject(index, error)
-            else:
-                self._read_type(reader, records, rows)
+            self._read_type(*name, records, rows, self._unasked)
+            if rows.rescues_new_fields and (misfits := rows.take_rejected(records)):
+                self._read_type(*name, misfits, rows, Unasked.PLAIN)
 
-    def _read_type(self, reader: Reader, records: dict[int, bytes], rows: Rows) -> None:
+    def _read_type(
+        self, frame: bytes, subject: str | None, records: dict[int, bytes], rows: Rows, unasked: Unasked
+    ) -> None:
+        try:
+            reader = self._reader(frame, subject, rows.schema, unasked)
+        except ValueError as error:
+            for index in records:
+                rows.reject(index, error)
+            return
         valid, unknown, invalid = reader.normalised(records)
         if rows.rescue:
             rows.set_aside |= {index: _unknown(reader.parse(records[index])) for index in unknown}
@@ -170,12 +218,13 @@ class ProtobufFormat:
             rows.reject(index, ValueError(reason))
         if valid:
             rows.warnings += reader.layout.warnings
-            if not rows.declare_first(reader.columns):
+            narrow = NarrowIntegers(reader.columns, rows.schema, rows.declared)
+            if not rows.declare_first(narrow.columns()):
                 rows.warnings.append(f"some fields of {reader.name} have no column; raise max_columns")
-            _add(reader, valid, rows)
+            _add(reader, valid, rows, narrow)
 
 
-def _add(reader: Reader, messages: dict[int, bytes], rows: Rows) -> None:
+def _add(reader: Reader, messages: dict[int, bytes], rows: Rows, narrow: NarrowIntegers) -> None:
     waiting = [messages]
     while waiting:
         if not (messages := waiting.pop()):
@@ -196,8 +245,11 @@ def _add(reader: Reader, messages: dict[int, bytes], rows: Rows) -> None:
                 rows.end_before(indices[half])
             waiting += [{index: messages[index] for index in part} for part in (indices[half:], indices[:half])]
         else:
+            table = pa.Table.from_arrays(found.flatten(), names=reader.columns.names)
+            if narrow:
+                rows.declare_first(narrow.columns_for(table))
             try:
-                rows.add_table(indices, pa.Table.from_arrays(found.flatten(), names=reader.columns.names))
+                rows.add_table(indices, table)
             except CONVERSION_ERRORS:  # the table has other types
                 rows.add_objects(dict(zip(indices, found.to_pylist(), strict=True)), infers=False)
 

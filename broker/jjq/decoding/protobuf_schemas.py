@@ -31,11 +31,13 @@ _SAFE_NAME = re.compile(r"(?=.{1,200}\Z)\w[\w.+@ -]*(/\w[\w.+@ -]*)*", re.ASCII)
 _BUNDLED = re.compile(r"(google/(?:protobuf|type|api|rpc)/[a-z_]+)\.proto")
 # A registry may spell out a map's entry type, which protoc forbids. An option without effect stands in meanwhile.
 _MAP_ENTRY, _STAND_IN = re.compile(r"\boption\s+map_entry\b"), "option no_standard_descriptor_accessor"
+_CONFLUENT_OPTION = re.compile(r"\(\s*\.?confluent\.\w+_meta\s*\)")
+_META_FILE = "confluent/meta.proto"
 _CONFLUENT = {  # what Confluent's registry lets a schema import without a reference
     "confluent/type/decimal.proto": "package confluent.type; message Decimal {bytes value=1; uint32 precision=2; int32 scale=3;}",
     "confluent/types/decimal.proto": 'import public "confluent/type/decimal.proto";',
     "confluent/type/variant.proto": "package confluent.type; message Variant {bytes metadata=1; bytes value=2;}",
-    "confluent/meta.proto": 'package confluent; import "google/protobuf/descriptor.proto";'
+    _META_FILE: 'package confluent; import "google/protobuf/descriptor.proto";'
     "message Rule {string name=1; string doc=2; string expr=3; string sql=4;}"
     "message Meta {string doc=1; map<string, string> params=2; repeated string tags=3; repeated Rule rules=4;}"
     + "".join(
@@ -109,6 +111,10 @@ class Schema:
         """The types that message indexes can name."""
         return self._messages([self._main])
 
+    def all_messages(self) -> Iterator[Any]:
+        """The types of the main file and its imports, except Google's."""
+        return self._messages(self._files)
+
     def _top_level(self, file: str) -> list[Any]:
         by_name = self._pool.FindFileByName(file).message_types_by_name
         return [by_name[message.name] for message in self._files[file].message_type]
@@ -178,7 +184,27 @@ def _bundled(name: str) -> Any:
 def _compile(
     texts: Mapping[str, str], files: Sequence[Any] = (), folders: Sequence[Path] = (), shown: str = "schema"
 ) -> list[Any]:
-    """The descriptors of the given files and their imports, with the main file last."""
+    """The descriptors of the given files and their imports, with the main file last.
+
+    Kafka Connect uses Confluent's options without importing them. Other schemas may import their own copy.
+    """
+    try:
+        return _compile_as_given(texts, files, folders, shown)
+    except ValueError:
+        completed = {name: _with_meta_import(text) for name, text in texts.items()}
+        if completed == texts:
+            raise
+        return _compile_as_given(completed, files, folders, shown)
+
+
+def _with_meta_import(text: str) -> str:
+    """Add the import of Confluent's options, if it is missing. It goes last, so that errors keep their line numbers."""
+    if _CONFLUENT_OPTION.search(text) and _META_FILE not in text:
+        return f'{text}\nimport "{_META_FILE}";'
+    return text
+
+
+def _compile_as_given(texts: Mapping[str, str], files: Sequence[Any], folders: Sequence[Path], shown: str) -> list[Any]:
     names = sorted([*texts, *(file.name for file in files)], key=lambda name: name == ROOT_FILE)
     for name in names:
         if not _SAFE_NAME.fullmatch(str(name)):

@@ -42,17 +42,20 @@ def with_proto_content(settings: dict[str, Any]) -> dict[str, Any]:
         raise InvalidArgument(f"cannot use {short_repr(str(proto))}: {error}", hint=hint) from None
 
 
-def with_compiled_proto(settings: Settings, declared: pa.Schema) -> Settings:
+def with_compiled_proto(settings: Settings, declared: pa.Schema, *, ignore_new: bool = False) -> Settings:
     """Gives `proto` its stored form and `message` its full name. Raises InvalidArgument if they cannot be decoded."""
     if settings.proto is None:
         return settings
     require("protobuf")
+    from jjq.decoding.declared import Unasked
     from jjq.decoding.protobuf_format import Reader
+    from jjq.decoding.protobuf_history import FieldHistory
     from jjq.decoding.protobuf_schemas import from_text
 
+    unasked = Unasked.IGNORED if ignore_new else Unasked.TYPED
     try:
         schema = from_text(settings.proto)
-        reader = Reader(schema.named(settings.message), declared, {})
+        reader = Reader(schema.named(settings.message), declared, {}, FieldHistory(), unasked)
         return replace(settings, proto=schema.to_text(), message=reader.name)
     except ValueError as error:
         raise InvalidArgument(f"unusable Protobuf schema: {error}") from None

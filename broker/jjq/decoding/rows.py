@@ -95,8 +95,25 @@ class Rows:
         if self._size is not None:
             self._size.check(schema)
 
+    @property
+    def declared(self) -> pa.Schema:
+        """The columns whose types a user chose."""
+        return self._rules.declared
+
+    @property
+    def rescues_new_fields(self) -> bool:
+        """Whether every field that has no column yet is set aside."""
+        return self.rescue and not self._limit
+
     def reject(self, index: int, error: Exception) -> None:
         self.rejected[index] = reason_of(error)
+
+    def take_rejected(self, records: Mapping[int, bytes]) -> dict[int, bytes]:
+        """Returns the rejected ones of some records for another attempt, and forgets their reasons."""
+        found = {index: records[index] for index in sorted(self.rejected) if index in records}
+        for index in found:
+            del self.rejected[index]
+        return found
 
     def end_before(self, index: int) -> None:
         """Raises TooLarge, if the caller can decode a shorter batch."""

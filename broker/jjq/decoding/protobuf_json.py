@@ -1,0 +1,81 @@
+"""Protobuf's JSON form, extended to the valid messages that have none."""
+
+from __future__ import annotations
+
+import base64
+import json
+from typing import Any
+
+from google.protobuf import json_format
+
+from jjq.decoding.protobuf_schemas import is_entry
+
+
+def as_dict(message: Any) -> Any:
+    """Return a message's JSON form as Python values. Only the parts that have no such form differ from it."""
+    try:
+        return _standard(message)
+    except ValueError:
+        return _extended(message)
+
+
+def _standard(message: Any) -> Any:
+    pool = message.DESCRIPTOR.file.pool
+    try:
+        return json_format.MessageToDict(message, True, preserving_proto_field_name=True, descriptor_pool=pool)
+    except Exception as error:  # noqa: BLE001 - the content of an Any raises many kinds
+        raise ValueError(str(error)) from None
+
+
+def _extended(message: Any) -> Any:
+    match message.DESCRIPTOR.full_name:
+        case "google.protobuf.Any":
+            return {"@type": message.type_url, "@bytes": base64.b64encode(message.value).decode()}
+        case "google.protobuf.Timestamp" | "google.protobuf.Duration":
+            return {"seconds": message.seconds, "nanos": message.nanos}
+        case "google.protobuf.FieldMask":
+            return {"paths": list(message.paths)}
+        case "google.protobuf.Struct":
+            return {name: as_dict(value) for name, value in message.fields.items()}
+        case "google.protobuf.ListValue":
+            return [as_dict(value) for value in message.values]
+        case "google.protobuf.Value" if message.HasField("number_value"):
+            return json.dumps(message.number_value)  # "NaN" or an infinity, as in a double field
+        case "google.protobuf.Value":
+            return as_dict(getattr(message, message.WhichOneof("kind")))
+    return _field_by_field(message)
+
+
+def _field_by_field(message: Any) -> dict[str, Any]:
+    """Convert the nested messages separately from the other fields."""
+    others = type(message)()
+    others.CopyFrom(message)
+    nested = {}
+    for field, value in message.ListFields():
+        if not _holds_messages(field):
+            continue
+        if field.is_extension:
+            others.ClearExtension(field)
+            nested[f"[{field.full_name}]"] = _messages(field, value)
+        else:
+            others.ClearField(field.name)
+            nested[field.name] = _messages(field, value)
+    return {**_standard(others), **nested}
+
+
+def _holds_messages(field: Any) -> bool:
+    if is_entry(field.message_type):
+        field = field.message_type.fields_by_number[2]
+    return field.message_type is not None
+
+
+def _messages(field: Any, value: Any) -> Any:
+    if is_entry(field.message_type):
+        return {_key_text(key): as_dict(item) for key, item in value.items()}
+    if field.is_repeated:
+        return [as_dict(item) for item in value]
+    return as_dict(value)
+
+
+def _key_text(key: object) -> str:
+    return json.dumps(key) if isinstance(key, bool) else str(key)

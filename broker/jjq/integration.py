@@ -35,7 +35,7 @@ from jjq.columns.headers import headers_array
 from jjq.columns.json_values import json_text, jsonable
 from jjq.columns.records import python_value
 from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserved, match_names
-from jjq.config import MAX_PARTITIONS, MAX_RECORD_BYTES, has_bases
+from jjq.config import DEFAULT_COMPRESSION, MAX_PARTITIONS, MAX_RECORD_BYTES, has_bases
 from jjq.decoding.inference import common_schema
 from jjq.decoding.names import RESCUED, Rules
 from jjq.decoding.protobuf_history import FieldHistory
@@ -123,6 +123,7 @@ __all__ = [
     "COMMIT_SOURCES",
     "COMMIT_TYPES",
     "DATABASE_BYTES",
+    "DEFAULT_COMPRESSION",
     "DELETED",
     "INSERT",
     "MAX_PARTITIONS",

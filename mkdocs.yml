@@ -39,6 +39,7 @@ nav:
           - guides/spark-updates.md
           - guides/replaying.md
           - guides/real-time.md
+          - guides/running-a-job.md
           - guides/spark-deployment.md
           - guides/jobs.md
       - Python:
@@ -81,6 +82,7 @@ nav:
           - reference/spark-options.md
           - reference/spark-behaviour.md
           - reference/spark-sql.md
+          - reference/job-status.md
           - reference/jobs.md
       - Topics and tables:
           - reference/topics.md

@@ -24,6 +24,7 @@ needs_feed_option = pytest.mark.skipif(SPARK < (4, 3), reason="a table takes rea
         "README.md",
         "docs/quickstart.md",
         "docs/guides/spark.md",
+        "docs/guides/running-a-job.md",
         "docs/guides/sql.md",
         "docs/guides/replaying.md",
         pytest.param("docs/guides/change-feed.md", marks=needs_feed_option),

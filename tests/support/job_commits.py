@@ -47,5 +47,5 @@ def record_export(store, name, location):
 def backdated(minutes=25):
     """Set this process's clock back, which is that of a directory store."""
     time_ns = time.time_ns
-    with mock.patch("time.time_ns", lambda: time_ns() - minutes * 60 * 10**9):
+    with mock.patch("time.time_ns", side_effect=lambda: time_ns() - minutes * 60 * 10**9):
         yield

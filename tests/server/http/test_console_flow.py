@@ -37,11 +37,12 @@ def test_flow_joins_topics_and_an_operator_retires_a_stalled_job(front, browser)
 
     console = Console(browser, front.url)
     console.open()
-    console.expect(NAMES, ["events", "mirror", "raw", "decode", "orders", MARKUP, "late", "finance", "billing"])
-    console.see("#flow .problem", f"behind{MARKUP}lag 3")
+    short = f"{MARKUP[:6]}…{MARKUP[-12:]}"
+    console.expect(NAMES, ["events", "mirror", "raw", "decode", "orders", short, "late", "finance", "billing"])
+    console.see("#flow .problem", f"behind{short}lag 3")
     console.see("#alerts", MARKUP)
     console.see("#lag .legend", "Pipes 1")
-    console.expect_column("Lag", ["3", "–", "0"], "#jobs")  # noqa: RUF001
+    console.expect_column("Lag", ["3", "–", "0"], "#jobs")
     console.expect_column("Where", ["Disk"], "#space")
     assert_no_overlap(browser)
 

@@ -34,11 +34,12 @@ class Graph {
     const fields = { key: `topic ${name}`, kind: "Topic", name, href: topicHash(name), isTopic: true };
     const topic = this.topics.get(name);
     if (!topic) return this.add({ ...fields, detail: "no statistics" });
+    const records = topic.records === 1 ? "1 record" : `${compact(topic.records)} records`;
     const rate = this.history.rate(topic);
     return this.add({
       ...fields,
       kind: joined(topic.key ? "Keyed topic" : "Topic", topic.paused && "paused"),
-      detail: joined(`${compact(topic.records)} records`, rate >= 0.1 && `${compact(rate)}/s`),
+      detail: joined(records, rate >= 1 && `${compact(Math.round(rate))}/s`),
       attention: topic.paused,
     });
   }
@@ -110,10 +111,15 @@ function reachable(starts, neighbours) {
   return found;
 }
 
-// Keeps the matching nodes, and those upstream and downstream of them.
+// Returns these nodes, and those upstream and downstream of them.
+export function withRelatives(nodes) {
+  return new Set([...reachable(nodes, (node) => node.inputs), ...reachable(nodes, (node) => node.outputs)]);
+}
+
+// Keeps only the matching nodes and their relatives.
 export function narrow(nodes, matches) {
   const matching = nodes.filter(matches);
-  const kept = new Set([...reachable(matching, (node) => node.inputs), ...reachable(matching, (node) => node.outputs)]);
+  const kept = withRelatives(matching);
   for (const node of matching) node.isMatch = true;
   for (const node of kept) {
     node.inputs = new Set([...node.inputs].filter((input) => kept.has(input)));

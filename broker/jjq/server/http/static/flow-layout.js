@@ -1,6 +1,6 @@
 // Gives each node of a flow a `column` and a `row`, so that records move from left to right.
 
-import { byKey, connect, newNode } from "./flow-graph.js";
+import { byKey, connect, newNode, withRelatives } from "./flow-graph.js";
 import { number, sum } from "./format.js";
 
 // Orders the nodes so that each follows its inputs, except where a cycle closes.
@@ -35,10 +35,9 @@ function assignColumns(nodes) {
 }
 
 function importance(node) {
-  const isWanted = (candidate) => candidate.isMatch || candidate.attention;
   if (node.isMatch) return 4;
   if (node.attention) return 3;
-  if ([...node.inputs, ...node.outputs].some(isWanted)) return 2;
+  if (node.isNearProblem) return 2;
   return placedInputs(node).some((input) => !input.isSummary) ? 1 : 0;
 }
 
@@ -92,6 +91,8 @@ function assignRows(column, maxRows) {
 
 // Returns the nodes to draw, in at most `maxRows` rows.
 export function layOut(nodes, maxRows) {
+  const problems = nodes.filter((node) => node.attention);
+  for (const node of withRelatives(problems)) node.isNearProblem = true;
   return assignColumns(nodes).flatMap((column) => {
     const shown = shorten(column, maxRows);
     assignRows(shown, maxRows);

@@ -4,16 +4,19 @@ import { button } from "./actions.js";
 import { card, element, hint, input, keyedList, row, setText, svg } from "./dom.js";
 import { flowNodes, narrow, separateFlows } from "./flow-graph.js";
 import { layOut } from "./flow-layout.js";
-import { count, number } from "./format.js";
+import { number } from "./format.js";
 
-// Sizes in pixels. Seven columns fit on a wide page.
-const WIDTH = 158;
+// Sizes in pixels. Six columns fit on a wide page.
+const WIDTH = 178;
 const HEIGHT = 58;
-const COLUMN_GAP = 30;
+const COLUMN_GAP = 42;
 const ROW_GAP = 12;
 
 const FIRST_LIMITS = { flows: 4, rows: 6 };
 const GROWTH = 4;  // of the limits, with each "Show more"
+
+// A long name loses its middle, because related topics often share their beginning.
+const shortened = (name) => name.replace(/^(.{6}).{3,}(.{12})$/su, "$1…$2");
 
 const left = (node) => node.column * (WIDTH + COLUMN_GAP);
 const top = (node) => node.row * (HEIGHT + ROW_GAP);
@@ -31,15 +34,18 @@ function edgePath(from, to) {
   return `M${start.x} ${start.y}h7V${lane}H${end.x - 9}V${end.y}${arrow}`;
 }
 
-function nodeView(first) {
+// `onPoint` gets the key of the node that has the pointer or the focus, or null.
+function nodeView(first, onPoint) {
   const kind = element("small");
   const name = first.href ? element("a") : element("span");
   const detail = element("small");
   const box = element("li", {}, kind, element("b", {}, name), detail);
+  for (const event of ["pointerenter", "focusin"]) box.addEventListener(event, () => onPoint(first.key));
+  for (const event of ["pointerleave", "focusout"]) box.addEventListener(event, () => onPoint(null));
 
   function update(node) {
     setText(kind, node.kind);
-    setText(name, node.shortName ?? node.name);
+    setText(name, shortened(node.shortName ?? node.name));
     setText(detail, node.detail);
     if (node.href) name.href = node.href;
     const inputs = [...node.inputs].map((source) => `from ${source.name}`);
@@ -53,14 +59,34 @@ function nodeView(first) {
 }
 
 function flowView() {
-  const edges = svg("path");
+  const paths = ["faint", "plain", "pointed"].map((style) => svg("path", { class: style }));
   const boxes = element("ul");
-  const showNodes = keyedList(boxes, (node) => node.key, nodeView);
-  const drawing = element("div", { class: "flow" }, svg("svg", { "aria-hidden": "true" }, edges), boxes);
+  const showNodes = keyedList(boxes, (node) => node.key, (node) => nodeView(node, point));
+  const drawing = element("div", { class: "flow" }, svg("svg", { "aria-hidden": "true" }, ...paths), boxes);
+  let edges = [];
+  let pointedKey = null;
+
+  function styleOf({ from, to }) {
+    if (from.key === pointedKey || to.key === pointedKey) return "pointed";
+    return from.isSummary || to.isSummary ? "faint" : "plain";
+  }
+
+  function drawEdges() {
+    for (const path of paths) {
+      const own = edges.filter((edge) => path.classList.contains(styleOf(edge)));
+      path.setAttribute("d", own.map(({ from, to }) => edgePath(from, to)).join(""));
+    }
+  }
+
+  function point(key) {
+    pointedKey = key;
+    drawEdges();
+  }
 
   function update(nodes) {
     showNodes(nodes);
-    edges.setAttribute("d", nodes.flatMap((from) => [...from.outputs].map((to) => edgePath(from, to))).join(""));
+    edges = nodes.flatMap((from) => [...from.outputs].map((to) => ({ from, to })));
+    drawEdges();
     drawing.style.width = `${Math.max(...nodes.map(left)) + WIDTH}px`;
     drawing.style.height = `${Math.max(...nodes.map(top)) + HEIGHT}px`;
   }
@@ -93,9 +119,10 @@ export function flowCard(history) {
     const flows = separateFlows(nodes);
     const shown = flows.slice(0, limits.flows).map((flow) => layOut(flow, limits.rows));
     showFlows(shown);
-    more.hidden = shown.length === flows.length && !shown.flat().some((node) => node.isSummary);
+    const boxes = shown.flat().filter((node) => !node.isSummary);
+    more.hidden = boxes.length === nodes.length;
     footer.hidden = more.hidden && flows.length > 0;
-    setText(note, flows.length ? `Showing ${number(shown.length)} of ${count(flows.length, "flow")}` : "Nothing matches.");
+    setText(note, flows.length ? `Showing ${number(boxes.length)} of ${number(nodes.length)}` : "Nothing matches.");
   }
   search.addEventListener("input", update);
   onlyProblems.addEventListener("change", update);

@@ -70,7 +70,7 @@ const writerTable = (since) => table({
   label: "Writers",
   pageRows: OVERVIEW_ROWS,
   key: (each) => each.id,
-  empty: "No writer has committed a batch.",
+  empty: "No other writer has committed a batch.",
   columns: [
     { title: "Writer", kind: "name", text: (each) => each.id },
     numberColumn("Last batch", (each) => String(each.last_batch)),
@@ -120,7 +120,7 @@ export function overviewPage({ history, session }) {
     transactionsCard,
     space.node,
     element("div", { class: "pair", hidden: !readsAll },
-      card("Spark and other writers", [], writers.node), card("Brokers", [], brokers.node)));
+      card("Other writers", [], writers.node), card("Brokers", [], brokers.node)));
 
   function update(stats) {
     summary.update(totals(stats, session));
@@ -144,7 +144,9 @@ export function overviewPage({ history, session }) {
   async function refresh() {
     if (!readsAll) return;
     const [listed, cluster] = await Promise.all([get(apiPath("writers")), get(apiPath("cluster"))]);
-    writers.update(listed.writers.sort((a, b) => b.updated_at.localeCompare(a.updated_at)));
+    const jobIds = new Set(history.stats.jobs?.map((job) => job.id));
+    const others = listed.writers.filter((writer) => !jobIds.has(writer.id));
+    writers.update(others.sort((a, b) => b.updated_at.localeCompare(a.updated_at)));
     // Only the brokers of a shared store register themselves.
     const { broker } = history.stats;
     const thisBroker = { ...broker, id: "", urls: { ...broker.urls, http: location.origin }, version: session.version };

@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.engine.write import query_writers
 from jjq.recovery import repair
 from jjq.server.auth.tokens import TokenFile
 from tests.support import readers
@@ -263,14 +264,28 @@ def test_maintenance_keeps_the_pending_files_of_a_resumed_query_and_of_a_copy(st
 
 
 @pytest.mark.embedded
-def test_rebuilt_catalog_keeps_the_offsets(store, start):
-    for number in range(2):
-        push(store, number)
+def test_rebuilt_catalog_has_the_offsets_of_the_query_that_won_a_race(store, start, monkeypatch):
+    push(store, 0)
+    start().finish()
+    loser = start()
+    loser.run_steps(2)
+    push(store, 1)
+    resolve = query_writers.resolve
+
+    def overtaken(context, request):
+        resolved = resolve(context, request)
+        monkeypatch.setattr(query_writers, "resolve", resolve)
         start().finish()
+        return resolved
+
+    monkeypatch.setattr(query_writers, "resolve", overtaken)
+    with pytest.raises(jjq.WriterConflict):
+        loser.commit_rows()
     readers.close_stores()
     copy = shutil.copytree(store.path, store.path.with_name("copy"), ignore=shutil.ignore_patterns("catalog.db*"))
     repair(copy)
     with jjq.open(copy) as repaired:
+        assert written(repaired) == [0, 1]
         push(repaired, 2)
         Query(repaired, copy.with_name("checkpoint"), [RESUMING], writerId="job").finish()
         assert written(repaired) == [0, 1, 2]

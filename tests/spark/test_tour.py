@@ -67,6 +67,15 @@ def format_in_update_mode(spark, store, checkpoint):
     assert stored(store, "counts") == [(1, 1), (2, 1), (3, 1)]
 
 
+def resumed_stream_with_a_dead_letter(spark, store, directory):
+    source = spark.readStream.options(resumeWriter="job").table("jjq.log").selectExpr("nullif(id, 2) AS id")
+    writer = source.writeStream.format("jjq").options(path=store.location, topic="resumed", key="id")
+    for checkpoint in ("lost", "new"):
+        finish(writer.options(writerId="job", deadLetter="resumed.dead"), directory / checkpoint)
+    assert stored(store, "resumed") == [(1,), (3,)]
+    assert store.topic("resumed.dead").read().read_all()["value"].to_pylist() == [b'{"id":null}']
+
+
 def helpers_for_tests(spark, _, directory):
     with topics(spark, directory) as given:
         given.push("t", [{"n": 1}], schema="n int")
@@ -153,6 +162,7 @@ STEPS = (
     batches_through_a_broker,
     decoded_stream_without_the_adapter,
     format_in_update_mode,
+    resumed_stream_with_a_dead_letter,
     helpers_for_tests,
     queries,
     changes_and_time_travel,

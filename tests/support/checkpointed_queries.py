@@ -1,6 +1,7 @@
 """A streaming query without a JVM: it calls the source and the sink in Spark's order, and keeps a checkpoint like Spark's."""
 
 import json
+import threading
 import uuid
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from tests.support.readers import source
 from tests.support.writers import run_task, sink
 
 STEPS = ("log_offsets", "run_tasks", "commit_rows", "log_commit")
+_TASK_CONTEXT = threading.Lock()  # `run_task` replaces it for the whole process
 
 
 class Query:
@@ -53,7 +55,8 @@ class Query:
                 self.rows.extend(reader.read(task))
         properties = {"sql.streaming.queryId": self.id, "streaming.sql.batchId": str(self.batch)}
         writer = self._sink.streamWriter(self._schema, False)
-        self._messages = [run_task(writer, self.rows, self._task, properties)]
+        with _TASK_CONTEXT:
+            self._messages = [run_task(writer, self.rows, self._task, properties)]
 
     def commit_rows(self):
         self._sink.streamWriter(self._schema, False).commit(self._messages, self.batch)

@@ -24,7 +24,7 @@ from jjq.directory.commit_versions import CommitVersions
 from jjq.directory.log import linking
 from jjq.directory.partitions import LockedPartitions, Logs
 from jjq.directory.space import DiskSpace, admit_rewrite
-from jjq.errors import JjqError, StagedFileMissing
+from jjq.errors import JjqError, StagedFileMissing, WriterConflict
 from jjq.format.local_files import LocalWriter
 from jjq.format.sealed import SealedWriter, file_crc, sealed_path
 from jjq.format.stream import missing_directory
@@ -175,18 +175,24 @@ class DirectorySink:
                     positions.setdefault(file.topic, {})[file.partition] = (bases[key], base)
             locks.check()
             self.write_manifest(transaction, batch, segments, positions, now)
-            known = linking.link(
-                self._catalog,
-                rows,
-                segments,
-                writer=batch.writer,
-                positions=positions,
-                topic_ids={file.topic: file.topic_id for file in batch.staged},
-                now=now,
-                run_id=batch.run_id,
-                also=batch.also,
-                alter=alter,
-            )
+            try:
+                known = linking.link(
+                    self._catalog,
+                    rows,
+                    segments,
+                    writer=batch.writer,
+                    positions=positions,
+                    topic_ids={file.topic: file.topic_id for file in batch.staged},
+                    now=now,
+                    run_id=batch.run_id,
+                    also=batch.also,
+                    alter=alter,
+                )
+            except WriterConflict:  # a repair would take this later manifest instead of the winner's
+                with contextlib.suppress(OSError):
+                    files.unlink(self._root / layout.MANIFESTS / f"{transaction}{layout.NOTE}")
+                    files.sync_dir(self._root / layout.MANIFESTS)
+                raise
             locks.changed()
             if known is not None:
                 return Committed(known, None)

@@ -81,6 +81,7 @@ nav:
       - Spark:
           - reference/spark-options.md
           - reference/spark-behaviour.md
+          - reference/spark-recovery.md
           - reference/spark-sql.md
           - reference/job-status.md
           - reference/jobs.md

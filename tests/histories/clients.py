@@ -1,25 +1,27 @@
-"""What writers and readers share: the store's addresses, the form of the rows, and the recording of calls."""
+"""What writers and readers share: the store's addresses and the recording of calls."""
 
 from __future__ import annotations
 
 import contextlib
-import json
+import http.client
 import random
-import time
 import traceback
+import urllib.error
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
 import jjq
-from tests.histories.history import IDS_PER_DAY, Call, Read, Row
+from jjq.server.run import Broker
+from jjq.server.settings import load
+from tests.histories.history import Call, Read
+from tests.histories.rows import columns_of, record_of
 
 C = TypeVar("C", bound=Call)
 
 TOPIC = "t"
-SCHEMA = {"id": int, "day": int, "n": int, "note": str}
-KEYED, TYPED, RAW = SHAPES = ("keyed", "typed", "raw")  # a raw topic has no schema, and holds JSON
+DISCONNECTED = "disconnected"
 
 
 @dataclass
@@ -32,6 +34,7 @@ class Site:
     partitions: int
     is_marked: bool = False
     is_remote: bool = False
+    is_cold: bool = False  # maintenance moves all its closed segments to a cold store
     spare_database: str | None = None  # the URL for a migration
     flight: str = ""
     http: str = ""
@@ -46,6 +49,21 @@ class Site:
             return jjq.connect(self.flight, retry_s=300)
         return jjq.open(self.location, maintenance=False, create_topics=False)
 
+    @contextlib.contextmanager
+    def serving(self, **settings: Any) -> Iterator[None]:
+        """Runs a broker in this process."""
+        defaults = {"store": self.location, "auto_create": False, "flight": self.is_remote, "shared_core": False}
+        defaults |= {"flight_port": 0, "http_port": 0, "kafka_port": 0}
+        broker = Broker(load(defaults | settings, {}))
+        addresses = broker.start()
+        try:
+            self.flight = addresses.flight
+            self.http = addresses.http
+            self.kafka_port = int(addresses.kafka.split(":")[-1])
+            yield
+        finally:
+            broker.stop()
+
 
 class Refused(Exception):
     """An error code and a message from an interface that does not raise jjq's errors."""
@@ -57,6 +75,10 @@ class Client:
     def __init__(self, name: str, seed: object) -> None:
         self.name, self.random = name, random.Random(f"{seed} {name}")
         self.calls: list[Call] = []
+        self.current: Call | None = None  # the call that is running
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name not in ("store", "handle", "opened")}
 
     @contextlib.contextmanager
     def connected(self, site: Site, store: jjq.Store | None) -> Iterator[None]:
@@ -79,48 +101,30 @@ class Client:
     @contextlib.contextmanager
     def recording(self, call: C) -> Iterator[C]:
         """Times a call, and records its error instead of raising it."""
-        call.began = time.monotonic()
+        call.begin()
+        self.current = call
         try:
             yield call
         except jjq.JjqError as error:
             call.error, call.message = error.code, str(error)
-            call.is_retryable, call.is_uncertain = error.retryable, error.outcome is not None
+            call.is_retryable = error.retryable
+            call.is_uncertain |= error.outcome is not None
             frames = traceback.extract_tb(error.__traceback__)[1:]
             call.message += f" [{' '.join(f'{Path(frame.filename).stem}:{frame.lineno}' for frame in frames)}]"
         except Refused as error:
             call.error, call.message = error.args
+        except (ConnectionError, urllib.error.URLError, http.client.IncompleteRead) as error:
+            call.error = DISCONNECTED
+            call.message = repr(error)
+            call.is_uncertain = True
         except Exception:
             call.error, call.message = "exception", traceback.format_exc()
-        call.ended = time.monotonic()
+        call.end()
+        self.current = None
         self.calls.append(call)
 
-
-def values_of(row: Row) -> dict[str, Any]:
-    return {"id": row.id, "day": row.id // IDS_PER_DAY, "n": row.n, "note": f"note {row.n}"}
-
-
-def decoded(value: Any) -> dict[str, Any] | None:
-    """The columns in a row or a record's value from any interface, or None for a delete."""
-    if isinstance(value, dict) and "value" in value:
-        value = value["value"]
-    if isinstance(value, bytes | str):
-        value = json.loads(value)
-    return None if value is None or value.get("_deleted") else {name: value.get(name) for name in SCHEMA}
-
-
-def row_of(value: Any) -> Row:
-    columns = decoded(value)
-    return Row(columns["id"], columns["n"])
-
-
-def collect(read: Read, values: Iterable[Any]) -> None:
-    for columns in filter(None, map(decoded, values)):
-        row = row_of(columns)
-        assert columns in (values_of(row), values_of(row) | {"note": None}), columns
-        read.rows.append(row)
-        if columns["note"] is None:
-            read.erased.add(row)
-
-
-def table_of(topic: jjq.Topic, **options: Any) -> list[dict[str, Any]]:
-    return (topic.table(**options) if topic.key else topic.read(**options).read_all()).to_pylist()
+    def collect(self, read: Read, found: Iterable[dict[str, Any]]) -> None:
+        """Adds rows or records to a read, and leaves out deletes. It keeps those that came before an error."""
+        for fields in found:
+            if columns_of(fields) is not None:
+                read.records.append(record_of(fields, self.site.shape))

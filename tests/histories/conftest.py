@@ -5,12 +5,12 @@ import uuid
 
 import pytest
 
-from tests.histories.running import Processes, new_site, scale_down
+from tests.histories.running import new_processes, new_site, scale_down
 
 
 @pytest.fixture(scope="module")
 def processes():
-    started = Processes()
+    started = new_processes()
     yield started
     started.close()
 

@@ -3,9 +3,10 @@
 import re
 from pathlib import Path
 
-from tests.histories.history import Kind
+from tests.histories.history import NO_POSITION, Finding, Kind
 
 PAGE = Path(__file__).parents[2] / "docs" / "guarantees.md"
+NOT_APPLICABLE = "-"
 WORDS = {"error", "repeats", "omits", "wrong", "stale", "waits", "blocks"}
 
 
@@ -28,3 +29,10 @@ def allowed(reader: str, kind: Kind, is_marked: bool) -> set[str]:
     words = set(re.findall(r"\w+", cell)) - {"ok"}
     assert words <= WORDS, cell
     return words
+
+
+def permits(words: set[str], finding: Finding) -> bool:
+    """Whether a cell with these words covers what a reader noticed."""
+    if finding.word == "error" and finding.call.error not in NO_POSITION:
+        return False
+    return finding.word in words or "wrong" in words

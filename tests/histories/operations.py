@@ -1,159 +1,42 @@
 """The operations of a history. To add one, write a function with `@operation` that records its effect on the table.
 
-Each writer changes only the rows of its own days, so no two corrections have a reason to conflict. An operation on the whole
-table usually pauses the other writers, or it would rarely succeed. Readers and maintenance never pause.
+Each writer appends only to its own days, and all of them correct one shared day. An operation on the whole table usually
+pauses the other writers, or it would rarely succeed. Readers and maintenance never pause.
 """
 
 from __future__ import annotations
 
 import contextlib
-import fcntl
-import json
-from collections.abc import Callable, Iterable, Iterator
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
 import pyarrow as pa
 
 import jjq
 from jjq import migration, recovery
-from tests.histories.clients import (
-    KEYED,
-    RAW,
-    SCHEMA,
-    SHAPES,
-    TOPIC,
-    TYPED,
-    Client,
-    Site,
-    collect,
-    row_of,
-    table_of,
-    values_of,
+from tests.histories.clients import TOPIC
+from tests.histories.history import Effect, Kind, Record, ids_of
+from tests.histories.kafka_client import KafkaClient, checked
+from tests.histories.rows import EPOCH, KEYED, METADATA, RAW, SHAPES, TYPED, row_of, table_of
+from tests.histories.writer import (
+    MAINTAINER,
+    OFFLINE,
+    OPERATIONS,
+    OWNER,
+    WRITER,
+    Bookmark,
+    OtherTopic,
+    Writer,
+    operation,
 )
-from tests.histories.history import Effect, Kind, Read, Row, State, View, Write, ids_of
-from tests.support.kafka import Wire, until
 
-# Who runs an operation: any writer, the owner of the table, the maintainer, or that while the store is closed.
-WRITER, OWNER, MAINTAINER, OFFLINE = "writer", "owner", "maintainer", "offline"
+__all__ = ["OPERATIONS"]
 
-
-class Operation(NamedTuple):
-    run: Callable[[Writer], None]
-    role: str
-    weight: float
-    applies: Callable[[Site], bool]
-    may_race: tuple[str, ...]  # the shapes in which an operation of the owner is atomic beside other writers
-
-
-OPERATIONS: dict[str, Operation] = {}
-
-
-def operation(role, weight=1.0, shapes=SHAPES, may_race=(), needs=lambda site: True):
-    def add(run):
-        OPERATIONS[run.__name__] = Operation(
-            run, role, weight, lambda site: site.shape in shapes and needs(site), may_race
-        )
-        return run
-
-    return add
-
-
-class Bookmark(NamedTuple):
-    arguments: dict[str, Any]  # for `restore_topic`
-    rows: State
-    since: float
-
-
-class Writer(Client):
-    def __init__(self, number: int, seed: object, operations: Iterable[str] = ()) -> None:
-        super().__init__(f"writer-{number}", seed)
-        self.operations, self.days, self.counter = list(operations), [2 * number, 2 * number + 1], number * 10_000
-        self.bookmark: Bookmark | None = None
-        self.backed_up: State | None = None
-
-    def step(self) -> None:
-        names = [name for name in self.operations if OPERATIONS[name].applies(self.site)]
-        self.run(*self.random.choices(names, [OPERATIONS[name].weight for name in names]))
-
-    def run(self, name: str) -> None:
-        self.running, chosen = name, OPERATIONS[name]
-        is_alone = chosen.role == OWNER and not (self.site.shape in chosen.may_race and self.random.random() < 0.3)
-        with (self.site.folder / "gate").open("w") as gate, (self.site.folder / "writers").open("w") as writers:
-            if chosen.role != MAINTAINER:
-                fcntl.flock(gate, fcntl.LOCK_EX)  # so that the writers cannot starve the owner
-                fcntl.flock(writers, fcntl.LOCK_EX if is_alone else fcntl.LOCK_SH)
-                fcntl.flock(gate, fcntl.LOCK_UN)
-            chosen.run(self)
-
-    def write(self, kind: Kind, *effects: Effect, **fields: Any) -> contextlib.AbstractContextManager[Write]:
-        return self.recording(Write(client=self.name, name=self.running, kind=kind, effects=list(effects), **fields))
-
-    def read(self, view: View = View.TABLE) -> contextlib.AbstractContextManager[Read]:
-        fields = {"view": view, "guarantee": "Current table", "run": len(self.calls), "binds_handle": True}
-        return self.recording(Read(client=self.name, name=self.running, **fields))
-
-    @contextlib.contextmanager
-    def appending(self, kind: Kind, *effects: Effect) -> Iterator[Write]:
-        """Records a write through `handle`, which stays open until a call fails. The owner knows when to reopen it."""
-        with self.write(kind, *effects) as call:
-            if self.handle is None or self.has_run(self.opened, Kind.REPLACE, Kind.RECREATE, Kind.RENAME):
-                self.opened, self.handle = call.began, self.topic()
-            call.since = self.opened
-            yield call
-        if call.error:
-            self.handle = None
-
-    def has_run(self, since: float, *kinds: Kind) -> bool:
-        return any(isinstance(call, Write) and call.began > since and call.kind in kinds for call in self.calls)
-
-    def next_number(self) -> int:
-        self.counter += 1
-        return self.counter
-
-    def new_rows(self, count: int, day: int | None = None) -> list[Row]:
-        ids = self.random.sample(ids_of(self.random.choice(self.days) if day is None else day), count)
-        return [Row(key, self.next_number()) for key in ids]
-
-    def adding(self, rows: Iterable[Row]) -> Effect:
-        added = frozenset(rows)
-        return Effect(added, removed_ids=frozenset(row.id for row in added if self.site.shape == KEYED))
-
-    def unless_keyed(self, kind: Kind) -> Kind:
-        return Kind.EDIT if self.site.shape == KEYED else kind
-
-    def value(self, row: Row) -> Any:
-        return json.dumps(values_of(row)).encode() if self.site.shape == RAW else values_of(row)
-
-    def key(self, row: Row) -> bytes | None:
-        return None if self.site.shape == KEYED else b"%d" % row.id
-
-    def push_many(self, topic: jjq.Topic, rows: list[Row], **options: Any) -> jjq.Positions:
-        keys = None if self.site.shape == KEYED else list(map(self.key, rows))
-        return topic.push_many(list(map(self.value, rows)), keys=keys, headers=[{"h": b"1"}] * len(rows), **options)
-
-    @property
-    def key_column(self) -> str | None:
-        return {KEYED: None, TYPED: "id", RAW: "key"}[self.site.shape]
-
-    def arrow(self, rows: list[Row]) -> pa.Table:
-        if self.site.shape == RAW:
-            return pa.table({"key": list(map(self.key, rows)), "value": list(map(self.value, rows))})
-        schema = pa.schema(field for field in self.topic().schema if field.name != "_deleted")
-        return pa.Table.from_pylist(list(map(values_of, rows)), schema)
-
-    def where(self, day: int) -> str:
-        keys = ", ".join(f"X'{str(key).encode().hex()}'" for key in ids_of(day))
-        return f"_key IN ({keys})" if self.site.shape == RAW else f"day = {day}"
-
-    def create_topic(self) -> None:
-        settings = {KEYED: {"schema": SCHEMA, "key": "id"}, TYPED: {"schema": SCHEMA}, RAW: {}}[self.site.shape]
-        self.store.create_topic(TOPIC, partitions=self.site.partitions, segment_rows=8, **settings)
-        if self.site.is_marked:
-            with contextlib.closing(Wire(self.site.kafka_port)) as wire:
-                # The broker may still have a deleted topic of this name, until a client asks for metadata.
-                until(lambda: wire.call("Metadata", topics=[{"name": TOPIC}]) and not wire.fetch(TOPIC, 0).error_code)
-
+SHARED_DAY = 9
+Beside = Callable[[], contextlib.AbstractContextManager[Any]]  # runs other clients during a block
 
 # Appends
 
@@ -162,29 +45,82 @@ class Writer(Client):
 def push(w: Writer) -> None:
     (row,) = w.new_rows(1)
     with w.appending(Kind.PUSH, w.adding([row])):
-        w.handle.push(w.value(row), key=w.key(row))
+        w.acknowledged(row, w.handle.push(w.value(row), **w.metadata(row)))
 
 
 @operation(WRITER, 3)
 def push_many(w: Writer) -> None:
     rows = w.new_rows(3)
     with w.appending(Kind.PUSH, *(w.adding([row]) for row in rows)) as call:
-        partitions = {row: at.partition for row, at in zip(rows, w.push_many(w.handle, rows), strict=True)}
-        call.effects = [w.adding(row for row in rows if partitions[row] == p) for p in set(partitions.values())]
+        by_partition = {}
+        for row, position in zip(rows, w.push_many(w.handle, rows), strict=True):
+            w.acknowledged(row, position)
+            by_partition.setdefault(position.partition, []).append(row)
+        call.effects = list(map(w.adding, by_partition.values()))
 
 
 @operation(WRITER, 0.5, (KEYED, TYPED))  # a pipe would make the record a dead letter
 def push_file(w: Writer) -> None:
     (row,) = w.new_rows(1)
     with w.appending(Kind.PUSH, w.adding([row])):
-        w.handle.push_file(b"object %d" % row.n, w.value(row), key=w.key(row))
+        w.handle.push_file(b"object %d" % row.n, w.value(row), **w.metadata(row))
 
 
 @operation(WRITER)
 def produce(w: Writer) -> None:
-    (row,) = w.new_rows(1)
-    with w.write(Kind.PUSH, w.adding([row])), w.store.producer() as producer:
-        producer.push(TOPIC, w.value(row), key=w.key(row)).result()
+    rows = w.new_rows(2)
+    with (
+        w.write(Kind.PUSH, *(w.adding([row]) for row in rows), is_uncertain=True) as call,
+        w.store.producer() as producer,
+    ):
+        futures = {row: producer.push(TOPIC, w.value(row), **w.metadata(row)) for row in rows}
+        for row, future in futures.items():
+            w.acknowledged(row, future.result())
+        call.is_uncertain = False
+
+
+@operation(WRITER, 2, (TYPED, RAW), may_die=False)
+def send_to_kafka(w: Writer) -> None:
+    """Sends batches on three connections at once, so that the broker appends them together."""
+    batches = [w.new_rows(2) for _ in range(3)]
+    partition = w.random.randrange(w.site.partitions)
+    with w.write(Kind.PUSH, *map(w.adding, batches)) as call, contextlib.ExitStack() as stack:
+        clients = {stack.enter_context(_kafka_client(w)): rows for rows in batches}
+        requests = {}
+        for client, rows in clients.items():
+            client.epochs()
+            requests[client] = client.produce_request(rows, partition)
+        for client, request in requests.items():
+            client.socket.sendall(request)
+        call.is_uncertain = True  # if one batch is refused, the others may be written
+        replies = {client: client.acknowledgement() for client in clients}
+        for client, reply in replies.items():
+            numbered = enumerate(clients[client], checked(reply).base_offset)
+            call.records += [Record(row, partition, offset) for offset, row in numbered]
+        call.is_uncertain = False
+
+
+@operation(OWNER, 1, (TYPED, RAW), may_race=SHAPES, may_die=False)
+def resend_to_kafka(w: Writer) -> None:
+    """Sends an idempotent producer's batch before and after a correction. It must be written once."""
+    rows = w.new_rows(2)
+
+    def send(client: KafkaClient) -> None:
+        client.epochs()
+        client.socket.sendall(client.produce_request(rows, 0, (producer.producer_id, producer.producer_epoch, 0)))
+        checked(client.acknowledgement())
+
+    with w.write(Kind.PUSH, w.adding(rows)) as call, _kafka_client(w) as client:
+        producer = checked(client.call("InitProducerId", transactional_id=None))
+        send(client)
+    if not call.error:
+        delete_day(w)
+        with w.write(Kind.PUSH), _kafka_client(w) as client:
+            send(client)
+
+
+def _kafka_client(w: Writer) -> contextlib.closing[KafkaClient]:
+    return contextlib.closing(KafkaClient(w.site.kafka_port))
 
 
 @operation(WRITER, 3)
@@ -196,7 +132,7 @@ def push_atomically(w: Writer) -> None:
 
 @operation(WRITER)
 def push_batch_twice(w: Writer) -> None:
-    rows = w.new_rows(4)
+    rows = w.rows_without_headers(4)
     for effects in ([w.adding(rows)], []):
         with w.appending(Kind.COMMIT, *effects) as call:
             w.handle.push_table(w.arrow(rows), key=w.key_column, writer_id=w.name, batch_id=w.counter)
@@ -210,7 +146,7 @@ def commit_stage(w: Writer) -> None:
     with w.write(Kind.COMMIT, w.adding(rows)):
         for finish, written in ((w.store.discard, w.new_rows(1)), (w.store.commit, rows)):
             stage = w.store.stage()
-            stage.write(TOPIC, w.arrow(written), key=w.key_column)
+            stage.write(TOPIC, w.arrow(written), key=w.key_column, headers=w.header_column(written))
             finish(stage.finish())
 
 
@@ -227,22 +163,32 @@ def delete_keys(w: Writer) -> None:
 
 
 @operation(WRITER, 1.5)
-def delete_day(w: Writer) -> None:
-    day = w.random.choice(w.days)
+def delete_day(w: Writer, day: int | None = None) -> None:
+    day = day or w.random.choice(w.days)
     with w.write(w.unless_keyed(Kind.CORRECT), Effect(removed_ids=frozenset(ids_of(day)))) as call:
         if not w.store.delete_rows(TOPIC, w.where(day)):
             call.kind = Kind.EDIT
 
 
 @operation(WRITER, 1.5)
-def load_day(w: Writer, source: Callable[[pa.Table], Any] = lambda table: table) -> None:
-    day = w.random.choice(w.days)
+def load_day(w: Writer, source: Callable[[pa.Table], Any] = lambda table: table, day: int | None = None) -> None:
+    day = day or w.random.choice(w.days)
     rows = w.new_rows(3, day)
     with w.write(w.unless_keyed(Kind.CORRECT), Effect(frozenset(rows), removed_ids=frozenset(ids_of(day)))):
-        w.store.overwrite_topic(TOPIC, source(w.arrow(rows)), w.where(day), key=w.key_column)
+        w.store.overwrite_topic(TOPIC, source(w.arrow_with_headers(rows)), w.where(day), key=w.key_column)
 
 
-@operation(WRITER, 0.5)
+@operation(WRITER, 2)
+def load_shared_day(w: Writer) -> None:
+    load_day(w, day=SHARED_DAY)
+
+
+@operation(WRITER)
+def delete_shared_day(w: Writer) -> None:
+    delete_day(w, SHARED_DAY)
+
+
+@operation(WRITER, 0.5, may_die=False)
 def delete_and_push_day(w: Writer) -> None:
     days, w.days = w.days, w.days[:1]
     delete_day(w)
@@ -257,7 +203,7 @@ def delete_and_push_day(w: Writer) -> None:
 def overwrite(w: Writer, kind: Kind = Kind.REPLACE) -> None:
     rows = w.new_rows(4)
     with w.write(w.unless_keyed(kind), Effect(frozenset(rows), clears=True)):
-        w.store.overwrite_topic(TOPIC, w.arrow(rows), key=w.key_column)
+        w.store.overwrite_topic(TOPIC, w.arrow_with_headers(rows), key=w.key_column)
 
 
 @operation(OWNER, 0)
@@ -276,15 +222,46 @@ def swap(w: Writer) -> None:
 
 
 @operation(OWNER)
-def revert(w: Writer) -> None:
-    with w.read() as before:
-        collect(before, table_of(w.topic()))
+def revert(w: Writer, force: bool = True, beside: Beside = contextlib.nullcontext) -> None:
+    """Makes a mistake and undoes it. With `force`, that gives up the appends in between. Without, it must lose none."""
+    before = w.read_table()
     w.random.choice([swap] if w.site.shape == KEYED else [swap, delete_day])(w)
-    if before.error or w.calls[-1].error or w.calls[-1].kind is Kind.EDIT:
+    mistake = w.calls[-1]
+    if before.error or mistake.error or mistake.kind is Kind.EDIT:
         return
-    push_atomically(w)
-    with w.write(Kind.REPLACE, Effect(frozenset(before.rows), clears=True), restores=True, since=before.began):
-        w.store.revert_topic(TOPIC, force=True)
+    if force:
+        push_atomically(w)
+    effect = Effect(frozenset(before.rows), removed=mistake.added, clears=force)
+    with w.write(Kind.REPLACE, effect, restores=True, since=before.began, is_forced=force), beside():
+        w.store.revert_topic(TOPIC, force=force)
+
+
+@operation(OWNER, may_die=False)
+def revert_beside_appends(w: Writer) -> None:
+    revert(w, force=w.random.random() < 0.7, beside=lambda: _appending(w))
+
+
+@contextlib.contextmanager
+def _appending(w: Writer) -> Iterator[None]:
+    """Appends in a thread. The other writers stay paused, since a correction would change what a revert undoes."""
+    appender = Writer(0, w.counter, ["push", "push_atomically", "send_to_kafka"])
+    appender.name = "appender"
+    appender.counter = w.counter
+    done = threading.Event()
+
+    def append() -> None:
+        while len(appender.calls) < 6 and not done.wait(appender.random.uniform(0, 0.02)):
+            appender.run_now(appender.choose())
+
+    with appender.connected(w.site, w.store), ThreadPoolExecutor(1) as thread:
+        job = thread.submit(append)
+        try:
+            yield
+        finally:
+            done.set()
+            job.result()
+            w.calls += appender.calls
+            w.counter = appender.counter
 
 
 @operation(OWNER, 1.5)
@@ -298,7 +275,7 @@ def bookmark(w: Writer) -> None:
             lambda: {"time": datetime.now(UTC)},
         ])()  # fmt: skip
         call.name += f" {arguments}"
-        collect(call, table_of(topic))
+        w.collect(call, table_of(topic))
         w.bookmark = Bookmark(arguments, frozenset(call.rows), call.began)
 
 
@@ -320,18 +297,17 @@ def restore(w: Writer) -> None:
 @operation(OWNER)
 def undo_push(w: Writer) -> None:
     """Restores the table to the timestamp of a push, which a read up to that time leaves out."""
-    with w.read() as before:
-        collect(before, table_of(w.topic()))
+    before = w.read_table()
     (row,) = w.new_rows(1)
     with w.write(Kind.PUSH, w.adding([row])) as call:
-        position = w.topic().push(w.value(row), key=w.key(row))
+        position = w.topic().push(w.value(row), **w.metadata(row))
     if not (before.error or call.error):
         w.bookmark = Bookmark({"time": _time(position.timestamp)}, frozenset(before.rows), before.began)
         restore(w)
 
 
 def _time(microseconds: int) -> datetime:
-    return datetime.fromtimestamp(0, UTC) + timedelta(microseconds=microseconds)
+    return EPOCH + timedelta(microseconds=microseconds)
 
 
 @operation(OWNER, shapes=(TYPED, RAW))
@@ -345,26 +321,72 @@ def trim(w: Writer) -> None:
         topic.trim(before)
 
 
+@operation(OWNER, shapes=(TYPED, RAW), may_die=False)
+def expire(w: Writer, kind: Kind = Kind.TRIM) -> None:
+    """Turns retention on for one pass. It must remove exactly the rows below the new starts, and keep a segment."""
+    with w.write(kind, is_gradual=True) as call:
+        records = w.topic().read(metadata=METADATA).read_all().to_pylist()
+        w.store.alter_topic(TOPIC, retention_segments=1)
+        report = w.store.maintain()
+        offsets = w.store.alter_topic(TOPIC, retention_segments=None).offsets()
+        expired = [record for record in records if record["_offset"] < offsets[record["_partition"]].start]
+        call.effects = [Effect(removed=frozenset(map(row_of, expired)))]
+        assert not report.errors, report.errors
+        assert {at.partition for at in offsets if at.start < at.end} == {record["_partition"] for record in records}
+
+
+@operation(OWNER, 0, [KEYED], may_die=False)
+def expire_keys(w: Writer) -> None:
+    """Only scripts run this, because the table cannot be read afterwards."""
+    expire(w, Kind.EXPIRE_KEYS)
+
+
 @operation(OWNER, 0.7, may_race=SHAPES)
 def empty(w: Writer) -> None:
-    with w.write(Kind.EMPTY, Effect(clears=True)):
-        w.store.empty_topic(TOPIC) if w.random.random() < 0.5 else w.topic().empty()
+    with w.write(Kind.EMPTY, Effect(clears=True), binds_handle=w.random.random() < 0.5) as call:
+        if call.binds_handle:
+            w.topic().empty()
+        else:
+            w.store.empty_topic(TOPIC)
 
 
 @operation(OWNER, 0.3, (TYPED, RAW), may_race=SHAPES)
 def redact(w: Writer) -> None:
     with w.write(Kind.REDACT) as call:
+        call.redacted = frozenset(map(row_of, table_of(w.topic(), where=w.where(w.days[0]))))
         if w.site.shape == RAW:  # its values can only be erased whole, and the rules could not identify those
             w.store.redact(TOPIC, w.where(w.days[0]), columns=["_headers"])
-        elif rows := sorted(map(row_of, table_of(w.topic(), where=w.where(w.days[0])))):
-            call.redacted = frozenset(rows)
-            w.store.redact(TOPIC, f"n IN ({', '.join(str(row.n) for row in rows)})", columns=["note"])
-    call.is_uncertain |= (
-        call.error == "topic_deleted"
-    )  # it may have erased values and drafts before a correction ended it
+        elif call.redacted:
+            w.store.redact(TOPIC, f"n IN ({', '.join(str(row.n) for row in call.redacted)})", columns=["note"])
 
 
-@operation(OWNER, 0.5)
+@operation(OWNER, 0, may_die=False)
+def create_other_topic(w: Writer) -> None:
+    """Fills a topic for `rename_into_place`. Only scripts run this early, before the readers take their positions."""
+    rows = w.new_rows(8)
+    with w.write(Kind.UPKEEP) as call:
+        topic = w.create_topic(f"new-{w.counter}")
+        for row in rows:
+            w.push_many(topic, [row])
+            topic.versions(1)
+        w.other_topic = OtherTopic(topic.name, frozenset(rows), call.clock_began_ms)
+
+
+@operation(OWNER, 0.5, may_die=False)
+def rename_into_place(w: Writer) -> None:
+    """Gives the name to another topic."""
+    w.bookmark = None
+    if w.other_topic is None:
+        create_other_topic(w)
+    other = w.other_topic
+    w.other_topic = None
+    with w.write(Kind.RENAME, Effect(other.rows, clears=True)) as call:
+        call.clock_began_ms = other.created_ms
+        w.store.rename_topic(TOPIC, f"old-{w.next_number()}")
+        w.store.rename_topic(other.name, TOPIC)
+
+
+@operation(OWNER, 0.5, may_die=False)
 def recreate(w: Writer) -> None:
     w.bookmark = None
     with w.write(Kind.RECREATE, Effect(clears=True)):
@@ -372,9 +394,9 @@ def recreate(w: Writer) -> None:
         w.create_topic()
 
 
-@operation(OWNER, 0.5)
+@operation(OWNER, 0.5, may_die=False)
 def rename_and_back(w: Writer) -> None:
-    with w.write(Kind.RENAME):
+    with w.write(Kind.RENAME_BACK):
         w.store.rename_topic(TOPIC, "away")
         w.store.rename_topic("away", TOPIC)
 
@@ -397,6 +419,13 @@ def erase_replaced(w: Writer) -> None:
         w.store.erase_replaced(TOPIC)
 
 
+@operation(WRITER, 0)
+def leave_mark(w: Writer) -> None:
+    """Does what a topic's first Kafka reader does. Only scripts run this."""
+    with w.write(Kind.UPKEEP, keeps_offsets=True):
+        w.topic().keep_offsets()
+
+
 # Maintenance and recovery
 
 
@@ -417,10 +446,10 @@ def verify(w: Writer) -> None:
 @operation(MAINTAINER, needs=lambda site: site.is_directory)
 def back_up(w: Writer) -> None:
     w.backed_up, target = None, f"{w.site.location}-backup"
-    with w.read(View.BACKUP) as call:
+    with w.read() as call:
         recovery.backup(w.site.location, target)
         with jjq.open(target, read_only=True) as store:
-            collect(call, table_of(store.topic(TOPIC)))
+            w.collect(call, table_of(store.topic(TOPIC)))
         w.backed_up, w.backup_began = frozenset(call.rows), call.began
 
 
@@ -431,6 +460,11 @@ def roll_back(w: Writer) -> None:
             path = str(w.site.folder / f"restored-{w.next_number()}")
             recovery.restore_backup(f"{w.site.location}-backup", path)
             w.site.location, w.backed_up = path, None
+            with jjq.open(path, maintenance=False) as store:
+                if w.site.is_cold:
+                    store.set_cold_store(w.site.folder / "cold", adopt=True)
+                if store.topic(TOPIC).config.retention_segments:  # the backup ran during `expire`
+                    store.alter_topic(TOPIC, retention_segments=None)
 
 
 @operation(OFFLINE)
@@ -443,6 +477,8 @@ def repair(w: Writer) -> None:
 
 @operation(OFFLINE)
 def remove_old_files(w: Writer) -> None:
+    if w.site.is_cold:  # the backup needs old objects
+        w.backed_up = None
     with w.write(Kind.ERASE), jjq.open(w.site.location, maintenance=False) as store:
         report = store.maintain(grace_us=0)
         assert not report.errors, report.errors

@@ -12,7 +12,7 @@ import urllib.error
 import urllib.parse
 import urllib.request
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Any
 
@@ -20,25 +20,12 @@ import numpy as np
 import pyarrow as pa
 
 import jjq
-from jjq.server.kafka.codes import Code
-from tests.histories.clients import (
-    KEYED,
-    RAW,
-    SCHEMA,
-    SHAPES,
-    TOPIC,
-    TYPED,
-    Client,
-    Refused,
-    collect,
-    decoded,
-    row_of,
-    table_of,
-    values_of,
-)
+from tests.histories.clients import DISCONNECTED, TOPIC, Client, Refused
 from tests.histories.history import Read, View
+from tests.histories.kafka_client import KafkaClient, checked, last_batch
+from tests.histories.rows import KEYED, METADATA, RAW, SCHEMA, SHAPES, TYPED, columns_of, row_of, table_of, values_of
 from tests.support import readers as spark
-from tests.support.kafka import Wire, records_in
+from tests.support.kafka import records_in
 
 READERS: dict[str, type[Reader]] = {}
 
@@ -49,6 +36,7 @@ class Reader(Client):
     shapes = SHAPES
     binds_handle = keeps_offsets = False  # see `Read`
     can_start_at_end = False
+    is_ordered = True  # unless it reads a keyed table
     since: float | None = None  # when its position was current, if that was before its last read
 
     def __init_subclass__(cls) -> None:
@@ -85,19 +73,28 @@ class Reader(Client):
             for name in ("view", "guarantee", "run", "from_end", "binds_handle", "keeps_offsets", "since")
         }
         with self.recording(Read(client=self.name, name=f"at {self.position}", **fields)) as call:
-            collect(call, self.read())
-        self.failures = self.failures + 1 if call.error else 0
+            call.is_ordered = self.is_ordered and (
+                self.site.shape != KEYED or self.view in (View.RECORDS, View.REPLICA)
+            )
+            self.collect(call, self.read())
+        if call.error == DISCONNECTED:  # it keeps its position until the broker is back
+            self.close_handle()
+            time.sleep(0.05)
+        else:
+            self.failures = self.failures + 1 if call.error else 0
 
     def apply(self, changes: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
         """Applies a feed to the replica. If it removes a row that is not there, the replica gets that row twice."""
         for change in changes:
-            row = decoded(change)
             if change["_change_type"] in ("insert", "update_postimage"):
-                self.replica.append(row)
-            elif row in self.replica:
-                self.replica.remove(row)
+                self.replica.append(change)
+                continue
+            removed = columns_of(change)
+            rows = list(map(columns_of, self.replica))
+            if removed in rows:
+                del self.replica[rows.index(removed)]
             else:
-                self.replica += [row, row]
+                self.replica += [removed, removed]
         return self.replica
 
     def http(self, route: str, **query: Any) -> Any:
@@ -113,7 +110,9 @@ class Reader(Client):
 
     @property
     def spark_columns(self) -> dict[str, str]:
-        return {} if self.site.shape == RAW else {"columns": ",".join(SCHEMA)}
+        if self.site.shape == RAW:
+            return {"includeHeaders": "true"}
+        return {"columns": ",".join(SCHEMA), "metadata": ",".join(METADATA)}
 
 
 # The current table
@@ -135,12 +134,15 @@ class Lookup(Table):
     shapes = (KEYED,)
 
     def read(self):
-        return self.topic().get_many(range(100)).to_pylist()
+        return self.topic().get_many(range(100), metadata=METADATA).to_pylist()
 
 
 class Sql(Table):
+    is_ordered = False
+
     def read(self):
-        relation = self.store.sql(f"SELECT * FROM {TOPIC}")
+        columns = "*" if self.site.shape == RAW else ", ".join([*SCHEMA, *METADATA])
+        relation = self.store.sql(f"SELECT {columns} FROM {TOPIC}")
         try:
             return relation.to_arrow_table().to_pylist()
         except Exception as error:  # DuckDB keeps only the text of a scan's error
@@ -158,7 +160,7 @@ class Slices(Table):
             raise Refused("topic_not_found", "the offsets omit the topic")
         planner = self.store.reader(found.id, TOPIC)
         slices = [one for at in found.partitions for one in planner.plan(at.partition, at.start, at.end)]
-        return [row for batch in self.store.read_slices(slices) for row in batch.to_pylist()]
+        return [row for batch in self.store.read_slices(slices, metadata=METADATA) for row in batch.to_pylist()]
 
 
 class HttpTable(Table):
@@ -167,8 +169,10 @@ class HttpTable(Table):
 
 
 class SparkTable(Table):
+    is_ordered = False
+
     def read(self):
-        reader = spark.batch(self.store, latestByKey=self.site.shape == KEYED)
+        reader = spark.batch(self.store, latestByKey=self.site.shape == KEYED, **self.spark_columns)
         return spark.rows(reader, reader.partitions())
 
 
@@ -202,7 +206,7 @@ class PointFeed(Reader):
     def read(self):
         topic = self.topic()
         start, end = jjq.ReadPoint.from_json(self.position) if self.position else "earliest", jjq.ReadPoint.of(topic)
-        changes, self.position = topic.change_feed(start, end).read_all(), end.to_json()
+        changes, self.position = topic.change_feed(start, end, metadata=METADATA).read_all(), end.to_json()
         return self.apply(changes.to_pylist())
 
 
@@ -211,7 +215,10 @@ class TimeFeed(PointFeed):
 
     def read(self):
         end = datetime.now(UTC)
-        changes, self.position = self.topic().change_feed(self.position or "earliest", end).read_all(), end
+        changes, self.position = (
+            self.topic().change_feed(self.position or "earliest", end, metadata=METADATA).read_all(),
+            end,
+        )
         return self.apply(changes.to_pylist())
 
 
@@ -222,7 +229,7 @@ class VersionFeed(PointFeed):
 
     def read(self, end="latest"):
         start = None if self.position is None else self.number(self.position + 1)
-        metadata = ["_commit_version", "_commit_timestamp"]
+        metadata = ["_commit_version", "_commit_timestamp", *METADATA]
         changes = self.topic().change_feed(end=end, starting_version=start, metadata=metadata).read_all()
         if len(changes):  # the rows that a revert brings back keep their versions, so the position may predate it
             self.since = time.monotonic() - time.time() + max(changes["_commit_timestamp"].to_pylist()).timestamp()
@@ -251,11 +258,12 @@ class WholeFeed(VersionFeed):
 
     def read(self):
         self.replica = []
-        return self.apply(self.topic().change_feed(starting_version=0).read_all().to_pylist())
+        return self.apply(self.topic().change_feed(starting_version=0, metadata=METADATA).read_all().to_pylist())
 
 
 class DeltaExport(Reader):
     guarantee, view = "Delta export", View.REPLICA
+    is_ordered = False
 
     def read(self):
         import deltalake  # slow, and few histories need it
@@ -285,7 +293,7 @@ class Offsets(_Records):
         topic = self.topic()
         self.position = self.position or topic.resolve(self.start)
         ends = topic.resolve("latest")
-        rows = topic.read(self.position, metadata=["_partition", "_offset"]).read_all().to_pylist()
+        rows = topic.read(self.position, metadata=METADATA).read_all().to_pylist()
         self.position = ends | {row["_partition"]: row["_offset"] + 1 for row in rows}
         return rows
 
@@ -303,7 +311,7 @@ class Subscriber(_Records):
         while True:
             records = self.handle.poll(20, timeout=0.01)
             self.handle.commit()
-            yield from (record.value for record in records)
+            yield from (record._asdict() for record in records)
             if all(at.position == at.end for at in self.handle.lag()):
                 return
 
@@ -320,7 +328,7 @@ class Channel(_Records):
         self.handle = self.handle or self.store.channel(TOPIC, self.position)
         while True:
             deliveries = self.handle.receive(20, timeout=0.01)
-            yield from (delivery.record.value for delivery in deliveries)
+            yield from (delivery.record._asdict() for delivery in deliveries)
             self.handle.ack_many(deliveries)
             counts = self.handle.counts()
             if not (counts.depth or counts.in_flight):
@@ -367,66 +375,103 @@ class Kafka(_Records):
     guarantee, keeps_offsets = "Kafka, without a group", True
 
     def read(self):
-        self.handle = self.handle or Wire(self.site.kafka_port)
+        self.handle = self.handle or KafkaClient(self.site.kafka_port)
         if self.position is None:
-            self.position = {p: self.list_offset(p, self.from_end) for p in self.partitions()}
+            self.position = {partition: self.first_offset(partition, self.from_end) for partition in self.partitions()}
             if self.from_end:
                 return
         yield from self.fetch()
 
-    def checked(self, reply: Any) -> Any:
-        if reply.error_code:
-            name = Code(reply.error_code).name.lower()
-            raise Refused("topic_not_found" if name == "unknown_topic_or_partition" else name, str(reply))
-        return reply
+    def partitions(self) -> list[int]:
+        return list(self.handle.epochs())
 
-    def partitions(self) -> range:
-        reply = self.handle.call("Metadata", topics=[{"name": TOPIC}], allow_auto_topic_creation=False)
-        return range(len(self.checked(reply.topics[0]).partitions))
+    def first_offset(self, partition: int, is_end: bool) -> int:
+        return self.handle.list_offset(partition, is_end)
 
-    def list_offset(self, partition: int, is_end: bool) -> int:
-        asked = [{"name": TOPIC, "partitions": [{"partition_index": partition, "timestamp": -1 if is_end else -2}]}]
-        return self.checked(self.handle.call("ListOffsets", topics=asked).topics[0].partitions[0]).offset
+    def fetch_once(self, partition: int) -> Any:
+        return checked(self.handle.fetch(TOPIC, self.position[partition], partition))
 
-    def fetch(self) -> Iterator[bytes]:
+    def fetch(self) -> Iterator[dict[str, Any]]:
         self.position = {
-            p: self.position[p] if p in self.position else self.list_offset(p, False) for p in self.partitions()
+            partition: self.position[partition] if partition in self.position else self.first_offset(partition, False)
+            for partition in self.partitions()
         }
         for partition in self.position:
-            end = self.list_offset(partition, True)
-            while True:
-                reply = self.checked(self.handle.fetch(TOPIC, self.position[partition], partition))
-                for record in records_in(reply.records or b""):
-                    if record.offset >= self.position[partition]:
-                        self.position[partition] = record.offset + 1
-                        yield record.value
-                if reply.records:  # a batch without records moves a client too
-                    self.position[partition] = max(self.position[partition], _end_of(bytes(reply.records)))
-                elif reply.log_start_offset >= end or self.position[partition] >= min(
-                    end, self.list_offset(partition, True)
-                ):
-                    break
+            yield from self.fetch_to_end(partition)
+
+    def fetch_to_end(self, partition: int) -> Iterator[dict[str, Any]]:
+        end = self.handle.list_offset(partition, True)
+        while True:
+            reply = self.fetch_once(partition)
+            for record in records_in(reply.records or b""):
+                if record.offset >= self.position[partition]:
+                    self.position[partition] = record.offset + 1
+                    fields = {name: getattr(record, name) for name in ("value", "key", "headers", "offset")}
+                    yield fields | {"partition": partition, "timestamp": record.timestamp * 1000}
+            if reply.records:  # a batch without records moves a client too
+                self.position[partition] = max(self.position[partition], last_batch(bytes(reply.records)).end)
+                continue
+            end = min(end, self.handle.list_offset(partition, True))
+            if max(reply.log_start_offset, self.position[partition]) >= end:
+                return
 
 
-def _end_of(batches: bytes) -> int:
-    """The offset after the last of some Kafka batches."""
-    while rest := batches[12 + int.from_bytes(batches[8:12]) :]:
-        batches = rest
-    return int.from_bytes(batches[:8]) + int.from_bytes(batches[23:27]) + 1
+class KafkaWithEpochs(Kafka):
+    """Saves a leader epoch with each offset, and validates the offset when the epoch has changed, as librdkafka does."""
+
+    guarantee = "Kafka, with epochs"
+
+    def start_again(self, from_end=None):
+        super().start_again(from_end)
+        self.epochs = {}
+
+    def in_current_epoch(self, partition: int, request: Callable[[int], Any]) -> Any:
+        """Makes a request with the partition's epoch, and again if that has changed meanwhile."""
+        refused = None
+        while True:
+            epoch = self.handle.epochs().get(partition, -1)
+            try:
+                return request(epoch)
+            except Refused as error:
+                code, _ = error.args
+                if not code.endswith("_leader_epoch") or epoch == refused:
+                    raise
+                refused = epoch
+
+    def first_offset(self, partition, is_end):
+        def request(epoch):
+            self.epochs[partition] = epoch
+            return self.handle.list_offset(partition, is_end, epoch)
+
+        return self.in_current_epoch(partition, request)
+
+    def fetch_once(self, partition):
+        offset = self.position[partition]
+        saved = self.epochs[partition]
+
+        def request(epoch):
+            if epoch != saved and self.handle.end_of_epoch(partition, saved, epoch) < offset:
+                raise Refused("data_loss", f"partition {partition} was truncated after epoch {saved}")
+            return checked(self.handle.fetch(TOPIC, offset, partition, epoch=epoch))
+
+        reply = self.in_current_epoch(partition, request)
+        if reply.records:
+            self.epochs[partition] = last_batch(bytes(reply.records)).epoch
+        return reply
 
 
 class KafkaGroup(Kafka):
     guarantee = "Kafka, with a group"
 
     def read(self):
-        self.handle = self.handle or Wire(self.site.kafka_port)
+        self.handle = self.handle or KafkaClient(self.site.kafka_port)
         group = self.consumer_name
         if self.position is None:
             for old in self.store.groups():
                 self.store.delete_group(old.name)
             self.store.reset_group(group, self.start, topic=TOPIC, create=True)
-        asked = [{"name": TOPIC, "partition_indexes": list(self.partitions())}]
-        saved = self.checked(self.handle.call("OffsetFetch", 7, group_id=group, topics=asked)).topics[0].partitions
+        asked = [{"name": TOPIC, "partition_indexes": self.partitions()}]
+        saved = checked(self.handle.call("OffsetFetch", 7, group_id=group, topics=asked)).topics[0].partitions
         self.position = {at.partition_index: at.committed_offset for at in saved if at.committed_offset >= 0}
         if not self.position:
             raise Refused("group_not_found", "the group has no offsets")
@@ -435,7 +480,7 @@ class KafkaGroup(Kafka):
         fields = {"group_id": group, "member_id": "", "generation_id_or_member_epoch": -1}
         reply = self.handle.call("OffsetCommit", 8, **fields, topics=[{"name": TOPIC, "partitions": offsets}])
         for partition in reply.topics[0].partitions:
-            self.checked(partition)
+            checked(partition)
         return values
 
 

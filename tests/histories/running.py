@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import multiprocessing
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -16,38 +15,46 @@ from typing import Any
 
 import jjq
 from jjq.engine import redaction_state
-from jjq.engine.maintenance import snapshots
+from jjq.engine.maintenance import garbage, snapshots
 from jjq.engine.swaps import continuation
-from jjq.server.run import Broker
-from jjq.server.settings import load
+from jjq.integration import preload
 from tests.histories.clients import Client, Site
 from tests.histories.guarantees import allowed
 from tests.histories.history import History, Kind
-from tests.histories.operations import MAINTAINER, OFFLINE, OPERATIONS, OWNER, WRITER, Writer
+from tests.histories.kills import MortalBroker, run_and_kill
+from tests.histories.operations import OPERATIONS
+from tests.histories.processes import Processes
 from tests.histories.readers import READERS, Reader
+from tests.histories.rows import KEYED
+from tests.histories.writer import MAINTAINER, OFFLINE, OWNER, WRITER, Writer
 from tests.support.connector_stores import close_stores
 
 WRITERS = 3
 
 
 def scale_down(assign: Callable[[object, str, object], None]) -> None:
-    """Gives small tables snapshots, and shortens the waits of redactions and corrections, in this process."""
+    """Gives small tables snapshots, deletes rewritten files at once, and shortens some waits, in this process."""
+    assign(garbage, "REWRITTEN_GRACE_US", 0)
     assign(snapshots, "MIN_TAIL_ROWS", 8)
     assign(redaction_state, "RECHECK_S", 0.05)
     assign(continuation, "WAIT_S", 0.2)
 
 
-@contextlib.contextmanager
-def serving(site: Site, readers: Iterable[Reader]) -> Iterator[None]:
-    ports = {"flight_port": 0, "http_port": 0, "kafka_port": 0, "shared_core": False}
-    ports["http"] = any(reader.name.startswith("Http") for reader in readers)  # its server is slow to stop
-    broker = Broker(load({"store": site.location, "auto_create": False, "flight": site.is_remote} | ports, {}))
-    addresses = broker.start()
-    try:
-        site.flight, site.http, site.kafka_port = addresses.flight, addresses.http, int(addresses.kafka.split(":")[-1])
-        yield
-    finally:
-        broker.stop()
+def new_processes() -> Processes:
+    """Returns a process for each writer, and two that fork the victims of kills."""
+    return Processes(WRITERS + 2, _prepare_process)
+
+
+def _prepare_process() -> None:
+    import pandas as pd  # noqa: F401  pyarrow imports it for its first array
+
+    logging.disable(logging.WARNING)
+    preload("directory")
+    scale_down(setattr)
+
+
+def serving(site: Site, readers: Iterable[Reader]) -> contextlib.AbstractContextManager[None]:
+    return site.serving(http=any(reader.name.startswith("Http") for reader in readers))  # its server is slow to stop
 
 
 @contextlib.contextmanager
@@ -64,12 +71,14 @@ def new_site(folder: Path, backend: str, database: str | None, **settings: Any) 
     folder.mkdir(exist_ok=True)
     is_shared = backend.startswith("postgres")
     location = database if is_shared else str(folder / "store")
-    jjq.open(location, data=folder / "data" if is_shared else None, maintenance=False).close()
+    with jjq.open(location, data=folder / "data" if is_shared else None, maintenance=False) as store:
+        if settings.get("is_cold"):
+            store.set_cold_store(folder / "cold")
     return Site(folder, location, is_remote=backend.endswith("broker"), spare_database=database, **settings)
 
 
 def history_of(site: Site, clients: Iterable[Client]) -> History:
-    return History([call for client in clients for call in client.calls], site.is_marked)
+    return History([call for client in clients for call in client.calls], site.is_marked, site.shape == KEYED)
 
 
 def run_script(site: Site, readers: list[Reader], script: str) -> History:
@@ -108,6 +117,7 @@ class Mix:
     rounds: int = 2
     steps: int = 10
     rest: float = 3  # a reader's mean pause, as a multiple of its last call's duration
+    has_kills: bool = False
 
     @classmethod
     def draw(cls, site: Site, seed: object, **settings: Any) -> Mix:
@@ -119,6 +129,8 @@ class Mix:
         if operations & {"bookmark", "restore"}:
             operations |= {"bookmark", "restore"}
         readers = [name for name, kind in READERS.items() if site.shape in kind.shapes]
+        if settings.get("has_kills"):
+            readers.remove("KafkaGroup")  # it could not tell whether an unanswered commit took effect
         consumers = [name for name in readers if "blocks" in allowed(READERS[name].guarantee, Kind.REPLACE, False)]
         others = [name for name in readers if name not in consumers]
         count = draw.choice([0, 0, 2])
@@ -128,89 +140,102 @@ class Mix:
         return [name for name in self.operations if OPERATIONS[name].role == role]
 
 
-class Processes:
-    """Runs random histories, with the broker in this process. Each child has a writer and some readers, as threads."""
-
-    def __init__(self) -> None:
-        self._children: list[tuple[Any, Connection]] = []
-
-    def close(self) -> None:
-        while self._children:
-            process, pipe = self._children.pop()
-            process.kill()
-            process.join()
-            pipe.close()
-
-    def _call(self, requests: list[tuple[Any, ...]]) -> list[list[Client]]:
-        context = multiprocessing.get_context("spawn")
-        try:
-            while len(self._children) < WRITERS:
-                ours, theirs = context.Pipe()
-                with theirs:
-                    process = context.Process(target=_serve, args=[theirs], daemon=True)
-                    process.start()
-                self._children.append((process, ours))
-            for messages in (requests, ["start"] * WRITERS):  # the children first connect, and then start together
-                for (_, pipe), message in zip(self._children, messages, strict=True):
-                    pipe.send(message)
-                replies = [pipe.recv() for _, pipe in self._children]
-            return replies
-        except BaseException:
-            self.close()
-            raise
-
-    def run(self, site: Site, mix: Mix) -> History:
-        groups: list[list[Any]] = [
-            [Writer(n, mix.seed, mix.of(WRITER) if n else mix.of(WRITER) + 3 * mix.of(OWNER))] for n in range(WRITERS)
-        ]
-        groups[-1].append(Writer(WRITERS, mix.seed, mix.of(MAINTAINER)))
-        readers = [READERS[name](f"{mix.seed} {number}") for number, name in enumerate(mix.readers)]
-        for number, reader in enumerate(readers):
-            reader.name += str(number)
-            groups[number % WRITERS].append(reader)
+def run_mix(processes: Processes, site: Site, mix: Mix) -> History:
+    """Runs a random history. Each process has a writer and some readers, as threads."""
+    groups: list[list[Any]] = [[Writer(number, mix.seed, mix.of(WRITER))] for number in range(WRITERS)]
+    groups[0][0].operations += 3 * mix.of(OWNER)
+    groups[-1].append(Writer(WRITERS, mix.seed, mix.of(MAINTAINER)))
+    readers = [READERS[name](f"{mix.seed} {number}") for number, name in enumerate(mix.readers)]
+    for number, reader in enumerate(readers):
+        reader.name += str(number)
+        groups[number % WRITERS].append(reader)
+    with processes.pipes() as (*pipes, writer_forks, broker_forks):
+        killer = _Killer(writer_forks, MortalBroker(broker_forks, site), mix.steps) if mix.has_kills else None
         for number in range(mix.rounds):
-            owner, maintainer = groups[0][0], groups[-1][1]
+            owner = groups[0][0]
             if number:
-                with maintainer.connected(site, None):
-                    name = maintainer.random.choice(
-                        [name for name in mix.of(OFFLINE) if OPERATIONS[name].applies(site)]
-                    )
-                    maintainer.run(name)
-                if name == "roll_back":
-                    owner.bookmark = None
-            with serving(site, readers):
+                _run_offline(site, mix, owner, maintainer=groups[-1][1])
+            with killer.broker if killer else serving(site, readers):
                 if not number:
                     with connected(site, [owner]):
                         owner.create_topic()
                         owner.run("first_load" if "first_load" in mix.operations else "push_many")
-                finished = site.folder / f"finished-{number}"
-                finished.mkdir()
-                groups = self._call([(site, mix, group, finished) for group in groups])
-        return history_of(site, [client for group in groups for client in group])
+                groups = _Round(site, mix, site.folder / f"finished-{number}").run(groups, pipes, killer)
+    if killer:
+        groups.append([killer.broker])
+    return history_of(site, [client for group in groups for client in group])
 
 
-def _serve(pipe: Connection) -> None:
-    logging.disable(logging.WARNING)
-    scale_down(setattr)
-    while True:
-        site, mix, clients, finished = pipe.recv()
-        with connected(site, clients), ThreadPoolExecutor(len(clients)) as threads:
+def _run_offline(site: Site, mix: Mix, owner: Writer, maintainer: Writer) -> None:
+    name = maintainer.random.choice([name for name in mix.of(OFFLINE) if OPERATIONS[name].applies(site)])
+    with maintainer.connected(site, None):
+        maintainer.run(name)
+    if name == "roll_back":
+        owner.bookmark = None
+
+
+@dataclass
+class _Killer:
+    """Takes the owner's steps. It kills many of them, and the broker early in each round."""
+
+    forks: Connection
+    broker: MortalBroker
+    steps_per_round: int
+    taken: int = 0
+
+    def step(self, owner: Writer) -> None:
+        self.taken += 1
+        if self.taken % self.steps_per_round == 2:
+            self.broker.restart()
+        name = "maintain" if owner.random.random() < 0.2 else owner.choose()
+        if not OPERATIONS[name].may_die:
+            owner.run(name)
+        elif run_and_kill(self.forks, owner, name, step=round(40 ** owner.random.random())):
+            with owner.turn(is_alone=True):
+                owner.read_table()  # which settles whether it took effect
+
+
+@dataclass
+class _Round:
+    site: Site
+    mix: Mix
+    finished: Path  # a folder with a file for each writer that has finished
+
+    def run(self, groups: list[list[Any]], pipes: list[Connection], killer: _Killer | None) -> list[list[Any]]:
+        """Returns the clients with their new calls. The owner's group runs in this process if it is to be killed."""
+        self.finished.mkdir()
+        local = groups[:1] if killer else []
+        remote = dict(zip(pipes, groups[len(local) :], strict=False))
+        for pipe, group in remote.items():
+            pipe.send((self.run_remotely, group))
+        for pipe in remote:
+            assert pipe.recv() == "connected"
+        for pipe in remote:
+            pipe.send("start")
+        for group in local:
+            with connected(self.site, group):
+                self._run_threads(group, killer.step)
+        return [*local, *(pipe.recv() for pipe in remote)]
+
+    def run_remotely(self, pipe: Connection, clients: list[Any]) -> None:
+        with connected(self.site, clients):
             pipe.send("connected")
             pipe.recv()
-            jobs = [threads.submit(_write, clients[0], mix, finished)]
-            jobs += [threads.submit(_repeat, client, mix, finished) for client in clients[1:]]
-            for job in jobs:
-                job.result()
+            self._run_threads(clients, Writer.step)
         pipe.send(clients)
 
-
-def _write(writer: Writer, mix: Mix, finished: Path) -> None:
-    try:
-        for _ in range(mix.steps):
-            writer.step()
-            time.sleep(writer.random.uniform(0, 0.005 * mix.rest))
-    finally:
-        (finished / writer.name).touch()
+    def _run_threads(self, clients: list[Any], step: Callable[[Writer], None]) -> None:
+        writer, *others = clients
+        with ThreadPoolExecutor(len(clients)) as threads:
+            jobs = [threads.submit(_repeat, client, self.mix, self.finished) for client in others]
+            try:
+                for _ in range(self.mix.steps):
+                    step(writer)
+                    time.sleep(writer.random.uniform(0, 0.005 * self.mix.rest))
+            finally:
+                (self.finished / writer.name).touch()
+            for job in jobs:
+                job.result()
 
 
 def _repeat(client: Reader | Writer, mix: Mix, finished: Path) -> None:

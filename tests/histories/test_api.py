@@ -14,7 +14,7 @@ LEFT_OUT = {
     "it changes no record and no position": """
         Store.aclose Store.close Store.create_namespace Store.delete_namespace Store.open_object Store.pause_topic
         Store.reset_writer Store.topic_by_id Store.topic_on_first_use Topic.pause Topic.refresh Topic.unpause
-        Store.await_records""",
+        Store.await_records Store.retire_job""",
     "it is another form of a call that the histories make": """
         Topic.apush Topic.apush_many Topic.get Topic.offset_for_timestamp Topic.plan Topic.records Topic.scan_polars
         Topic.to_pandas Store.follow_delta""",
@@ -25,7 +25,7 @@ LEFT_OUT = {
     "it changes how values are decoded, which tests/pipes compares": """
         Store.alter_pipe Store.cancel_rebuild Store.rebuild_pipe""",
     "it changes where files are read from, which tests/cold and tests/contract compare": """
-        Store.see_cold_store Store.see_files Store.set_cold_grace Store.set_cold_store recovery.restore""",
+        Store.see_cold_store Store.see_files Store.set_cold_grace recovery.restore""",
     "it discards records that no reader can see yet": "Store.abort_transaction",
     "it needs a store of an older release, as in tests/compat": "migration.upgrade",
 }
@@ -47,7 +47,7 @@ def public_calls(store):
 
 
 def used_calls():
-    for name in ("clients.py", "operations.py", "readers.py"):
+    for name in ("clients.py", "operations.py", "readers.py", "rows.py", "writer.py"):
         for node in ast.walk(ast.parse(Path(__file__).with_name(name).read_bytes())):
             if isinstance(node, ast.Attribute):
                 owner = ast.unparse(node.value).rpartition(".")[2]

@@ -1,33 +1,23 @@
 """Combinations and overlaps of operations that random histories reach only rarely."""
 
-import contextlib
-
 import pytest
 
 import jjq
 from jjq.catalog.base import Catalog
+from jjq.directory.backup import contents
 from jjq.engine.redaction.run import Redaction
 from jjq.engine.swaps.continuation import Handover
-from tests.histories.clients import KEYED, RAW, TOPIC, TYPED
-from tests.histories.operations import OPERATIONS, Writer
+from tests.histories.clients import TOPIC
+from tests.histories.history import Kind
+from tests.histories.overlaps import two_writers
 from tests.histories.readers import READERS
-from tests.histories.rules import findings
-from tests.histories.running import connected, history_of, run_script, serving
+from tests.histories.rows import KEYED, RAW, TYPED
+from tests.histories.rules import check
+from tests.histories.running import run_script
 
 pytestmark = pytest.mark.slow
 DAYS = "0 push_atomically 1 push_many 0"
 CONSUMERS = ["Subscriber", "Channel", "Pipe", "KafkaGroup"]
-
-
-def check(history):
-    assert [str(finding) for finding in findings(history) if not finding.is_excused] == []
-
-
-def run(writer, names):
-    """Takes no lock, so it can run inside another operation."""
-    for name in names.split():
-        writer.running = name
-        OPERATIONS[name].run(writer)
 
 
 def before_next(monkeypatch, owner, name, action):
@@ -41,22 +31,9 @@ def before_next(monkeypatch, owner, name, action):
     monkeypatch.setattr(owner, name, late)
 
 
-@contextlib.contextmanager
-def two_writers(site, *readers):
-    owner, other = Writer(0, 0), Writer(1, 0)
-    owner.days, other.days, clients = [0], [2], [owner, other, *readers]
-    with serving(site, readers), connected(site, clients):
-        owner.create_topic()
-        run(owner, "push_atomically")
-        run(other, "push_atomically")
-        yield owner, other
-    check(history_of(site, clients))
-
-
 @pytest.mark.parametrize(
     ("reader", "steps"),
     [
-        ("HttpCursor", "read delete_day rename_and_back read"),
         ("SparkSkippingStream", "bookmark delete_day add_column read restore push read"),
         ("DeltaExport", f"back_up recreate {DAYS} read roll_back read"),
     ],
@@ -66,10 +43,41 @@ def test_a_listed_combination_keeps_the_rules(sites, reader, steps):
     check(run_script(site, [READERS[reader](0, False)], f"{DAYS} {steps}"))
 
 
+@pytest.mark.core
+@pytest.mark.parametrize("is_marked", [True, False])
+def test_a_cursor_outlasts_corrections_and_renames_only_if_offsets_are_kept(sites, is_marked):
+    site = sites("directory", shape=TYPED, partitions=2, is_marked=is_marked)
+    reader = READERS["HttpCursor"](0, False)
+    steps = f"{DAYS} read {DAYS} delete_day rename_and_back {DAYS} delete_day rename_and_back {DAYS} delete_day read"
+    check(run_script(site, [reader], steps))
+    assert reader.calls[-1].error == (None if is_marked else "topic_deleted")
+
+
+@pytest.mark.core
+def test_a_backup_has_no_push_without_the_earlier_ones(sites, monkeypatch):
+    measure = contents._size
+
+    def measure_and_push(index):
+        monkeypatch.setattr(contents, "_size", measure)
+        size = measure(index)
+        push_to_each_partition()
+        return size
+
+    def push_to_each_partition():
+        for partition, row in enumerate(other.new_rows(2)):
+            with other.appending(Kind.PUSH, other.adding([row])):
+                other.push_many(other.handle, [row], partition=partition)
+
+    with two_writers(sites("directory", shape=TYPED, partitions=2)) as (owner, other):
+        push_to_each_partition()  # starts the active files, for which a push would wait for the backup
+        monkeypatch.setattr(contents, "_size", measure_and_push)
+        owner.run_now("back_up")
+
+
 def test_a_correction_during_a_redaction_keeps_the_rules(sites, monkeypatch):
     with two_writers(sites("directory", shape=RAW, partitions=2)) as (owner, other):
-        before_next(monkeypatch, Redaction, "_mark", lambda: run(other, "delete_day"))
-        run(owner, "redact")
+        before_next(monkeypatch, Redaction, "_mark", lambda: other.run_now("delete_day"))
+        owner.run_now("redact")
 
 
 def test_a_new_subscriber_does_not_follow_a_rename(sites, monkeypatch):
@@ -93,9 +101,9 @@ def after_next_fetch(reader, action):
 def test_a_commit_after_a_recreation_keeps_the_rules(sites):
     reader = READERS["KafkaGroup"](0, False)
     with two_writers(sites("directory", shape=TYPED, partitions=1), reader) as (owner, _):
-        after_next_fetch(reader, lambda: run(owner, "recreate"))
+        after_next_fetch(reader, lambda: owner.run_now("recreate"))
         reader.step()
-        run(owner, "push_atomically " * 3)
+        owner.run_now("push_atomically " * 3)
         reader.close_handle()
         reader.step()
 
@@ -106,8 +114,8 @@ def test_a_commit_after_a_recreation_keeps_the_rules(sites):
 def test_an_operation_during_a_load_keeps_the_rules(sites, monkeypatch, racer, step):
     reader = READERS["Table"](0)
     with two_writers(sites("directory", shape=TYPED, partitions=2), reader) as (owner, other):
-        before_next(monkeypatch, Handover, step, lambda: run(owner, racer))
-        run(other, "load_day")
+        before_next(monkeypatch, Handover, step, lambda: owner.run_now(racer))
+        other.run_now("load_day")
         reader.step()
 
 
@@ -119,6 +127,7 @@ def test_an_operation_during_a_load_keeps_the_rules(sites, monkeypatch, racer, s
         "bookmark swap add_column push read restore",
         f"back_up recreate {DAYS} read roll_back",
         f"back_up swap {DAYS} read roll_back",
+        f"back_up rename_into_place {DAYS} read roll_back",
         "read revert rename_and_back repair",
     ],
 )

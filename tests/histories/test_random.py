@@ -1,30 +1,34 @@
-"""Random histories, with writers, readers and maintenance at the same time in several processes."""
+"""Histories in several processes: random ones, with writers, readers and maintenance at the same time, and kills."""
 
+import itertools
 import random
 
 import pytest
 
-from tests.histories.clients import KEYED, RAW, SHAPES, TYPED
-from tests.histories.rules import violations
-from tests.histories.running import Mix
+from tests.histories.kills import run_and_kill
+from tests.histories.overlaps import two_writers
+from tests.histories.rows import KEYED, RAW, SHAPES, TYPED
+from tests.histories.rules import check
+from tests.histories.running import Mix, run_mix
 from tests.support.tiers import by_soak, by_tier
 
 pytestmark = pytest.mark.timeout(1200)  # a busy machine slows four processes more than one
 BACKENDS = ["directory", "directory-broker", "postgres", "postgres-broker"]
 
 
-def check(processes, site, mix):
-    history = processes.run(site, mix)
-    if found := violations(history):
-        print(site, mix, history, sep="\n")
-    assert not found, "\n".join(map(str, found[:10]))
+def check_mix(processes, site, mix):
+    print(site, mix, sep="\n")
+    check(run_mix(processes, site, mix))
 
 
 def check_seed(processes, sites, backend, shape, seed, **size):
     seed = f"{backend} {shape} {seed}"
     draw = random.Random(seed)
-    site = sites(backend, shape=shape, partitions=draw.choice([1, 2, 3, 5]), is_marked=draw.random() < 0.4)
-    check(processes, site, Mix.draw(site, seed, **size))
+    partitions = draw.choice([1, 2, 3, 5])
+    is_marked = draw.random() < 0.4
+    is_cold = backend.startswith("directory") and draw.random() < 0.4
+    site = sites(backend, shape=shape, partitions=partitions, is_marked=is_marked, is_cold=is_cold)
+    check_mix(processes, site, Mix.draw(site, seed, **size))
 
 
 @pytest.mark.slow
@@ -50,6 +54,39 @@ def test_many_histories_keep_the_rules(processes, sites, pytestconfig, backend, 
     check_seed(processes, sites, backend, shape, f"{pytestconfig.option.sample_seed} {number}", rounds=3)
 
 
+@pytest.mark.slow
+@pytest.mark.crash
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("number", range(by_soak(default=2, long=50)))
+def test_a_history_with_kills_keeps_the_rules(processes, sites, pytestconfig, shape, number):
+    seed = f"{pytestconfig.option.sample_seed} kills {number}"
+    check_seed(processes, sites, "directory", shape, seed, has_kills=True, rest=8)
+
+
+@pytest.mark.slow
+@pytest.mark.crash
+@pytest.mark.parametrize(
+    ("shape", "operation"),
+    [
+        pytest.param(KEYED, "empty", marks=pytest.mark.core),
+        pytest.param(TYPED, "load_day", marks=pytest.mark.core),
+        *(pytest.param(KEYED, name, marks=pytest.mark.exhaustive) for name in ("load_day", "revert")),
+        *(pytest.param(TYPED, name, marks=pytest.mark.exhaustive) for name in ("overwrite", "trim", "redact")),
+    ],
+)
+def test_a_kill_after_each_transaction_keeps_the_rules(processes, sites, shape, operation):
+    site = sites("directory", shape=shape, partitions=2, is_marked=True)
+    with processes.pipes() as (*_, forks), two_writers(site) as (owner, _):
+        for step in itertools.count(1):
+            if not run_and_kill(forks, owner, operation, step, only_commits=True):
+                break
+            owner.read_table()
+            owner.run("push_atomically")
+        assert step > 1
+        owner.run_now("maintain verify")
+
+
 RACES = {
     "commits": (8, ["push_atomically"], ["Table", "Table", "PointFeed", "PointFeed", "Slices"]),
     "pushes": (8, ["push", "push_many"], ["Table", "PointFeed", "TimeFeed", "NightlyFeed", "Slices"]),
@@ -64,4 +101,4 @@ def test_readers_that_hardly_pause_keep_the_rules(processes, sites, backend, rac
     partitions, operations, readers = RACES[race]
     site = sites(backend, shape=TYPED, partitions=partitions, is_marked=True)
     steps = by_tier(default=6, full=30)
-    check(processes, site, Mix(0, [*operations, "maintain"], readers, rounds=1, steps=steps, rest=0.2))
+    check_mix(processes, site, Mix(0, [*operations, "maintain"], readers, rounds=1, steps=steps, rest=0.2))

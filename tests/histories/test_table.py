@@ -7,20 +7,23 @@ from collections import defaultdict
 import pyarrow as pa
 import pytest
 
-from tests.histories.clients import KEYED, RAW, SHAPES, TYPED
-from tests.histories.guarantees import TABLE, allowed
+from tests.histories.guarantees import NOT_APPLICABLE, TABLE, allowed
 from tests.histories.history import Kind, Read
-from tests.histories.operations import OPERATIONS, Writer, load_day
+from tests.histories.operations import OPERATIONS, load_day
 from tests.histories.readers import READERS
-from tests.histories.rules import findings
+from tests.histories.rows import KEYED, RAW, SHAPES, TYPED
+from tests.histories.rules import check, findings
 from tests.histories.running import connected, history_of, run_script
+from tests.histories.writer import Writer
 
 CHANGES = {
     Kind.CORRECT: {TYPED: ["delete_day", "load_day"]},
     Kind.REPLACE: {TYPED: ["overwrite", "restore", "revert"], KEYED: ["swap", "revert"]},
-    Kind.TRIM: {TYPED: ["trim"]},
+    Kind.TRIM: {TYPED: ["trim", "expire"]},
+    Kind.EXPIRE_KEYS: {KEYED: ["expire_keys"]},
     Kind.EMPTY: {TYPED: ["empty"], KEYED: ["empty"]},
     Kind.REDACT: {TYPED: ["redact"]},
+    Kind.RENAME: {TYPED: ["rename_into_place"], KEYED: ["rename_into_place"]},
     Kind.RECREATE: {TYPED: ["recreate"], KEYED: ["recreate"]},
     Kind.ROLL_BACK: {TYPED: ["roll_back"], KEYED: ["roll_back"]},
 }
@@ -32,18 +35,26 @@ TWO_DAYS = "0 push_atomically 1 push_many"
 
 def script(change, is_behind):
     """The change affects rows on both sides of a reader that is behind. The topic then grows past every old offset."""
+    if change.startswith("expire"):  # retention keeps the last segment
+        change = f"{TWO_DAYS} {change}"
     catch_up = "" if is_behind else "read"
     before = f"{TWO_DAYS} read {'bookmark' * (change == 'restore')} {TWO_DAYS} {catch_up}"
+    if change == "rename_into_place" and is_behind:  # the other topic may be older or newer than the position
+        before = f"create_other_topic {before}"
     if change == "roll_back":  # here a reader starts before or after the backup
         before = f"{TWO_DAYS} {catch_up} push back_up {TWO_DAYS} read"
     return f"{before} 0 {change} 1 {'push_atomically ' * 5} read read"
+
+
+def shape_for(reader, shape):
+    return RAW if reader == "Pipe" and shape == TYPED else shape
 
 
 def noticed(sites, backend, group, kind):
     """The words for each row of the table."""
     words = defaultdict(set)
     for shape, changes in CHANGES[kind].items():
-        shape = RAW if group == "Pipe" and shape == TYPED else shape
+        shape = shape_for(group, shape)
         names = [name for name in ([group] if group in ALONE else TOGETHER) if shape in READERS[name].shapes]
         starts = [(False, False), (True, False), *[(True, True)] * (group in ALONE)]
         for change, (is_behind, from_end) in itertools.product(changes if names else [], starts):
@@ -63,6 +74,13 @@ def noticed(sites, backend, group, kind):
 def test_every_row_has_a_reader_and_every_column_a_change():
     assert set(TABLE) == {reader.guarantee for reader in READERS.values()}
     assert all(list(cells) == list(CHANGES) for cells in TABLE.values())
+
+
+def test_only_cells_with_a_dash_have_no_script():
+    for name, (kind, changes) in itertools.product([*TOGETHER, *ALONE], CHANGES.items()):
+        reader = READERS[name]
+        has_script = any(shape_for(name, shape) in reader.shapes for shape in changes)
+        assert has_script == (TABLE[reader.guarantee][kind] != NOT_APPLICABLE), (name, kind)
 
 
 @pytest.mark.sampled(9, fast=3)
@@ -85,10 +103,10 @@ def test_readers_notice_what_the_table_says(sites, backend, group, kind):
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("backend", ["directory", pytest.param("directory-broker", marks=pytest.mark.slow)])
 def test_no_reader_notices_any_other_operation(sites, backend, shape):
-    site = sites(backend, shape=shape, partitions=2)
+    site = sites(backend, shape=shape, partitions=2, is_cold=True)
     steps = [
         "push " * 20,
-        "push_many push_file produce push_batch_twice commit_stage delete_keys maintain",
+        "push_many push_file produce send_to_kafka push_batch_twice commit_stage delete_keys maintain",
         *["bookmark delete_day load_day overwrite restore undo_push"] * (shape == KEYED),
         "add_column add_partition push_atomically verify back_up erase_replaced remove_old_files repair migrate push",
     ]
@@ -96,6 +114,20 @@ def test_no_reader_notices_any_other_operation(sites, backend, shape):
     readers = [reader(0) for reader in READERS.values() if shape in reader.shapes]
     history = run_script(site, readers, f"first_load read {' '.join(names)} read")
     assert list(map(str, findings(history))) == []
+
+
+@pytest.mark.parametrize(
+    ("shape", "steps"),
+    [
+        (TYPED, "bookmark load_day read restore read resend_to_kafka maintain push_atomically expire read trim"),
+        (RAW, "redact read revert read maintain back_up push_many roll_back"),
+        (KEYED, "push_atomically delete_keys maintain read bookmark load_day restore read revert"),
+    ],
+)
+def test_records_outlast_copies_unchanged(sites, shape, steps):
+    site = sites("directory", shape=shape, partitions=2, is_marked=True, is_cold=shape != KEYED)
+    readers = [READERS[name](0, False) for name in ("Table", "PointFeed", "Offsets", "KafkaWithEpochs")]
+    check(run_script(site, readers, f"{TWO_DAYS} 0 push_many maintain read {steps} read"))
 
 
 @pytest.mark.parametrize("change", ["rename_and_back", "repair", pytest.param("migrate", marks=pytest.mark.slow)])
@@ -111,7 +143,7 @@ def test_only_plain_positions_can_miss_that_a_restore_removed_their_partition(si
     names = [name for name in [*TOGETHER, "Kafka"] if TYPED in READERS[name].shapes]
     steps = f"{TWO_DAYS} bookmark swap add_partition {TWO_DAYS} read restore {then} {'push_atomically ' * 4} read read"
     found = findings(run_script(site, [READERS[name](0, False) for name in names], steps))
-    assert [str(finding) for finding in found if not finding.is_excused] == []
+    assert [str(finding) for finding in found if not finding.excuse] == []
     assert {finding.word for finding in found if finding.call.guarantee == "Plain offsets"} == {word}
 
 

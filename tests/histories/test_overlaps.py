@@ -1,0 +1,69 @@
+"""One operation runs at a chosen step inside another."""
+
+import pytest
+
+from tests.histories.overlaps import Interruption, two_writers
+from tests.histories.rows import KEYED, RAW, TYPED
+from tests.support.tiers import sample
+
+
+@pytest.mark.parametrize(
+    ("shape", "before", "step", "racer"),
+    [
+        (TYPED, "", "commit", "load_shared_day"),
+        (TYPED, "", "commit", "load_shared_day delete_day"),
+        (TYPED, "load_shared_day", "swap_topic", "load_shared_day"),
+        (RAW, "load_shared_day", "swap_topic", "push_many send_to_kafka push"),
+        (KEYED, "", "commit", "load_shared_day"),
+    ],
+)
+def test_a_load_keeps_the_rules_beside_another_writer(sites, shape, before, step, racer):
+    with two_writers(sites("directory", shape=shape, partitions=2, is_marked=shape == RAW)) as (owner, other):
+        owner.run_now(before)
+        with Interruption(step, lambda: other.run_now(racer)) as interruption:
+            owner.run_now("load_shared_day")
+        assert interruption.has_run, interruption.steps
+
+
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize(("is_marked", "step"), [(False, "revert_topic"), (True, "fill_draft")])
+def test_a_revert_keeps_the_rules_beside_appends(sites, is_marked, step, force):
+    with two_writers(sites("directory", shape=TYPED, partitions=2, is_marked=is_marked)) as (owner, other):
+        interruption = Interruption(step, lambda: other.run_now("send_to_kafka" if is_marked else "push_many"))
+        owner.run_now("revert", force=force, beside=lambda: interruption)
+        assert interruption.has_run, interruption.steps
+
+
+RACES = [
+    *((TYPED, "load_day", racer) for racer in ("erase_replaced", "add_partition", "redact", "empty", "overwrite")),
+    (TYPED, "load_day", "load_day load_day"),
+    (TYPED, "delete_day", "redact"),
+    (TYPED, "delete_day", "erase_replaced"),
+    (TYPED, "delete_day", "empty"),
+    (TYPED, "delete_day", "push_many maintain"),
+    (TYPED, "load_shared_day load_shared_day", "load_shared_day"),
+    (TYPED, "commit_stage", "swap"),
+    (TYPED, "commit_stage", "delete_day erase_replaced"),
+    (TYPED, "overwrite", "leave_mark"),
+    (RAW, "redact", "delete_day"),
+    (KEYED, "load_day", "empty"),
+    (KEYED, "load_day", "swap"),
+    (KEYED, "delete_day", "empty"),
+    (KEYED, "load_shared_day delete_shared_day", "load_shared_day"),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize(("shape", "operation", "racer"), RACES)
+def test_a_race_at_any_step_keeps_the_rules(sites, shape, operation, racer):
+    def race(step):
+        with two_writers(sites("directory", shape=shape, partitions=2)) as (owner, other):
+            interruption = Interruption(step, lambda: owner.run_now(racer))
+            with interruption:
+                other.run_now(operation)
+        return interruption.steps
+
+    steps = race("never")
+    for number in sample(range(1, len(steps) + 1), 5):
+        race(number)

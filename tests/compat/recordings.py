@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from tests.compat.harness import RELEASES, V0_1, V0_2, V0_3, Release
+from tests.compat.harness import RELEASES, V0_1, V0_2, V0_3, V0_12, Release
 
 ANY = "<any>"
 # Only the type is pinned for prose, and for values that depend on the machine, the clock or file sizes.
@@ -48,9 +48,17 @@ CORRECTIONS = {
 }
 
 
+# Up to 0.12.0, a new topic in a directory had no compression. These probes create topics, some on an older broker.
+_CREATE_TOPICS = ("cli", "embedded", "flight", "http", "remote")
+_DEFAULT_COMPRESSION = "<null or zstd>"
+
+
 @functools.cache
 def load(release: Release, name: str) -> Any:
-    return json.loads((release.recorded / f"{name}.json").read_text(encoding="utf-8"))
+    text = (release.recorded / f"{name}.json").read_text(encoding="utf-8")
+    if release <= V0_12 and name in _CREATE_TOPICS:
+        text = text.replace('"compression": null', f'"compression": "{_DEFAULT_COMPRESSION}"')
+    return json.loads(text)
 
 
 def save(release: Release, name: str, entries: dict[str, Any]) -> None:
@@ -124,6 +132,8 @@ EXCEPTIONS = {V0_3: (cursor_gained_topic_and_lineage, relative_stream_opens_with
 def differences(expected: Any, actual: Any, path: str = "", release: Release | None = None) -> Iterator[str]:
     """Describes each place where `actual` breaks the pattern. Objects may have additional keys."""
     expected = CORRECTIONS.get(release, {}).get(path, expected)
+    if expected == _DEFAULT_COMPRESSION and actual in (None, "zstd"):
+        return
     for changed_in, exceptions in EXCEPTIONS.items():
         if release and release < changed_in and any(each(expected, actual, path) for each in exceptions):
             return

@@ -151,7 +151,7 @@ def test_column_and_time_filters_skip_batches_in_the_broker(store: jjq.Store, br
 @pytest.fixture
 def copied(store: jjq.Store, broker: dict[str, str], tmp_path: Path) -> Path:
     """A copy of the broker's store, with one sealed and one unsealed file."""
-    topic = store.create_topic("t")
+    topic = store.create_topic("t", compression=None)
     topic.push_table(pa.table({"value": number(1000)}), writer_id="w", batch_id=0)
     topic.push_many(number(10, 1000))
     return shutil.copytree(store.path, tmp_path / "copied", ignore=shutil.ignore_patterns("*.db*", "*.lock"))

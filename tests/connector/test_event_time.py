@@ -35,7 +35,7 @@ ORDERS = {
 def load(store, times, name="t", *, first=0, sealed=0.8, file_rows=250):
     """Write most rows as sealed files, which have statistics, and push the others."""
     table = pa.table({"id": range(first, first + len(times)), "at": pa.array(times, TIME)})
-    topic = store.create_topic(name, schema=table.schema, partitions=2, exist_ok=True)
+    topic = store.create_topic(name, schema=table.schema, partitions=2, exist_ok=True, compression=None)
     for number, at in enumerate(range(0, len(times), file_rows)):
         if at < sealed * len(times):
             with store.stage() as stage:

@@ -208,7 +208,7 @@ def test_table_slice_stores_only_its_own_rows(store: jjq.Store, staged: bool) ->
     schema = pa.schema(
         {"n": pa.int64(), "absent": texts, "null": texts, "map": pa.map_(pa.string(), pa.string()), "few": texts}
     )
-    topic = store.create_topic("t", schema=schema)
+    topic = store.create_topic("t", schema=schema, compression=None)
     rows = 300_000
     few = pa.array([["x" * 1000] * 3] * 1000 + [None] * (rows - 1000), texts)
     table = pa.table(

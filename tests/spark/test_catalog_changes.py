@@ -190,7 +190,7 @@ def test_a_table_is_replaced_from_itself_and_views_follow(spark, store):
     with pytest.raises(Exception, match="INSERT_COLUMN_ARITY_MISMATCH"):
         spark.sql("INSERT OVERWRITE jjq.log VALUES (1, 'a', 2)")
     spark.sql("CREATE OR REPLACE TABLE jjq.log USING jjq AS SELECT name AS who, id FROM jjq.log WHERE id = 3")
-    assert (frame.select("id").collect(), store.topic("log").config.compression) == ([(3,)], None)
+    assert (frame.select("id").collect(), store.topic("log").config.compression) == ([(3,)], "zstd")
     spark.sql("TRUNCATE TABLE jjq.log")
     assert stored(store, "log") == []
     store.revert_topic("log")
@@ -226,7 +226,7 @@ def test_tables_are_altered_renamed_and_dropped(spark, store):
         spark.sql(f"ALTER TABLE jjq.sales.a {change}")
     described = {row[0]: row[1:] for row in spark.sql("DESCRIBE EXTENDED jjq.sales.b").collect()}
     assert (described["n"], described["Comment"][0]) == (("bigint", "count"), "first")
-    assert described["Table Properties"][0] == "[partitions=2,team=eu]"
+    assert described["Table Properties"][0] == "[compression=zstd,partitions=2,team=eu]"
     assert stored(store, "sales.b") == [(1, {"x": 2, "y": None}, None)]
     assert spark.table("jjq.sales.b").schema["note"].metadata == {}
     spark.sql("DROP TABLE jjq.sales.b PURGE")

@@ -39,6 +39,8 @@ from jjq.storage.upkeep import Housekeeping, Inspection, MaintenanceRun
 from jjq.system import files
 from jjq.system.platform import boot_id
 
+_PROBE_BYTES = 4096
+
 
 class DirectoryStorage:
     """Implements `Storage`.
@@ -220,6 +222,7 @@ class DirectoryStorage:
         self.catalog.check_not_replaced()
         self.catalog.topic_names()
         if not self.lifecycle.read_only:
+            self.space.disk_of(self.path).admit(self.path, _PROBE_BYTES)
             with self.temporary_file() as file:
-                files.pwrite(file.fileno(), bytes(4096), 0)
+                files.pwrite(file.fileno(), bytes(_PROBE_BYTES), 0)
                 files.datasync(file.fileno())

@@ -14,10 +14,10 @@ import pyarrow as pa
 
 from jjq.format import codec, flatbuffers
 from jjq.format.mapping import mapped
-from jjq.format.sealed import COMPRESSED_ROWS, MAGIC, SEALED_BATCH_BYTES, TAIL, SealedWriter, rebatch
+from jjq.format.sealed import COMPRESSED_ROWS, MAGIC, SEALED_BATCH_BYTES, TAIL, SealedReader, SealedWriter, rebatch
 from jjq.model import Segment
 
-SAVED_BYTES = b"jjq-saved-bytes"  # a footer key
+SAVED_BYTES = b"jjq-saved-bytes"  # a footer key of the files of compressed topics
 _PLAIN = pa.ipc.IpcWriteOptions()
 _WORTHWHILE = 0.8  # a compressed batch has at most this fraction of its plain size
 _SMALLEST_BYTES = 4096  # a smaller batch could not save a block of the disk
@@ -82,13 +82,18 @@ class LocalWriter(SealedWriter):
 
     def finish(self, more_metadata: dict[bytes, bytes] | None = None) -> None:
         metadata = dict(more_metadata or {})
-        if self._saved_bytes:
+        if self._compresses:
             metadata[SAVED_BYTES] = b"%d" % self._saved_bytes
         super().finish(metadata)
 
 
 def _plain_bytes(message: codec.Encoded) -> int:
     return flatbuffers.unpacked_bytes(message.head[flatbuffers.PREFIX :], message.body[-1])
+
+
+def predates_compression(file: SealedReader) -> bool:
+    """Whether a file was written while its topic had no compression."""
+    return SAVED_BYTES not in file.footer_metadata() and not file.is_compressed(0)
 
 
 def read_plain_length(path: Path, segment: Segment) -> int | None:

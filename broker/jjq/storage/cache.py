@@ -103,6 +103,9 @@ class Access:
     ) -> Iterable[tuple[int, pa.RecordBatch]]:
         if sealed.is_large(number):
             return self._hot.large.rows(sealed, number, columns, start, log if self._parts else None, self._parts or 1)
+        is_unpinned_consumer = self._parts and not self._keeps
+        if is_unpinned_consumer and not isinstance(sealed, ColdReader) and sealed.is_compressed(number):
+            return self._hot.large.rows(sealed, number, columns, start, log)  # its next fetch continues in this batch
         return [(sealed.offsets_of(number)[0], self._batch(sealed, number, columns))]
 
     def _batch(self, sealed: SealedReader, number: int, columns: Columns | None) -> pa.RecordBatch:

@@ -7,7 +7,7 @@ from dataclasses import fields
 from typing import Any
 
 from jjq import InvalidArgument, Topic, TopicConfig
-from jjq.integration import APPEND_ONLY, did_you_mean, format_duration
+from jjq.integration import APPEND_ONLY, DEFAULT_COMPRESSION, did_you_mean, format_duration
 from pyspark_jjq.adapter.options import CONNECTION
 from pyspark_jjq.options.values import number, suggest_name
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY
@@ -48,7 +48,9 @@ def settings_of(properties: Mapping[str, str | None]) -> dict[str, Any]:
                     raise InvalidArgument(f"{APPEND_ONLY} must be true or false, not {text!r}")
             settings.setdefault("properties", {})[given] = text
         elif text is None:
-            settings[name] = 1 if name == "partitions" else getattr(TopicConfig(), name, None)
+            settings[name] = (
+                1 if name == "partitions" else getattr(TopicConfig(compression=DEFAULT_COMPRESSION), name, None)
+            )
         else:
             settings[name] = (text or None) if name == "comment" else _value(text.strip(), _TYPES[name])
     return settings
@@ -89,4 +91,5 @@ def properties_of(topic: Topic) -> dict[str, str]:
         if value != defaults[name] and name not in _LEFT_OUT:
             text = ",".join(value) if isinstance(value, tuple) else str(value)
             properties[name.removesuffix("_us")] = format_duration(value) if name.endswith("_us") else text
+    properties["compression"] = topic.config.compression or "none"  # the default depends on the release
     return {name: text for name, text in topic.config.properties if not setting_name(name)} | properties

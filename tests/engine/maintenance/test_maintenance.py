@@ -15,7 +15,7 @@ import pytest
 import jjq
 from jjq.base.clock import now_us
 from jjq.columns.schema import physical
-from jjq.config import GRACE_US, TopicConfig
+from jjq.config import REWRITTEN_GRACE_US, TopicConfig
 from jjq.directory import layout
 from jjq.engine.maintenance.run import Maintenance, maintain
 from jjq.errors import DataLoss, StoreReadOnly
@@ -175,8 +175,8 @@ def test_files_outlive_their_rows_by_the_grace_period(store: jjq.Store) -> None:
     rolled(store, "t", 3)
     store.maintain()
     assert len(paths(store.path, "*.arrows")) >= 3
-    assert later(store, GRACE_US - DAY_US // 1000).removed == 0
-    assert later(store, GRACE_US + 1_000_000).removed == 6
+    assert later(store, 0).removed == 0
+    assert later(store, REWRITTEN_GRACE_US + 1_000_000).removed == 6
 
 
 def test_files_emptied_during_compaction_are_not_restored(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ def test_pieces_are_joined_or_split_into_batches_of_a_few_mebibytes(path: Path) 
     small = pa.table({"value": [os.urandom(1000)] * 900})
     large = pa.table({"value": [os.urandom(1000)] * 13_000})
     with jjq.open(path) as store:
-        topic = store.create_topic("staged")
+        topic = store.create_topic("staged", compression=None)
         with store.stage() as stage:
             for piece in (*[small] * 10, large, small):
                 stage.write("staged", piece)
@@ -40,7 +40,7 @@ def test_pieces_are_joined_or_split_into_batches_of_a_few_mebibytes(path: Path) 
 def test_slices_of_a_large_table_are_batched_by_their_own_size(path: Path) -> None:
     large = pa.table({"value": [os.urandom(1000)] * 40_000})
     with jjq.open(path) as store:
-        topic = store.create_topic("staged")
+        topic = store.create_topic("staged", compression=None)
         with store.stage() as stage:
             for first in range(0, 10_000, 100):
                 stage.write("staged", large.slice(first, 100))

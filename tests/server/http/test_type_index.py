@@ -18,7 +18,7 @@ TYPES = [RARE.get(row, "az"[row % 2]) for row in range(3 * ROWS)]
 
 def fill(front):
     front.event("a", b"creates the topic")
-    topic = front.store.topic("events")
+    topic = front.store.alter_topic("events", compression=None)  # tests count the bytes of its batches
     for start in range(0, len(TYPES), ROWS):
         table = pa.table({"type": TYPES[start : start + ROWS], "body": [BODY] * ROWS}, topic.schema)
         topic.push_table(table, writer_id="w", batch_id=start)

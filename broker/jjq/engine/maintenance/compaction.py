@@ -55,6 +55,12 @@ def plan_with_sizes(
     ]
 
 
+def plan_alone(segments: Sequence[Segment], chosen: Sequence[Segment]) -> list[Run]:
+    """Plans a rewrite of each chosen segment by itself."""
+    by_end = {segment.end: segment for segment in segments}
+    return [Run((segment,), segment.level, _before(by_end.get(segment.base), segment)) for segment in chosen]
+
+
 def plan_partition(
     segments: Sequence[Segment], config: TopicConfig, skip: frozenset[str], *, fewest_files: bool
 ) -> list[Run]:

@@ -18,6 +18,7 @@ from jjq.catalog.rows import PartitionRow
 from jjq.config import TopicConfig
 from jjq.engine.maintenance import claims, compaction
 from jjq.errors import JjqError, ObjectStoreUnavailable, StoreClosed, TopicDeleted
+from jjq.format.local_files import predates_compression
 from jjq.format.sealed import SealedReader
 from jjq.format.stream import refuse_shifted
 from jjq.model import Segment, TopicRow
@@ -32,6 +33,7 @@ from jjq.storage.upkeep import SYNC_BYTES, Batches, Housekeeping, MaintenanceRun
 STEP_ERRORS = (JjqError, OSError, pa.ArrowException)
 _UPLOAD_BYTES = 128 << 20  # of outputs that wait in the temporary directory
 _UPLOAD_FILES = 256
+_WORTH_COMPRESSING_BYTES = 64 << 10
 _SWAP_INPUTS = 2 * compaction.MAX_INPUTS  # in a directory, outputs share a transaction
 _CLAIM_BYTES = 64 << 20  # one claim covers jobs with about this much input
 
@@ -95,10 +97,28 @@ class Compactor:
                 skipped.update(each.uuid for each in segments if each.kind == "arrow")
             config, skip = configs[row.topic_id], frozenset(self._skipped | skipped)
             sizes = self._context.storage.counted_bytes(row.topic_id, row.partition, segments)
-            if runs := compaction.plan_with_sizes(segments, sizes, config, skip, fewest_files=fewest_files):
+            runs = compaction.plan_with_sizes(segments, sizes, config, skip, fewest_files=fewest_files)
+            is_requested = merge and self._stop is None  # rewriting a whole topic would hold up a background run
+            if not runs and config.compression and is_requested:
+                plain = [segment for segment, size in zip(segments, sizes, strict=True) if size == segment.length]
+                topic = topics[row.topic_id]
+                chosen = [segment for segment in plain if self._awaits_compression(topic, row.partition, segment)]
+                runs = compaction.plan_alone(segments, chosen)
+            if runs:
                 files = self._context.storage.segments(topics[row.topic_id], row.partition)
                 jobs += [_Job(row, files, run) for run in runs]
         return jobs
+
+    def _awaits_compression(self, topic: TopicRow, partition: int, segment: Segment) -> bool:
+        """Whether a segment that is only on local disk was sealed before its topic was given a compression."""
+        is_local_file = segment.kind == "arrow" and segment.key is None
+        if not is_local_file or segment.length < _WORTH_COMPRESSING_BYTES or segment.uuid in self._skipped:
+            return False
+        source = self._context.reader(topic.id, topic.name).source
+        try:
+            return predates_compression(source.open_sealed(partition, segment))
+        except STEP_ERRORS:  # readers and `verify` report damage
+            return False
 
     def _share(self, jobs: Sequence[_Job]) -> None:
         """Runs the jobs that no other process has claimed or finished."""

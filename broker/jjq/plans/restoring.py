@@ -110,7 +110,7 @@ class Restore:
             if isinstance(self._when, int):
                 self._locate()  # records may have expired before they were copied
             replace(plan, change=Change(self._operation, self._removed)).commit(store, files)
-        if self._operation == "restore" and (lowered := self.shortened_retention):
+        if lowered := self.shortened_retention:
             _log.warning(
                 "the restore of topic %r lowered %s; `jjq topic alter` changes that", self._topic.name, lowered
             )

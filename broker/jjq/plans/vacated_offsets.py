@@ -51,10 +51,10 @@ def find_early_rows(records: Records, part: Divided, where: Filter, new: pa.Tabl
         stamps = batch["_timestamp"].cast(pa.int64())
         reached = numbers_of(pc.cumulative_max(stamps))
         offsets = numbers_of(batch["_offset"])
-        for time in times[len(first_offsets) : bisect.bisect_right(times, reached[-1])]:
-            first_offsets.append(offsets[bisect.bisect_left(reached, time)])
-        for time in times[len(later_offsets) : bisect.bisect_left(times, reached[-1])]:
-            later_offsets.append(offsets[bisect.bisect_right(reached, time)])
+        met = times[len(first_offsets) : bisect.bisect_right(times, reached[-1])]
+        first_offsets += [offsets[bisect.bisect_left(reached, time)] for time in met]
+        passed = times[len(later_offsets) : bisect.bisect_left(times, reached[-1])]
+        later_offsets += [offsets[bisect.bisect_right(reached, time)] for time in passed]
         remaining = stamps.filter(pc.invert(matches(where, batch)))
         if len(remaining):
             count = max(count, bisect.bisect_left(times, pc.max(remaining).as_py()))

@@ -65,6 +65,7 @@ MODULES = (
     "kafka.rows",
     "kafka.port",
     "kafka.ingest",
+    "kafka.steady",
     "kafka.transactions",
     "services",
     "services.delivery",

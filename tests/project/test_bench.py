@@ -48,6 +48,13 @@ def test_every_side_of_services_delivers_its_records(name: str, tmp_path: Path) 
     assert 0 < busy["median_s"] <= busy["p99_s"]
 
 
+@pytest.mark.exhaustive
+def test_steady_workload_runs_on_both_sides(tmp_path: Path) -> None:
+    rows = command.benchmarks()["steady-disk"](Run(tmp_path, quick=True))
+    assert rows
+    assert all(row.compared[0] > 0 for row in rows)
+
+
 def test_the_command_prints_a_row_and_writes_every_figure(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["push-always", "--quick", "--dir", str(tmp_path), "--json", str(tmp_path / "figures.json")]) == 0
     assert "write + fdatasync of the same bytes" in capsys.readouterr().out

@@ -30,6 +30,7 @@ from tests.bench.spark_session import cpu_by_process, session
 from tests.bench.table import Row, at_most
 from tests.support.brokers import serving
 from tests.support.cluster import wait_until
+from tests.support.host_processes import descendants
 from tests.support.kafka_tools import create_topic
 
 PEER = "Kafka, from_json and Delta Lake"
@@ -135,8 +136,8 @@ def measure(run: Run) -> list[Row]:
         ours = functools.partial(_piped, served.ready["kafka"].partition("://")[2], store)
         theirs, own = functools.partial(_streamed, kafka, directory), served.process.pid
         sides = {
-            "jjq": lambda: _cpu_s(ours, values, lambda pid: pid in (own, os.getpid())),
-            PEER: lambda: _cpu_s(theirs, values, lambda pid: pid != own),
+            "jjq": lambda: _cpu_s(ours, values, lambda pid: pid in (own, os.getpid(), *descendants(own, ""))),
+            PEER: lambda: _cpu_s(theirs, values, lambda pid: pid not in (own, *descendants(own, ""))),
         }
         cpu = run.interleave(sides, 3).values()
         delays = run.interleave({"jjq": lambda: _delay_s(ours, samples), PEER: lambda: _delay_s(theirs, samples)}, 3)

@@ -142,6 +142,8 @@ spec:
             - {name: JJQ_DATA, value: "s3://your-bucket/jjq"}
             - {name: JJQ_ADVERTISE_HOST, value: "$(POD).jjq-brokers.$(NAMESPACE).svc"}
             - {name: JJQ_HOST, value: 0.0.0.0}
+            # Busy pipes and maintenance run in child processes. Raise the memory limit with their number.
+            - {name: JJQ_CHILD_PROCESSES, value: "2"}
             - {name: JJQ_KAFKA_PORT, value: "9092"}
             - {name: JJQ_TLS_CERT, value: /etc/jjq/tls/tls.crt}
             - {name: JJQ_TLS_KEY, value: /etc/jjq/tls/tls.key}

@@ -54,6 +54,8 @@ spec:
             # Kafka's clients connect to this name after their first request, from any namespace.
             - {name: JJQ_ADVERTISE_HOST, value: "jjq.$(NAMESPACE).svc"}
             - {name: JJQ_HOST, value: 0.0.0.0}
+            # Busy pipes and maintenance run in child processes. Raise the memory limit with their number.
+            - {name: JJQ_CHILD_PROCESSES, value: "2"}
             - {name: JJQ_KAFKA_PORT, value: "9092"}
             - {name: JJQ_TOKENS, value: /etc/jjq/tokens/tokens.json}
             - {name: JJQ_TLS_CERT, value: /etc/jjq/tls/tls.crt}

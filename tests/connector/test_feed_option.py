@@ -41,6 +41,33 @@ def test_repeated_micro_batch_has_the_same_rows(store, topic):
     assert images(first) == [(10, "update_preimage"), (11, "update_postimage")]
 
 
+@pytest.mark.parametrize("operation", ["redact", "trim"])
+def test_readers_warn_once_when_they_pass_a_removal(store, caplog, monkeypatch, operation):
+    def warnings_of(read):
+        caplog.clear()
+        read()
+        return len([record for record in caplog.records if record.name == "jjq.topic"])
+
+    monkeypatch.setattr("jjq.engine.redaction_state.RECHECK_S", 0)
+    topic = store.create_topic("t", schema={"n": int}, sync="none")
+    topic.push_many([{"n": 1}, {"n": 2}])
+    running = stream(store, readChangeFeed=True)
+    at, _ = drain(running, running.initialOffset())
+    before = moment().isoformat()
+    if operation == "redact":
+        store.redact("t", "n = 1")
+    else:
+        topic.trim({0: 1})
+    topic.push({"n": 3})
+
+    assert warnings_of(lambda: advance(running, at)) == 1
+    assert warnings_of(lambda: advance(running, at)) == 0
+    assert warnings_of(lambda: advance(stream(store, readChangeFeed=True), at)) == 1
+    assert warnings_of(batch(store, readChangeFeed=True, startingTimestamp=before).partitions) == 1
+    new = stream(store, readChangeFeed=True)
+    assert warnings_of(lambda: drain(new, new.initialOffset())) == 0
+
+
 def test_stream_behind_the_base_stops(store, topic):
     reader = stream(store, readChangeFeed=True, maxOffsetsPerTrigger=1)
     at, _ = advance(reader, reader.initialOffset())

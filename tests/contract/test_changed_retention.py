@@ -40,7 +40,7 @@ def fill(store, **settings):
 def test_running_pass_does_not_apply_a_removed_limit(reopen, monkeypatch, limit, change):
     store = reopen(maintenance=False)
     topic = fill(store, **limit)
-    store.subscribe("t", "slow", start="earliest").close()
+    store.create_subscriber("t", "slow", start="earliest").close()
     altered = alter_after_planning(monkeypatch, store, **change)
     assert store.maintain().errors == []
     assert altered

@@ -74,7 +74,8 @@ def test_latest_rows_follow_updates_and_deletes(users):
     users.push_table(pa.table({"id": [4, 5, 0], "name": ["back", None, None], "_deleted": [None, False, True]}))
     assert names(users) == {1: "new", 4: "back", 5: None}
     assert names(users, end=before) == dict.fromkeys(range(6), "old")
-    assert names(users, end="2000-01-01T00:00:00Z") == {}
+    with pytest.raises(jjq.DataLoss):
+        names(users, end="2000-01-01T00:00:00Z")
     assert table(users, columns=["name"]) == [{"name": "back"}, {"name": "new"}, {"name": None}]
     assert users.read(columns=[], latest_by_key=True).read_all().num_rows == 3
     own = partition_of(b"1", 4)

@@ -30,6 +30,6 @@ def test_each_pipe_has_one_broker_that_can_run_it():
         cluster = Cluster(members, None)
         cluster.own_id = name
         cluster._refresh()
-        shares.append([n for n in range(100) if cluster.runs_pipe(f"topic {n}")])
+        shares.append([n for n in range(100) if cluster.pipe_share().includes(f"topic {n}")])
     assert sorted(shares[0] + shares[1]) == list(range(100))
     assert min(map(len, shares)) > 30

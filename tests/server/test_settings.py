@@ -21,6 +21,8 @@ CONFIG = ROOT / "conf" / "jjq.toml"
 # One wrong value for each setting that has any.
 WRONG = {
     "maintenance": "perhaps",
+    "pipes": "perhaps",
+    "child_processes": 257,
     "shared_core": "perhaps",
     "store": 7, "host": "", "flight": "perhaps", "flight_port": 65536, "http": 2, "http_port": "http", "tls_cert": 1,
     "tls_key": 1, "tls_client_ca": 1, "tokens": [], "allow_insecure": "sure", "auto_create": "x", "hot_bytes": "lots",
@@ -217,7 +219,7 @@ def test_commented_out_sample_values_are_valid(tmp_path: Path) -> None:
     [
         ("jjq.service", {"JJQ_STORE"}), ("Containerfile", {"JJQ_STORE", "JJQ_HOST", "JJQ_KAFKA_PORT"}),
         ("kubernetes.yaml", {"JJQ_STORE", "JJQ_HOST", "JJQ_TOKENS", "JJQ_TLS_CERT", "JJQ_TLS_KEY", "JJQ_KAFKA_PORT",
-                             "JJQ_ADVERTISE_HOST"}),
+                             "JJQ_ADVERTISE_HOST", "JJQ_CHILD_PROCESSES"}),
     ],
 )  # fmt: skip
 def test_service_files_set_only_known_settings(name: str, wanted: set[str]) -> None:

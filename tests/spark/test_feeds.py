@@ -28,7 +28,7 @@ def test_feed_and_table_stay_apart_in_one_query(session):
     deletes = reader.table("feeds.t").where("_change_type = 'delete' AND n = 10")
     assert deletes.select("id", "_key").collect() == [(9, b"9")]
     with pytest.raises(PySparkException, match="InvalidArgument"):
-        reader.option("timestampAsOf", "2020-01-01").table("feeds.t").collect()
+        reader.option("timestampAsOf", "2100-01-01").table("feeds.t").collect()
 
 
 def test_filtered_copy_keeps_the_order_of_split_partitions(session, store, tmp_path_factory):

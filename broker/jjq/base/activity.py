@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from jjq.base.forks import register_at_fork
 
@@ -39,3 +39,18 @@ class Activity:
 BUCKET = {operation: Activity() for operation in ("read", "write", "find", "list", "delete")}
 SNAPSHOTS = Activity()
 MAINTENANCE = Activity()  # the background checks for due work, including the runs that they start
+CHILDREN = Activity()  # a broker's child processes
+
+_OF_CHILDREN = {**BUCKET, "snapshots": SNAPSHOTS, "maintenance": MAINTENANCE}
+
+
+def totals() -> dict[str, dict[str, float]]:
+    """Returns the counters that a child process reports to its broker."""
+    return {name: counted.totals.copy() for name, counted in _OF_CHILDREN.items()}
+
+
+def add_difference(before: Mapping[str, Mapping[str, float]], after: Mapping[str, Mapping[str, float]]) -> None:
+    """Adds the work between two of another process's `totals` to this process's counters."""
+    for name, amounts in after.items():
+        earlier = before.get(name, {})
+        _OF_CHILDREN[name].add(**{field: amount - earlier.get(field, 0.0) for field, amount in amounts.items()})

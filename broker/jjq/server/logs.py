@@ -41,8 +41,23 @@ def masked(text: str) -> str:
     return _SECRET.sub("***", text)
 
 
-def begin(settings: ServerSettings) -> None:
-    """Send this process's logs to standard error, and the audit log to its file."""
+def relay(line: bytes, pid: int) -> None:
+    """Log a line of a child process. Any that is not from `JsonLines`, such as a crash report, becomes a warning."""
+    text = line.decode(errors="replace").rstrip()
+    try:
+        fields = json.loads(text)
+        logger = logging.getLogger(fields["logger"])
+        level = logging.getLevelNamesMapping()[str(fields["level"]).upper()]
+        text = fields["message"]
+    except (ValueError, TypeError, KeyError):
+        fields = {}
+        logger = logging.getLogger("jjq.server")
+        level = logging.WARNING
+    logger.log(level, "%s", text, extra={"fields": fields | {"child": pid}})
+
+
+def to_standard_error(level: str) -> None:
+    """Send this process's logs to standard error."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonLines())
     root = logging.getLogger()
@@ -50,7 +65,12 @@ def begin(settings: ServerSettings) -> None:
     root.setLevel(logging.WARNING)  # third-party libraries
     # The pool warns about every connection attempt during an outage. jjq reports the calls that fail.
     logging.getLogger("psycopg.pool").setLevel(logging.ERROR)
-    logging.getLogger("jjq").setLevel(settings.log_level.upper())
+    logging.getLogger("jjq").setLevel(level.upper())
+
+
+def begin(settings: ServerSettings) -> None:
+    """Send this process's logs to standard error, and the audit log to its file."""
+    to_standard_error(settings.log_level)
     audit = logging.getLogger("jjq.audit")
     audit.setLevel(logging.INFO)  # regardless of log_level
     if settings.audit_log is not None:

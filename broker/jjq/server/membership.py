@@ -36,7 +36,7 @@ def member_of(
 
     CACHE.configure(settings.cache_bytes, cluster.owns)
     try:
-        cluster.join(describe)
+        cluster.join(describe, runs_pipes=settings.pipes)
         yield
     finally:
         cluster.leave()

@@ -42,6 +42,15 @@ class ProcessMetrics(Collector):
             yield family(name, description, {(): activity.MAINTENANCE.totals[field]})
 
 
+def child_metrics() -> Iterator[Metric]:
+    """Yield the metrics of a broker's child processes. Their work is part of the broker's `ProcessMetrics`."""
+    totals = activity.CHILDREN.totals
+    yield family("jjq_child_processes", "Processes for busy pipes and maintenance.", {(): totals["running"]})
+    yield family(
+        "jjq_child_failures_total", "Child processes that died, hung or did not start.", {(): totals["errors"]}
+    )
+
+
 def family(name: str, description: str, samples: Mapping[Any, float | None], *labels: str) -> Metric:
     """Build a metric from values keyed by one label value or a tuple of them. Unknown values are omitted."""
     metric = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(name, description, labels=labels)

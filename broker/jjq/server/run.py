@@ -19,9 +19,10 @@ from jjq.base.urls import is_database_url
 from jjq.errors import InvalidArgument, JjqError
 from jjq.server.auth.certificates import tls_context, warn_if_expiring
 from jjq.server.auth.guard import Guard
+from jjq.server.children.supervisor import supervising
 from jjq.server.membership import member_of
 from jjq.server.open_files import is_out_of_files
-from jjq.server.operations.internals import internals
+from jjq.server.operations.internals import background_work, internals
 from jjq.server.operations.pipes import letter_routes
 from jjq.server.operations.shared_tokens import SharedTokens
 from jjq.server.protocols import PROTOCOLS, Protocol, ProtocolServer, enabled
@@ -53,8 +54,14 @@ class Addresses(dict[str, str]):
 class Broker:
     """A store and its protocol servers. As a context manager, it starts and stops them."""
 
-    def __init__(self, settings: ServerSettings, ended: Callable[[], object] = lambda: None) -> None:
-        """`ended` is called, from any thread, if a protocol server exits unexpectedly."""
+    def __init__(
+        self, settings: ServerSettings, ended: Callable[[], object] = lambda: None, *, has_children: bool = False
+    ) -> None:
+        """`ended` is called, from any thread, if a protocol server exits unexpectedly.
+
+        Without `has_children`, all work stays in this process, whatever the settings say.
+        """
+        self._has_children = has_children
         self.settings, self._ended = settings, ended
         self._store: Store | None = None
         self._servers: dict[str, ProtocolServer] = {}
@@ -80,7 +87,9 @@ class Broker:
                 server = server_class(self._store, settings, guard, self._ended, dict(self._servers))
                 ports[protocol] = self._start(server, protocol)
             self._membership.enter_context(member_of(self._store, settings, ports, list(self._servers.values())))
-            self._membership.enter_context(internals(self._store).pipes.running())
+            work = self._membership.enter_context(background_work(self._store, pipes=settings.pipes))
+            if self._has_children:
+                self._membership.enter_context(supervising(work, settings))
         except BaseException:
             self.stop()
             raise
@@ -165,7 +174,7 @@ def serve(settings: ServerSettings, ready: Callable[[Addresses], None]) -> None:
     raise_file_limit(settings)
     platform.limit_malloc_arenas(2)  # gRPC spreads large batches over many threads
     with _Signals() as signals:
-        broker = Broker(settings, signals.give_up)
+        broker = Broker(settings, signals.give_up, has_children=True)
         addresses = broker.start()
         gc.freeze()  # or each full collection would stop all requests while it scans the imported modules
         caught = None

@@ -54,6 +54,10 @@ class ServerSettings(ProtocolSettings):
     tokens: Path | None = setting(None, "Token file; defaults to tokens.json in the store, if present")
     allow_insecure: bool = setting(False, "Accept remote clients without TLS or tokens")
     maintenance: bool = setting(True, "Take part in maintenance; otherwise another process must run it")
+    pipes: bool = setting(True, "Run pipes; otherwise another broker or `jjq pipe run --follow` must run them")
+    child_processes: int | None = setting(
+        None, "Most processes for busy pipes and maintenance; by default one for each core, up to 4"
+    )
     hot_bytes: int = setting(256 << 20, "Memory budget of the hot store")
     cache_bytes: int = setting(256 << 20, "Memory for the segments of a shared store that this broker owns")
     max_request_bytes: int = setting(64 << 20, "Largest request, or Flight message, after decompression")
@@ -94,6 +98,8 @@ class ServerSettings(ProtocolSettings):
             )
         check_int(self.default_partitions, "default_partitions", 1, MAX_PARTITIONS)
         parse_duration(self.compact_history, "compact_history")
+        if self.child_processes is not None:
+            check_int(self.child_processes, "child_processes", 0, 256)
         check_int(self.cache_bytes, "cache_bytes")
         check_int(self.hot_bytes, "hot_bytes")
         check_int(self.request_memory_bytes, "request_memory_bytes")

@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, fields
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from jjq.errors import JjqError
 from jjq.model import StagedFile
@@ -28,6 +28,16 @@ _STALE_S = 10.0  # a broker that has not reached the database for this long send
 def owner_of(segment_id: str, brokers: Iterable[str]) -> str | None:
     """Rendezvous hashing: the highest score wins, so a change of brokers moves only the segments that it must."""
     return max(brokers, key=lambda each: hashlib.blake2b(f"{each} {segment_id}".encode()).digest(), default=None)
+
+
+class PipeShare(NamedTuple):
+    """One broker's part of the pipes. `runners` has the IDs of all brokers that run any, or none outside a cluster."""
+
+    broker_id: str | None = None
+    runners: Sequence[str] = ()
+
+    def includes(self, source: str) -> bool:
+        return owner_of(source, self.runners) in (None, self.broker_id)
 
 
 def _info(body: dict[str, Any]) -> BrokerInfo:
@@ -66,6 +76,7 @@ class Cluster:
         self.own_url: str | None = None  # this process's Flight URL, if it is a broker
         self.end_session: Callable[[str], object] = lambda _: None  # called for sessions that any broker has retired
         self._retired: deque[tuple[str, float]] = deque(maxlen=2000)
+        self._abilities = _ABILITIES
         self._urls: list[str] = []
         self._pipe_runners: list[str] = []
         self._refreshed = self._returned = float("-inf")
@@ -104,18 +115,19 @@ class Cluster:
     def owns(self, segment_id: str) -> bool:
         return self.own_url is None or self.owner(segment_id) == self.own_url
 
-    def runs_pipe(self, source: str) -> bool:
-        """Whether this broker runs the pipes of a source. Brokers of versions without pipes get none."""
-        return owner_of(source, self._pipe_runners) in (None, self.own_id)
+    def pipe_share(self) -> PipeShare:
+        """The pipes that this broker runs. Brokers that cannot run any, or are set not to, get none."""
+        return PipeShare(self.own_id, self._pipe_runners)
 
     def retire(self, session_id: str) -> None:
         """Tells the other brokers that a session's client has moved here."""
         self._retired.append((session_id, time.monotonic() + _RETIRED_S))
 
-    def join(self, describe: Callable[[], BrokerInfo]) -> None:
+    def join(self, describe: Callable[[], BrokerInfo], *, runs_pipes: bool = True) -> None:
         """Registers this process as a broker until `leave`."""
+        self._abilities = _ABILITIES | {"pipes": runs_pipes}
         self.own_url = describe().flight
-        entry = self._registry.join(_SCOPE, asdict(describe()) | _ABILITIES)
+        entry = self._registry.join(_SCOPE, asdict(describe()) | self._abilities)
         self.own_id = describe().id
         self._refresh()
         self._thread = threading.Thread(target=self._run, args=(entry, describe), name="jjq-cluster", daemon=True)
@@ -137,7 +149,7 @@ class Cluster:
             while not self._leaving.wait(_REFRESH_S):
                 with contextlib.suppress(JjqError):
                     retired = {session_id for session_id, until in list(self._retired) if time.monotonic() < until}
-                    entry.update(asdict(describe()) | _ABILITIES | {"retired": sorted(retired)})
+                    entry.update(asdict(describe()) | self._abilities | {"retired": sorted(retired)})
                     self._refresh()
 
     def leave(self) -> None:

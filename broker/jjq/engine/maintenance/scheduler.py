@@ -9,6 +9,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from jjq.base.activity import MAINTENANCE
@@ -40,6 +41,8 @@ class MaintenanceScheduler:
     def __init__(self, context: Context) -> None:
         self._context = weakref.ref(context)  # lets an unclosed store be garbage collected
         self.is_wanted: Callable[[], bool] = lambda: True  # asked before each run
+        self.is_delegated: Callable[[], bool] = lambda: False  # whether another process of this broker has the work
+        self.measured: Callable[[], AbstractContextManager[None]] = nullcontext  # surrounds each run
         self._stopped = threading.Event()
         self._seen: dict[tuple[str, int], object] = {}
         self._failed_builds = FailedBuilds()
@@ -75,8 +78,12 @@ class MaintenanceScheduler:
             if context is None:
                 return
             try:
-                if self.is_wanted():
-                    step(context)
+                if self.is_delegated():
+                    context.release_deleted()
+                    context.release_removed_files()
+                elif self.is_wanted():
+                    with self.measured():
+                        step(context)
                 quiet_until = 0.0
             except (JjqError, OSError) as error:
                 if not context.closed and time.monotonic() >= quiet_until:

@@ -8,7 +8,7 @@ import logging
 import re
 import uuid
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -226,12 +226,6 @@ class EnginePipes:
 
         runner = Runner(self._context, lambda pipe: names is None or pipe.visible_name in names, patient=not follow)
         runner.follow() if follow else runner.catch_up()
-
-    def running(self) -> AbstractContextManager[None]:
-        """Runs this broker's share of the pipes in the background, until the block ends."""
-        from jjq.engine.pipes.runner import running
-
-        return nullcontext() if self._context.read_only else running(self._context)
 
     def _find(self, name: str) -> PipeRow:
         known = {each.name: each for each in self._catalog.all() if not each.rebuild}

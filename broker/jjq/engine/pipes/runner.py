@@ -8,7 +8,7 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 import pyarrow as pa
 
@@ -34,7 +34,6 @@ _PIPE_BYTES, _MIN_PARTITION_BYTES, _READ_BYTES = 8 << 20, 256 << 10, 32 << 20
 _REGISTRY_WAIT_S = 0.1  # after this, the other pipes have their turn
 # A pipe that has caught up rests for a multiple of its last batch's time, so that a trickle gives few commits.
 _REST_FACTOR, _MIN_REST_S, _MAX_REST_S = 4, 0.1, 2.0
-_STOP_S = 10.0
 
 
 class _Active:
@@ -64,6 +63,8 @@ class Runner:
     def __init__(self, context: Context, owns: Callable[[PipeRow], bool], *, patient: bool = False) -> None:
         self._context, self._owns, self._catalog = context, owns, PipeCatalog(context.catalog.driver)
         self._registry_wait_s = None if patient else _REGISTRY_WAIT_S
+        # Surrounds each batch.
+        self.measured: Callable[[PipeRow], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
         self._active: dict[str, _Active] = {}
         self._refresh_at, self._is_stale = 0.0, False
         self._stopping = threading.Event()
@@ -157,7 +158,8 @@ class Runner:
             own = list(itertools.islice(parts, len(each.partitions)))
             if (each.worker.pipe.rebuild or any(part.has_news() for part in own)) and not self._stopping.is_set():
                 try:
-                    self._advance(each, own)
+                    with self.measured(each.worker.pipe):
+                        self._advance(each, own)
                 except Overtaken:
                     self._refresh_at, self._is_stale = 0.0, True
 
@@ -194,20 +196,6 @@ class Runner:
         elif any(each.delay != reason for each in before.values()):
             log.warning("%s is delayed: %s", _label(worker.pipe), reason, exc_info=not isinstance(error, JjqError))
             worker.move({partition: each._replace(delay=reason) for partition, each in before.items()})
-
-
-@contextlib.contextmanager
-def running(context: Context) -> Iterator[None]:
-    """Runs this broker's share of the pipes in a thread, until the block ends."""
-    cluster = context.cluster
-    runner = Runner(context, lambda pipe: cluster is None or cluster.runs_pipe(f"{pipe.source_id} 0"))
-    thread = threading.Thread(target=runner.follow, name="jjq-pipes", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        runner.stop()
-        thread.join(_STOP_S)
 
 
 def _label(pipe: PipeRow) -> str:

@@ -1,0 +1,119 @@
+"""A broker's pipes and maintenance as named duties, which it can divide among its processes."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Self
+
+from jjq.catalog.pipes import PipeRow
+from jjq.engine.maintenance.scheduler import MaintenanceScheduler
+from jjq.engine.pipes.runner import Runner
+from jjq.storage.cluster import PipeShare
+from jjq.storage.context import Context
+
+MAINTENANCE = "maintenance"
+LONG_STEP_S = 30.0
+_STOP_S = 10.0
+
+
+@dataclass(eq=False)
+class _Step:
+    """A pipe's batch or a pass of maintenance that is in progress."""
+
+    duty: str
+    counted_until: float
+    counted_s: float = 0.0
+
+
+def _duty_of(pipe: PipeRow) -> str:
+    """A rebuild stays with its pipe, which it must overtake."""
+    return f"pipe {pipe.visible_name}"
+
+
+class BackgroundWork:
+    """Runs duties in threads of this process for the length of a `with` block, and measures what each costs.
+
+    `runs_here` selects them, and is asked again before each pass of maintenance, and every second for the pipes. Two
+    processes can safely run the same duty.
+    """
+
+    def __init__(self, context: Context, *, pipes: bool) -> None:
+        self.runs_here: Callable[[str], bool] = lambda duty: True
+        self.inherited_share: PipeShare | None = None  # that of the broker, in one of its children
+        self._context = context
+        self._runs_pipes = pipes and not context.read_only
+        self._runner: Runner | None = None
+        self._mutex = threading.Lock()
+        self._seconds = defaultdict[str, float](float)
+        self._steps: set[_Step] = set()
+
+    def __enter__(self) -> Self:
+        scheduler = self._context.scheduler
+        if isinstance(scheduler, MaintenanceScheduler):
+            scheduler.is_delegated = lambda: not self.runs_here(MAINTENANCE)
+            # Maintenance also works in other threads, so its own CPU time would be too low.
+            scheduler.measured = lambda: self._measured(MAINTENANCE, time.monotonic)
+        if self._runs_pipes:
+            self._runner = Runner(self._context, self._owns)
+            self._runner.measured = lambda pipe: self._measured(_duty_of(pipe), time.thread_time)
+            self._thread = threading.Thread(target=self._runner.follow, name="jjq-pipes", daemon=True)
+            self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._runner is not None:
+            self._runner.stop()
+            self._thread.join(_STOP_S)
+
+    def share(self) -> PipeShare:
+        """Returns the broker's part of its cluster's pipes."""
+        if self.inherited_share is not None:
+            return self.inherited_share
+        if self._context.cluster is None:
+            return PipeShare()
+        return self._context.cluster.pipe_share()
+
+    def take_seconds(self) -> dict[str, float]:
+        """Returns the time that each duty has taken since the last call.
+
+        A long step counts before it ends, or its process would look idle and be stopped.
+        """
+        now = time.monotonic()
+        with self._mutex:
+            for step in self._steps:
+                uncounted_s = now - step.counted_until
+                if uncounted_s > LONG_STEP_S:
+                    self._seconds[step.duty] += uncounted_s
+                    step.counted_s += uncounted_s
+                    step.counted_until = now
+            taken = dict(self._seconds)
+            self._seconds.clear()
+        return taken
+
+    def has_failed(self) -> bool:
+        """Whether an unexpected error has ended maintenance. The runner of the pipes survives its errors."""
+        scheduler = self._context.scheduler
+        return isinstance(scheduler, MaintenanceScheduler) and not scheduler.is_alive()
+
+    def _owns(self, pipe: PipeRow) -> bool:
+        return self.runs_here(_duty_of(pipe)) and self.share().includes(f"{pipe.source_id} 0")
+
+    @contextlib.contextmanager
+    def _measured(self, duty: str, clock: Callable[[], float]) -> Iterator[None]:
+        """Adds the time of the block to a duty, unless it fails, as it does during an outage."""
+        step = _Step(duty, time.monotonic())
+        began = clock()
+        with self._mutex:
+            self._steps.add(step)
+        try:
+            yield
+        finally:
+            with self._mutex:
+                self._steps.remove(step)
+        with self._mutex:
+            self._seconds[duty] += max(0.0, clock() - began - step.counted_s)

@@ -1,0 +1,45 @@
+"""The lines of JSON between a broker and a child.
+
+The broker writes one `Setup` to the child's standard input, and then an `Assignment` every second. The child answers each
+of those with a `Report` on its standard output. Its log goes to its standard error. The end of its input stops it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+STOP_S = 1.0  # after this, a stopping child exits without cleanup, which loses nothing
+
+
+class Setup(NamedTuple):
+    """The broker's settings that apply to a child. They are not arguments, because `store` may have a password."""
+
+    store: str
+    auto_create: bool
+    default_partitions: int
+    hot_bytes: int
+    maintenance: bool
+    pipes: bool
+    log_level: str
+
+
+class Assignment(NamedTuple):
+    """The duties to run. Of the pipes among them, a child runs only those that its broker owns in the cluster."""
+
+    duties: Sequence[str]
+    broker_id: str | None
+    pipe_runners: Sequence[str]
+
+
+class Report(NamedTuple):
+    """The duties that a child now runs, the time that each took since its last report, and its `activity.totals()`."""
+
+    duties: Sequence[str]
+    seconds: Mapping[str, float]
+    totals: Mapping[str, Mapping[str, float]]
+
+
+def encode(message: Setup | Assignment | Report) -> bytes:
+    return json.dumps(message._asdict()).encode() + b"\n"

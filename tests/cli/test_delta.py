@@ -48,6 +48,34 @@ def test_export_without_a_schema_loads_back(cli):
         assert new == old
 
 
+def test_keyed_topic_keeps_the_newest_row_or_says_that_the_order_is_lost(cli):
+    for balance in range(3):
+        write_deltalake(cli.directory / "lake", pa.table({"id": [1], "balance": [balance]}), mode="append")
+    with cli.open() as store:
+        topic = store.create_topic("t", schema={"id": int, "balance": int}, key="id")
+        cli.run("push", "t", "lake")
+        assert topic.get(1)["balance"] == 2
+    opened(cli.directory / "lake").optimize.compact()
+    assert "--sequence-by" in cli.run("push", "t", "lake", said=True).stderr
+
+
+@pytest.mark.slow
+def test_export_to_a_bucket_loads_back_with_its_keys(cli, bucket):
+    chance = random.Random(1)
+    rows = [{"data": chance.randbytes(400_000), "city": "a b/%41"} for _ in range(4)]
+    with cli.open() as store:
+        store.create_topic("t", schema={"data": bytes, "city": str}).push_many(rows, keys=["k"] * 4)
+        cli.error("push", "back", bucket.url, "--create")
+        cli.run("export", "t", bucket.url, "--format", "delta", "--metadata", "key", "--partition-by", "city")
+        cli.run("push", "back", bucket.url, "--create", "--rename", "_key=id", said=True)
+        assert store.topic("back").read().read_all().to_pylist() == [row | {"id": b"k"} for row in rows]
+
+
+def test_none_is_advised_only_where_it_is_accepted(cli):
+    assert "none" not in cli.error(*EXPORT, "--follow", "--interval", "soon", code=2)
+    assert "none" in cli.error("pop", "s", "--timeout", "soon", code=2)
+
+
 def test_options_of_other_formats_are_refused(cli):
     assert "--where" in cli.error(*EXPORT, "--where", "id = 1", code=2)
     assert "--follow" in cli.error(*EXPORT, "--interval", "1", code=2)

@@ -38,9 +38,10 @@ def test_export_follows_every_change(store, tmp_path, key, partition_by):
     store.overwrite_topic("t", rows([0, 3, 6, 9], "b"), "day = '2024-01-01'")
     assert exported(store, lake) == ("rewrite", 4 if partition_by else 12)
     store.delete_rows("t", "day = '2024-01-02'")
-    assert exported(store, lake) == ("rewrite", 0 if partition_by else 8)
+    rows_in_the_same_files = 4 if key else 8
+    assert exported(store, lake) == ("rewrite", 0 if partition_by else rows_in_the_same_files)
     store.restore_topic("t", before)
-    assert exported(store, lake) == ("rewrite", 8 if partition_by else 12)
+    assert exported(store, lake) == ("rewrite", 8 if partition_by or key else 12)
 
     store.alter_topic("t", add_columns={"more": "timestamp_ntz"}, partitions=None if key else 3)
     assert exported(store, lake)[1] == 0

@@ -7,6 +7,19 @@ from pyspark.sql import SparkSession
 
 from tests.support.services import ACCESS_KEY, HOST, REGION, SECRET_KEY
 
+
+def session(settings=None):
+    usual = {
+        "spark.ui.enabled": "false",
+        "spark.ui.showConsoleProgress": "false",
+        "spark.sql.session.timeZone": "UTC",
+        "spark.sql.codegen.wholeStage": "false",
+        "spark.sql.shuffle.partitions": "1",
+        "spark.databricks.delta.snapshotPartitions": "1",
+    }
+    return SparkSession.builder.master("local[1]").config(map=usual | (settings or {})).getOrCreate()
+
+
 if __name__ == "__main__":
     s3 = {
         "endpoint": f"http://{HOST}:{sys.argv[2]}",
@@ -17,11 +30,6 @@ if __name__ == "__main__":
         "secret.key": SECRET_KEY,
     }
     settings = {f"spark.hadoop.fs.s3a.{name}": value for name, value in s3.items()}
-    settings |= {
-        "spark.ui.enabled": "false",
-        "spark.sql.session.timeZone": "UTC",
-        "spark.sql.codegen.wholeStage": "false",
-    }
-    spark = SparkSession.builder.master("local[1]").config(map=settings).getOrCreate()
+    spark = session(settings)
     for statement in json.loads(sys.argv[1]):
         spark.sql(statement).collect()

@@ -12,10 +12,10 @@ import pytest
 from deltalake import DeltaTable, write_deltalake
 
 import jjq
-from jjq.store.delta import export, partition_files
+from jjq.store.delta import export, file_writer
 from jjq.store.delta.digests import differing_values
 from tests.support.clouds import Relay
-from tests.support.delta import assert_equal, copied, exported, files_with, opened, unordered
+from tests.support.delta import Clock, assert_equal, copied, exported, files_with, opened, unordered
 from tests.support.generated_rows import MOMENT, random_row, random_schema
 from tests.support.tables import pass_history
 
@@ -77,7 +77,7 @@ def test_wider_types_and_new_fields_are_copied(store, lake, partition_by):
 
 @pytest.mark.slow
 def test_large_write_is_one_commit_of_several_chunks(store, lake, monkeypatch):
-    monkeypatch.setattr(partition_files, "CHUNK_BYTES", 1)
+    monkeypatch.setattr(file_writer, "CHUNK_BYTES", 1 << 23)
     topic = store.create_topic("t", schema={"id": int}, partitions=2)
     for partition in (0, 1):
         topic.push_table(pa.table({"id": [1, 2, None] * 200_000}), partition=partition)
@@ -318,21 +318,12 @@ def test_invalid_arguments_write_nothing(store, topic, lake, monkeypatch):
         with pytest.raises(jjq.InvalidArgument):
             store.export_delta("t", lake, **options)
     monkeypatch.setitem(sys.modules, "deltalake", None)
-    with pytest.raises(jjq.InvalidArgument, match=r"\[delta\]"):
+    with pytest.raises(jjq.InvalidArgument, match="pip install"):
         store.export_delta("t", lake)
     assert not lake.exists()
 
 
 def test_follower_rests_after_a_rewrite_and_outlasts_an_outage(store, topic, lake, monkeypatch):
-    class Clock:
-        now = 0.0
-
-        def monotonic(self):
-            return self.now
-
-        def sleep(self, seconds):
-            self.now += seconds
-
     def open_topic(name, real=store.topic):
         if 60 < clock.now < 200:
             raise jjq.BrokerUnavailable("down")

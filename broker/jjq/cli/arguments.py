@@ -16,6 +16,17 @@ from jjq.cli.parsing import option
 from jjq.columns.type_names import data_type
 from jjq.errors import InvalidArgument
 
+
+class _InputPath(click.Path):
+    """A path, or a bucket's URL. That stays text, because a Path would change its slashes."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, str) and re.match(r"(s3|gs|gcs|abfss?|hdfs|file)://", value):
+            return value
+        return super().convert(value, param, ctx)
+
+
+INPUT = _InputPath(path_type=Path, readable=False)
 FILE = click.Path(path_type=Path, readable=False)  # errors are reported when the file is opened
 POSITION_HELP = (
     "an offset, -N for the last N records of each partition, earliest, latest, an ISO 8601 time with a zone, "
@@ -50,8 +61,17 @@ def seconds(text: str, low: float = 0, high: float = math.inf) -> float:
     with contextlib.suppress(ValueError):
         if math.isfinite(value := float(text)) and low <= value <= high:
             return value
-    allowed = f"from {low:g} to {high:g}" if high < math.inf else "such as 0 or 2.5, or none to wait forever"
+    allowed = f"from {low:g} to {high:g}" if high < math.inf else "such as 0 or 2.5"
     raise InvalidArgument(f"invalid duration {text!r}; use seconds {allowed}")
+
+
+def timeout(text: str) -> float | None:
+    """Parse a time to wait, which `none` makes unlimited."""
+    try:
+        value: float | None = or_none(seconds)(text)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{error.message}, or none to wait forever") from None
+    return value
 
 
 def fraction(text: str) -> float:
@@ -95,6 +115,6 @@ count_option = option("-n --count N", "Maximum number of records.", positive, de
 timeout_option = option(
     "--timeout SECONDS",
     "Time to wait for a record, or none to wait forever. Exits with code 4 if no record arrives.",
-    or_none(seconds),
+    timeout,
     default="0",
 )

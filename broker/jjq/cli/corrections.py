@@ -73,7 +73,7 @@ def delete_rows(cli: Invocation, topic: str, where: str, yes: bool) -> None:
 
 @click.command(cls=Command, examples=["jjq topic overwrite flights flights.csv --null NA --yes"])
 @_name
-@click.argument("files", nargs=-1, required=True, type=arguments.FILE, metavar="FILE...")
+@click.argument("files", nargs=-1, required=True, type=arguments.INPUT, metavar="FILE...")
 @option("--where SQL", "Replace only the rows that match this condition. The new rows must match it too.")
 @option("--key COLUMN", "Column or JSON field that holds the record key.")
 @option(
@@ -84,7 +84,7 @@ def delete_rows(cli: Invocation, topic: str, where: str, yes: bool) -> None:
 def overwrite(
     cli: Invocation,
     topic: str,
-    files: Sequence[Path],
+    files: Sequence[Path | str],
     where: str | None,
     key: str | None,
     raw: bool,

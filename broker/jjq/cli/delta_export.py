@@ -56,10 +56,11 @@ def export_delta(cli: Invocation, topic: str, location: str, *, follow: bool, **
             if follow
             else [store.export_delta(topic, location, **options)]
         )
-        is_behind = True
-        for result in runs:
+        is_behind = False
+        for number, result in enumerate(runs):
             progress.close()
-            if is_behind or result.action != "none":
+            has_caught_up = is_behind and not result.lag_seconds
+            if number == 0 or has_caught_up or result.action != "none":
                 cli.show({"format": "delta", **dataclasses.asdict(result)}, _summary(result, with_lag=follow))
                 sys.stdout.flush()
             is_behind = result.lag_seconds > 0

@@ -28,7 +28,7 @@ from jjq.loading.csv_syntax import FORMULA_START
 from jjq.loading.sources import FORMAT_BY_SUFFIX, Input
 
 FORMATS = ("parquet", "json", "csv")
-_FILE_OPTIONS = ("start", "end", "columns", "metadata", "where", "latest_by_key", "partition", "raw")
+_FILE_OPTIONS = ("start", "end", "columns", "where", "latest_by_key", "partition", "raw")
 _CODECS = {".gz": "gzip", ".gzip": "gzip", ".zst": "zstd", ".zstd": "zstd", ".bz2": "bz2"}
 _ROW_GROUP_BYTES = 32 << 20
 _TEXT_ROWS = 10_000  # converted to Python objects at a time
@@ -66,7 +66,7 @@ def _metadata(text: str) -> list[str]:
 @option(
     "--metadata NAMES",
     "Columns to add: all, none, or some of topic, partition, offset, timestamp, key and headers.  "
-    "[default: none, or partition, offset, timestamp and key for a topic without a schema]",
+    "[default: none, or partition, offset, timestamp and key for a topic without a schema; a Delta table keeps its own]",
     _metadata,
 )
 @option("--where SQL", "Write only the rows that match this predicate.")
@@ -76,8 +76,12 @@ def _metadata(text: str) -> list[str]:
 @option("--raw", "Write CSV text unchanged, even if a spreadsheet would run it as a formula.")
 @option("--overwrite", "Replace FILE if it exists, or all rows of an exported Delta table.")
 @option("--follow", "Delta: keep the table up to date until interrupted.")
-@option("--interval SECONDS", "Delta: the time between the updates of --follow.  [default: 5]", arguments.seconds)
-@option("--partition-by COLUMN", "Delta: partition the table by this date, integer or text column.")
+@option(
+    "--interval SECONDS",
+    "Delta: the time between the updates of --follow.  [default: 5, or more to save space]",
+    arguments.seconds,
+)
+@option("--partition-by COLUMN", "Delta: partition the table by this date, integer or text column, or by day(COLUMN).")
 @option("--grace-hours N", "Delta: keep replaced files this long.  [default: as before, or 1]", arguments.non_negative)
 def export(
     cli: Invocation,
@@ -106,6 +110,7 @@ def export(
         if not follow:
             _refuse("needs --follow", "interval")
         options: dict[str, Any] = {"partition_by": partition_by, "overwrite": overwrite, "grace_hours": grace_hours}
+        options["metadata"] = selection["metadata"]
         options |= {} if interval is None else {"interval_s": interval}
         export_delta(cli, topic, file, follow=follow, on_data_loss=selection["on_data_loss"], **options)
         return

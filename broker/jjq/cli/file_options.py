@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import functools
 import logging
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -19,6 +20,8 @@ from jjq.cli.parsing import option
 from jjq.cli.usage import UsageError, location_hint
 from jjq.loading import options as loading
 from jjq.loading.conventions import Conventions
+from jjq.loading.delta import require_deltalake
+from jjq.loading.delta_folder import TableFolder
 from jjq.loading.sources import Notify, Source, find_inputs
 
 
@@ -103,20 +106,39 @@ def warnings_to(notify: Notify) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def open_sources(paths: Sequence[Path], reading: loading.ReadOptions, notify: Notify) -> Iterator[list[Source]]:
+def open_sources(paths: Sequence[Path | str], reading: loading.ReadOptions, notify: Notify) -> Iterator[list[Source]]:
     if reading.no_header and reading.header_line:
         raise UsageError("--no-header and --header-line cannot be used together; use --skip-rows")
     if reading.keep_empty_rows and reading.skip_empty_rows:
         raise UsageError("--keep-empty-rows and --skip-empty-rows cannot be used together")
+    located = [path if isinstance(path, Path) else _delta_table_at(path) for path in paths]
     try:
-        inputs = find_inputs(paths, reading.file_format, notify)
+        inputs = find_inputs(located, reading.file_format, notify)
     except loading.InputError as error:
         hint = location_hint(*map(str, paths))
-        if not hint and isinstance(error.__cause__, FileNotFoundError) and not paths[0].suffix:
+        if not hint and isinstance(error.__cause__, FileNotFoundError) and _could_be_a_value(paths[0]):
             hint = "; to push a value instead of a file, use standard input: echo VALUE | jjq push TOPIC"
         raise loading.InputError(error.message + hint) from error
     with contextlib.ExitStack() as cleanup:
         yield [cleanup.enter_context(contextlib.closing(Source(each, reading, notify))) for each in inputs]
+
+
+def _could_be_a_value(path: Path | str) -> bool:
+    return isinstance(path, Path) and not path.suffix and not os.path.isdir(path)
+
+
+def _delta_table_at(url: str) -> TableFolder:
+    require_deltalake()
+    from jjq.store.delta.location import Location
+
+    location = Location(url)
+    try:
+        has_log = bool(location.log_entries())
+    except OSError as error:
+        raise loading.InputError(f"cannot read {location.name}: {location.describe(error)}") from error
+    if not has_log:
+        raise loading.InputError(f"{location.name} is not a Delta table; other input needs a path on this machine")
+    return location
 
 
 def schema_for(

@@ -44,7 +44,7 @@ def publish(cli: Invocation, name: str, value: str | None) -> None:
 @option(
     "--timeout SECONDS",
     "Stop after this long without a message. Exits with code 4 if none arrived at all.",
-    arguments.or_none(arguments.seconds),
+    arguments.timeout,
     default="none",
 )
 def subscribe(

@@ -29,6 +29,7 @@ from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.columns.headers import check_headers, headers_array
 from jjq.errors import InvalidArgument, JjqError
 from jjq.loading.conventions import Conventions
+from jjq.loading.delta_order import RepeatedKeys
 from jjq.loading.options import EmptyInput, ReadOptions
 from jjq.loading.sources import Notify, Source, unused_names
 from jjq.model import PositionRange
@@ -59,7 +60,7 @@ def _header(text: str) -> Header:
     ],
 )
 @click.argument("topic")
-@click.argument("files", nargs=-1, type=arguments.FILE, metavar="[FILE]...")
+@click.argument("files", nargs=-1, type=arguments.INPUT, metavar="[FILE]...")
 @option("--create", "Create the store and topic if needed, with a schema inferred from all input.")
 @option("--column NAME:TYPE", "With --create, override or add a column; repeatable.", arguments.column, multiple=True)
 @option("--key COLUMN", "Column or JSON field that holds the record key. This does not declare a topic's key.")
@@ -84,7 +85,7 @@ def _header(text: str) -> Header:
 def push(
     cli: Invocation,
     topic: str,
-    files: Sequence[Path],
+    files: Sequence[Path | str],
     reading: ReadOptions,
     create: bool,
     column: Sequence[pa.Field],
@@ -95,7 +96,7 @@ def push(
 ) -> None:
     """Append records from files, directories or standard input.
 
-    Standard input is read if FILE is omitted or is a dash.
+    Standard input is read if FILE is omitted or is a dash. FILE can also be a Delta table's folder or bucket URL.
     """
     if (writer is None) != (batch is None):
         raise UsageError("--writer and --batch must be used together")
@@ -178,7 +179,7 @@ def _create_topic(
     return store.create_topic(name, schema=schema, timestamps=timestamps, exist_ok=True)
 
 
-def _find_topic(store: jjq.Store, name: str, files: Sequence[Path], *, create: bool) -> jjq.Topic | None:
+def _find_topic(store: jjq.Store, name: str, files: Sequence[Path | str], *, create: bool) -> jjq.Topic | None:
     """Return the topic, or None if it is to be created."""
     try:
         return store.topic(name)
@@ -240,18 +241,35 @@ class Load:
             raise UsageError(f"topic {self.topic.name} has a schema but no declared key, so it cannot hold deletes")
         for source in self.sources:
             self.files.append({"file": source.name, "records": 0, "complete": False})
+            delta = source.origin.delta
+            repeats = None if delta is None else RepeatedKeys(delta.order)
             try:
                 for table in read_tables(source, self._columns(source), self.key, self.conventions):
                     key = self.key
                     if schema is None:
                         table, key = self._plain(table)
+                    if delta and repeats and (columns := self._replacing_key(table, key)):
+                        repeats.add(table.select(columns), delta.current_file)
                     yield self._deletes(table, key) if self.delete else (table, key)
             except EmptyInput:
                 if len(self.sources) == 1:
                     raise
                 source.note("skipped because it is empty")
+            if repeats and (warning := repeats.warning()):
+                source.note(warning)
             self.files[-1]["complete"] = True
             self.finished_bytes += source.consumed
+
+    def _replacing_key(self, table: pa.Table, key: str | None) -> list[str]:
+        """Return the key's columns if a later row replaces an earlier one with the same key."""
+        config = self.topic.config
+        if self.delete or config.sequence_by:
+            return []
+        if self.topic.key:
+            return [name for name in self.topic.key if name in table.column_names]
+        if key is not None and key in table.column_names and config.cleanup_policy != "delete":
+            return [key]
+        return []
 
     def _plain(self, table: pa.Table) -> tuple[pa.Table, str | None]:
         """A batch for a topic without a schema, and its key column. Records with keys are partitioned by them."""

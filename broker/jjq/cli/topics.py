@@ -16,6 +16,7 @@ from jjq.cli import arguments, corrections, output
 from jjq.cli.arguments import integer, or_none, positive
 from jjq.cli.file_options import file_options, notifier, open_sources, schema_for
 from jjq.cli.invocation import Invocation, confirm
+from jjq.cli.job_tables import job_blocks, job_document
 from jjq.cli.parsing import Group, Parsed, Setting, option, settings
 from jjq.cli.usage import UsageError
 from jjq.loading.options import ReadOptions
@@ -109,7 +110,7 @@ def _config(given: dict[str, Any]) -> dict[str, Any]:
 @option(
     "--schema-from FILE",
     "Infer columns from a file or directory, read as by `jjq push`. --column overrides or adds to them.",
-    arguments.FILE,
+    arguments.INPUT,
 )
 @option(
     "--key COLUMNS",
@@ -125,7 +126,7 @@ def create(
     cli: Invocation,
     topic: str,
     column: Sequence[pa.Field],
-    schema_from: Path | None,
+    schema_from: Path | str | None,
     reading: ReadOptions,
     exist_ok: bool,
     **given: Any,
@@ -144,7 +145,9 @@ def create(
             _summarize(cli, store.create_topic(topic, exist_ok=True, **config), "already exists")
 
 
-def _schema(cli: Invocation, columns: Sequence[pa.Field], path: Path | None, reading: ReadOptions) -> pa.Schema | None:
+def _schema(
+    cli: Invocation, columns: Sequence[pa.Field], path: Path | str | None, reading: ReadOptions
+) -> pa.Schema | None:
     notify = notifier(as_json=cli.json)
     if path is None:
         if reading != ReadOptions():
@@ -179,7 +182,7 @@ def list_topics(cli: Invocation) -> int:
 @group.command(examples=["jjq topic describe flights"])
 @_name
 def describe(cli: Invocation, topic: str) -> None:
-    """Show a topic's settings, schema, consumers and partitions."""
+    """Show a topic's settings, schema, consumers, jobs and partitions."""
     with cli.open() as store:
         info = _document(store.topic(topic)) | _consumers(store, topic)
     config = info["config"]
@@ -226,7 +229,7 @@ def describe(cli: Invocation, topic: str) -> None:
         {"DRAFT": draft["name"], "SIZE": output.size(draft["bytes"]), "CREATED": draft["at"]}
         for draft in info.get("drafts", ())
     ]
-    cli.show(info, output.pairs(summary), output.Table(rows), output.Table(drafts))
+    cli.show(info, output.pairs(summary), output.Table(rows), output.Table(drafts), *job_blocks(info["jobs"]))
 
 
 @group.command(
@@ -414,7 +417,7 @@ def _replaced(kept: dict[str, Any]) -> str:
 
 def _consumers(store: jjq.Store, topic: str) -> dict[str, Any]:
     if is_hidden(topic):
-        return {"groups": [], "subscribers": [], "channels": []}
+        return {"groups": [], "subscribers": [], "channels": [], "jobs": []}
     try:
         groups = [each.name for each in store.groups(topic)]
     except jjq.InvalidArgument:  # the broker is of version 0.3.0 or older
@@ -423,6 +426,7 @@ def _consumers(store: jjq.Store, topic: str) -> dict[str, Any]:
         "groups": groups,
         "subscribers": [each.name for each in store.subscribers(topic)],
         "channels": [each.name for each in store.channels(topic)],
+        "jobs": [job_document(job) for job in store.backend.jobs().all(topic)],
     }
 
 

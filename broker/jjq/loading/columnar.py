@@ -14,10 +14,12 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.columns.frames import check_arrays, decoded_size
-from jjq.columns.schema import FROM_INDEX, METADATA_TYPES
-from jjq.loading.delta import DeltaInput
-from jjq.loading.names import target_names
+from jjq.columns.schema import FROM_INDEX, METADATA_TYPES, RAW
+from jjq.loading.delta import DAY_OF, DeltaInput
+from jjq.loading.legacy_calendar import LegacyCalendar
+from jjq.loading.names import match_names, target_names
 from jjq.loading.options import InputError
+from jjq.loading.parquet_batches import open_parquet, rows_in_a_batch
 from jjq.loading.sources import Source
 
 _PANDAS_INDEX = re.compile(r"__index_level_\d+__")
@@ -51,16 +53,36 @@ def _file(source: Source) -> Iterator[pa.Table]:
 
 
 def _delta(source: Source, delta: DeltaInput) -> Iterator[pa.Table]:
-    """The export of a topic with a schema loads without the metadata columns, unless they are renamed."""
-    rows, named = 0, {*source.options.rename, *source.options.drop}
-    for table in delta.tables():
+    """Yield a Delta table's rows, without the columns that an export added unless they are renamed."""
+    dropped = _dropped(source, delta.schema.names)
+    named = {*source.options.rename, *source.options.drop}
+    added = [name for name in _added_by_export(delta) if name not in named]
+    if added:
+        source.note(f"not loaded: {', '.join(added)}; to load such a column, use --rename {added[-1]}=NAME")
+    rows = 0
+    for table in delta.tables({*added, *dropped}, source.options.batch_bytes, source.note):
         rows += len(table)
         source.consumed = delta.size * rows // max(rows, delta.rows, 1)
-        if delta.is_export and "_headers" not in table.column_names:
-            if added := [name for name in table.column_names if name in METADATA_TYPES and name not in named]:
-                source.note(f"not loaded: {', '.join(added)}; to load such a column, use --rename {added[-1]}=NAME")
-            table = table.drop_columns(added)
         yield table
+
+
+def _dropped(source: Source, names: list[str]) -> set[str]:
+    """Return the columns that --drop names, in their own spelling."""
+    flagged = match_names(names, {*source.options.rename, *source.options.drop})
+    source.unused_names.difference_update(flagged)
+    return {name for name, flag in zip(names, flagged, strict=True) if flag in source.options.drop}
+
+
+def _added_by_export(delta: DeltaInput) -> list[str]:
+    """Return the columns that were not the topic's. Without a schema, the metadata is part of each record."""
+    if not delta.is_export:
+        return []
+    days = [column.name for column in delta.schema if DAY_OF in (column.metadata or {})]
+    metadata = [name for name in delta.schema.names if name in METADATA_TYPES]
+    own = [column for column in delta.schema if column.name not in days + metadata]
+    if "_headers" in metadata and pa.schema(own) == RAW:
+        return days
+    return days + metadata
 
 
 def _with_range_index(
@@ -85,19 +107,28 @@ def _with_range_index(
 
 
 def _parquet(source: Source, file: IO[bytes]) -> Iterator[pa.Table]:
-    from pyarrow import parquet
-
-    def open_file(unit: str) -> parquet.ParquetFile:
-        # Read as a stream of pages: by default whole row groups of any size would be in memory.
-        return parquet.ParquetFile(file, pre_buffer=False, buffer_size=1 << 20, coerce_int96_timestamp_unit=unit)
-
-    reader = open_file("us")  # nanoseconds wrap around outside the years 1677 to 2262
+    open_file = functools.partial(open_parquet, file)
+    reader = open_file("us")
     groups = [reader.metadata.row_group(index) for index in range(reader.num_row_groups)]
     _require_one_parquet_file(source, file, groups, reader.metadata.serialized_size)
     count = sum(each.num_rows for each in groups)  # some writers leave the footer's total at zero
-    stored = sum(each.total_byte_size for each in groups)
-    tables = _parquet_rows(source, open_file, stored // count) if count else ()
+    calendar = _checked_calendar(source, reader)
+    tables = _parquet_rows(source, open_file, calendar) if count else ()
     yield from _with_range_index(source, reader.schema_arrow, lambda: count, tables)
+
+
+def _checked_calendar(source: Source, reader: Any) -> LegacyCalendar:
+    """Return the file's calendar. It converts every old date once, so that a refusal comes before the first row."""
+    calendar = LegacyCalendar(reader, source.name)
+    for name in _dropped(source, reader.schema_arrow.names).intersection(calendar.columns):
+        calendar.keep(name)
+    if calendar.columns and reader.num_row_groups:
+        rows = rows_in_a_batch(reader, source.options.batch_bytes, calendar.columns)
+        for batch in reader.iter_batches(rows, columns=calendar.columns, use_threads=False):
+            calendar.convert(batch)
+    if calendar.assumption:
+        source.note(calendar.assumption)
+    return calendar
 
 
 def _joined_files(source: Source) -> InputError:
@@ -116,12 +147,9 @@ def _require_one_parquet_file(source: Source, file: IO[bytes], groups: list[Any]
             raise _joined_files(source)
 
 
-def _parquet_rows(source: Source, open_file: Callable[[str], Any], stored_row_bytes: int) -> Iterator[pa.Table]:
+def _parquet_rows(source: Source, open_file: Callable[[str], Any], calendar: LegacyCalendar) -> Iterator[pa.Table]:
     reader = open_file("us")
-    # Dictionary encoding can make the stored size far smaller than the size in memory.
-    sample = pa.Table.from_batches([next(reader.iter_batches(64, use_threads=False))])
-    row_bytes = max(1, stored_row_bytes, decoded_size(sample) // len(sample))
-    rows = max(1, min(1 << 20, source.options.batch_bytes // row_bytes))
+    rows = rows_in_a_batch(reader, source.options.batch_bytes)
     int96 = [each.path for each in reader.schema if each.physical_type == "INT96" and each.path == each.name]
     if int96 := [name for name in int96 if name not in source.options.drop]:
         passes = (open_file(unit).iter_batches(rows, columns=int96, use_threads=False) for unit in ("ns", "us"))
@@ -130,7 +158,7 @@ def _parquet_rows(source: Source, open_file: Callable[[str], Any], stored_row_by
                 if not pc.multiply(micros[name].cast(pa.int64()), 1000).equals(nanos[name].cast(pa.int64())):
                     raise InputError(f"{source.name}: column {name!r} has nanoseconds; round it or use --drop")
     for batch in reader.iter_batches(rows, use_threads=False):
-        yield pa.Table.from_batches([batch])
+        yield pa.Table.from_batches([calendar.convert(batch)])
 
 
 def _arrow(source: Source, file: IO[bytes]) -> Iterator[pa.Table]:

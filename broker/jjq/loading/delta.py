@@ -1,19 +1,23 @@
-"""Reads the current rows of a Delta table's folder, with the `deltalake` package."""
+"""Reads the current rows of a Delta table. The `deltalake` package reads its log, and pyarrow its files."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
-from pathlib import Path
+import contextlib
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
+from urllib.parse import unquote
 
 import pyarrow as pa
 
 from jjq.base.extras import install_advice
 from jjq.base.imports import late_import
-from jjq.errors import InvalidArgument
+from jjq.errors import InvalidArgument, JjqError
+from jjq.loading.delta_files import MAPPING_PROPERTY, DataFile, FileReader, list_files, plain_schema
+from jjq.loading.delta_folder import TableFolder, read_ahead
+from jjq.loading.delta_order import WriteOrder
 from jjq.loading.options import InputError
 
+DAY_OF = b"jjq.dayOf"  # the metadata of an export's partition column that holds the day of another column
 GRACE_PROPERTY = "jjq.export.graceHours"  # it also marks a table as an export
 # Any other reader feature is refused, even if a later `deltalake` opens the table.
 _FEATURES = {"timestampNtz", "columnMapping", "deletionVectors", "v2Checkpoint", "vacuumProtocolCheck"}
@@ -28,40 +32,90 @@ def require_deltalake() -> Any:
     return deltalake
 
 
-def check_path(path: str) -> None:
-    """`deltalake` parses a decoded path as a URL again, and so would use another folder."""
-    if found := re.search(r"%[0-9a-fA-F]{2}|[#?\\]", path):
-        raise InvalidArgument(f"the path of a Delta table cannot contain {found[0]!r}, as {path} does; rename it")
-
-
 class DeltaInput:
     """One version of a table, so that every pass reads the same rows. `size` is that of its files."""
 
-    def __init__(self, folder: Path) -> None:
-        deltalake, self._folder = require_deltalake(), folder
-        check_path(folder.resolve().as_posix())
+    current_file: DataFile  # the file of the rows that `tables` yielded last
+
+    def __init__(self, folder: TableFolder) -> None:
+        deltalake = require_deltalake()
+        self._folder = folder
+        self.name = folder.name
+        self._checked: pa.Schema | None = None
+        with self._errors():
+            self._table = deltalake.DeltaTable(folder.uri, storage_options=folder.options or None)
+            if unknown := set(self._table.protocol().reader_features or ()) - _FEATURES:
+                raise self._unreadable(f"it uses the feature {min(unknown)}; write its rows to Parquet and load that")
+            self.schema = pa.schema(self._table.schema().to_arrow())
+            self.order = WriteOrder(folder, self._table.version(), list_files(self._table))
+            self._kept_rows = self._read_deletion_vectors()
+        properties = self._table.metadata().configuration
+        self._mapping = properties.get(MAPPING_PROPERTY, "none").lower()
+        self.is_export = GRACE_PROPERTY in properties
+        self.size = sum(file.size for file in self.order.files)
+        self.rows = sum(file.rows or 0 for file in self.order.files)
+
+    def tables(self, omitted: Collection[str], batch_bytes: int, note: Callable[[str], None]) -> Iterator[pa.Table]:
+        """Check every file, yield an empty table with the columns, and then yield the rows as they were written."""
+        schema = pa.schema([column for column in self.schema if column.name not in omitted])
+
+        def open_file(file: DataFile) -> FileReader:
+            return FileReader(self._folder, file, schema, self._mapping)
+
+        with self._errors():
+            if self._checked != schema:
+                for reader in read_ahead(open_file, self.order.files):
+                    with contextlib.closing(reader):
+                        reader.check(batch_bytes)
+                    if reader.calendar.assumption:
+                        note(reader.calendar.assumption)
+                self._checked = schema
+            yield plain_schema(schema).empty_table()
+            for file, reader in zip(self.order.files, read_ahead(open_file, self.order.files), strict=True):
+                self.current_file = file
+                with contextlib.closing(reader):
+                    yield from self._without_deleted_rows(file, reader.batches(batch_bytes))
+
+    def _without_deleted_rows(self, file: DataFile, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.Table]:
+        is_kept = self._kept_rows.get(file.path)
+        start = 0
+        for batch in batches:
+            rows = pa.Table.from_batches([batch])
+            if is_kept is not None:
+                covered = is_kept[start : start + len(batch)]  # a vector may end at its last deleted row
+                rows = rows.filter(pa.concat_arrays([covered, pa.repeat(True, len(batch) - len(covered))]))
+            start += len(batch)
+            yield rows
+
+    def _read_deletion_vectors(self) -> dict[str, pa.Array]:
+        """Return a mask of the remaining rows for each path that has deleted rows."""
+        paths = [file.path for file in self.order.files if file.has_deleted_rows]
+        if not paths:
+            return {}
+        root = unquote(self._table.table_uri).rstrip("/") + "/"
+
+        def relative(url: str) -> str:
+            return _with_single_slash(url).removeprefix(_with_single_slash(root))
+
+        masks = {}
+        for batch in pa.RecordBatchReader.from_stream(self._table.deletion_vectors()):
+            for url, mask in zip(batch["filepath"].to_pylist(), batch["selection_vector"], strict=True):
+                masks[relative(unquote(url))] = mask.values
+        return {path: masks[relative(path)] for path in paths}
+
+    @contextlib.contextmanager
+    def _errors(self) -> Iterator[None]:
         try:
-            self._table = deltalake.DeltaTable(folder.resolve().as_uri())
-            files = self._table.get_add_actions()
+            yield
+        except JjqError:
+            raise
         except Exception as error:  # the package raises plain exceptions too
-            raise self._unreadable(error) from error
-        if unknown := set(self._table.protocol().reader_features or ()) - _FEATURES:
-            raise self._unreadable(f"it uses the feature {min(unknown)}; write its rows to Parquet and load that")
-        self.is_export = GRACE_PROPERTY in self._table.metadata().configuration
-        self.size, self.rows = (
-            sum(filter(None, files[name].to_pylist())) if files.num_rows else 0
-            for name in ("size_bytes", "num_records")
-        )
+            raise self._unreadable(self._folder.describe(error)) from error
 
-    def tables(self) -> Iterator[pa.Table]:
-        """Yield an empty table with the columns, and then the rows."""
-        try:
-            schema = pa.schema([field.remove_metadata() for field in pa.schema(self._table.schema().to_arrow())])
-            yield schema.empty_table()
-            for batch in pa.RecordBatchReader.from_stream(self._table.scan()):
-                yield pa.Table.from_batches([batch.select(schema.names).cast(schema)])
-        except Exception as error:
-            raise self._unreadable(error) from error
+    def _unreadable(self, cause: str) -> InputError:
+        return InputError(f"cannot read the Delta table {self.name}: {cause}")
 
-    def _unreadable(self, cause: object) -> InputError:
-        return InputError(f"cannot read the Delta table {self._folder}: {' '.join(str(cause).split())}")
+
+def _with_single_slash(url: str) -> str:
+    """Spell a file's URL as Spark does."""
+    return url.replace("file:///", "file:/", 1)

@@ -19,6 +19,7 @@ from urllib.parse import unquote
 import pyarrow as pa
 
 from jjq.loading.delta import DeltaInput
+from jjq.loading.delta_folder import LocalFolder, TableFolder
 from jjq.loading.options import InputError, ReadOptions
 
 Notify = Callable[[str], None]
@@ -45,7 +46,7 @@ class Input:
 
     path: Path | None
     partitions: dict[str, str | None] = field(default_factory=dict)
-    delta: DeltaInput | None = None  # if `path` is the folder of a Delta table
+    delta: DeltaInput | None = None  # if `path` stands for a Delta table
 
     @classmethod
     def below(cls, directory: Path, path: Path) -> Input:
@@ -62,17 +63,17 @@ class Input:
         return Path(name.stem).suffix if name.suffix in _COMPRESSED_SUFFIXES else name.suffix
 
 
-def find_inputs(paths: Sequence[Path], file_format: str | None, notify: Notify) -> list[Input]:
+def find_inputs(paths: Sequence[Path | TableFolder], file_format: str | None, notify: Notify) -> list[Input]:
     """Expand directories, and check that every file exists before any is loaded. A dash is standard input."""
     inputs = []
     for path in paths or [Path("-")]:
         try:
-            if str(path) == "-":
+            if not isinstance(path, Path):
+                inputs.append(_delta_table(path, file_format))
+            elif str(path) == "-":
                 inputs.append(Input(None))
             elif (path / "_delta_log").is_dir():
-                if file_format not in (None, "parquet"):
-                    raise InputError(f"{path} is a Delta table; omit --format")
-                inputs.append(Input(path, delta=DeltaInput(path)))
+                inputs.append(_delta_table(LocalFolder(path), file_format))
             elif stat.S_ISDIR(path.stat().st_mode):
                 inputs += _data_files(path, file_format, notify)
             else:
@@ -80,6 +81,12 @@ def find_inputs(paths: Sequence[Path], file_format: str | None, notify: Notify) 
         except OSError as error:
             raise InputError(f"cannot read {error.filename or path}: {error.strerror}") from error
     return inputs
+
+
+def _delta_table(folder: TableFolder, file_format: str | None) -> Input:
+    if file_format not in (None, "parquet"):
+        raise InputError(f"{folder.name} is a Delta table; omit --format")
+    return Input(Path(folder.name), delta=DeltaInput(folder))
 
 
 def _data_files(directory: Path, file_format: str | None, notify: Notify) -> list[Input]:
@@ -130,12 +137,16 @@ class Source:
         self._spool: IO[bytes] | None = None
         self._pending: Iterator[bytes] | None = None
         self._first = b""
+        self.size: int | None
+        if origin.delta is not None:
+            self.name = origin.delta.name
+            self.file_format = "parquet"
+            self.size = origin.delta.size
+            return
         with self._translate_errors():
             info = os.stat(origin.path or sys.stdin.fileno())
         self.size = info.st_size if stat.S_ISREG(info.st_mode) else None
         self._start = os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) if origin.path is None and self.size else 0
-        if origin.delta is not None:
-            self.file_format, self.size = "parquet", origin.delta.size
 
     def close(self) -> None:
         if self._spool is not None:

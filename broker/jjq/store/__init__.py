@@ -780,6 +780,7 @@ class Store(AsyncClosing, HidesInternals):
         location: str | os.PathLike[str],
         *,
         partition_by: str | None = None,
+        metadata: Sequence[str] | None = None,
         overwrite: bool = False,
         grace_hours: int | None = None,
         on_data_loss: str = "error",
@@ -787,21 +788,25 @@ class Store(AsyncClosing, HidesInternals):
     ) -> DeltaExport:
         """Brings the Delta table in a folder or bucket up to the topic's current rows. It needs the `delta` extra.
 
-        `partition_by` names a date, integer or text column. Replaced files are deleted after `grace_hours`, by default 1.
-        The table remembers both. `progress` gets the rows done, an estimate of their total and the step.
+        `partition_by` names a date, integer or text column, or is `day(COLUMN)` for a timestamp. `metadata` adds columns
+        such as `_key`. Replaced files are deleted after `grace_hours`, by default 1. The table remembers all three.
+        `progress` gets the rows done, an estimate of their total and the step.
 
         Raises InvalidArgument if the location holds anything but an export. Without `overwrite`, it also does so if that
         export is of another topic, has another partition column, or was changed by another program.
         """
-        return self._delta_exporter(name, location, partition_by, overwrite, grace_hours, on_data_loss, progress).run()
+        return self._delta_exporter(
+            name, location, partition_by, metadata, overwrite, grace_hours, on_data_loss, progress
+        ).run()
 
     def follow_delta(
         self,
         name: str,
         location: str | os.PathLike[str],
         *,
-        interval_s: float = 5.0,
+        interval_s: float | None = None,
         partition_by: str | None = None,
+        metadata: Sequence[str] | None = None,
         overwrite: bool = False,
         grace_hours: int | None = None,
         on_data_loss: str = "error",
@@ -809,10 +814,13 @@ class Store(AsyncClosing, HidesInternals):
     ) -> Iterator[DeltaExport]:
         """Repeats `export_delta` every `interval_s` seconds for as long as you iterate, and yields each result.
 
+        Without `interval_s`, it checks every five seconds, and delays updates whose replaced files would take too much space.
         It waits longer after a costly rewrite. After the first run, it outlasts outages and ignores `overwrite`.
         """
-        exporter = self._delta_exporter(name, location, partition_by, overwrite, grace_hours, on_data_loss, progress)
-        return exporter.follow(between(interval_s, "interval_s", 0, 86_400))
+        exporter = self._delta_exporter(
+            name, location, partition_by, metadata, overwrite, grace_hours, on_data_loss, progress
+        )
+        return exporter.follow(None if interval_s is None else between(interval_s, "interval_s", 0, 86_400))
 
     def _delta_exporter(self, name: str, *arguments: Any) -> Exporter:
         with late_import():
@@ -821,7 +829,7 @@ class Store(AsyncClosing, HidesInternals):
             require_deltalake()
             from jjq.store.delta.export import Exporter
 
-        return Exporter(lambda: self.topic(name), *arguments)
+        return Exporter(lambda: self.topic(name), self.backend.jobs(), *arguments)
 
     def read_slices(
         self,

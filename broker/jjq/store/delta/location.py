@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import pyarrow as pa
@@ -13,12 +15,39 @@ from deltalake.exceptions import CommitFailedError, DeltaError
 
 from jjq.base.checks import reject_tilde, short_repr
 from jjq.errors import CommitConflict, InvalidArgument, ObjectStoreUnavailable, StoreError
-from jjq.loading.delta import check_path
+from jjq.loading.delta_folder import LOG, LocalFolder, check_path
 from jjq.storage.bucket import aws, object_url
-from jjq.storage.bucket.object_client import Client
+from jjq.storage.bucket.object_client import Client, Fetch
 
 _EMULATOR = "AZURITE_BLOB_STORAGE_URL"
 _DELETERS = 16
+_WHOLE_READ_BYTES = 1 << 20
+
+
+class _Ranges(io.RawIOBase):
+    """An object in a bucket as a file, of which each read is one request."""
+
+    def __init__(self, size: int, fetch: Fetch) -> None:
+        self._size = size
+        self._fetch = fetch
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        origins = {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._size}
+        self._position = origins[whence] + offset
+        return self._position
+
+    def read(self, size: int = -1) -> bytes:
+        remaining = self._size - self._position
+        length = remaining if size < 0 else min(size, remaining)
+        if length <= 0:
+            return b""
+        data = bytes(self._fetch(self._position, length))
+        self._position += len(data)
+        return data
 
 
 class Location:
@@ -56,14 +85,14 @@ class Location:
                 scheme = "http" if given.pop("enable_tls", "") in ("false", "0") else "https"
                 account, _, host = parts.netloc.rpartition("@")
                 if os.getenv(_EMULATOR) != f"{scheme}://{host}":  # `deltalake` takes its address only from there
-                    raise InvalidArgument(f"for a Delta export to Azure's emulator, set {_EMULATOR}={scheme}://{host}")
+                    raise InvalidArgument(f"for a Delta table in Azure's emulator, set {_EMULATOR}={scheme}://{host}")
                 self.uri = f"az:/{parts.path}"
                 self.options |= {"account_name": account, "use_emulator": "true"}
             elif not parts.username:  # account.dfs.core.windows.net/container/path
                 container, _, path = parts.path[1:].partition("/")
                 self.uri = f"abfss://{container}@{parts.netloc}/{path}"
         if given:
-            raise InvalidArgument(f"a Delta export cannot use the URL option {min(given)}; remove it")
+            raise InvalidArgument(f"a Delta table cannot use the URL option {min(given)}; remove it")
         if parts.scheme == "s3" and "aws_region" not in self.options:
             self.options["aws_region"] = object_url.connect(url)[0].region
 
@@ -75,20 +104,44 @@ class Location:
         except Exception as error:
             if not isinstance(error, (OSError, DeltaError, pa.ArrowException)) and type(error) is not Exception:
                 raise
-            cause = object_url.without_secrets(" ".join(str(error).split()))
+            cause = self.describe(error)
             if isinstance(error, CommitFailedError) or "already exists" in cause:
                 raise CommitConflict(f"another writer committed to {self.name} first ({cause}); run again") from error
             kind = StoreError if self.folder else ObjectStoreUnavailable
             details = {"operation": "export", "path": self.name, "errno": getattr(error, "errno", None)}
             raise kind(f"cannot update the Delta table {self.name}: {cause}", **details) from error
 
+    def describe(self, error: Exception) -> str:
+        return object_url.without_secrets(" ".join(str(error).split()))
+
+    def enclosing_store(self) -> Path | None:
+        """Return the directory of the store that contains this folder, if there is one."""
+        if self.folder is not None:
+            for parent in self.folder.resolve().parents:
+                if os.path.isfile(parent / "jjq.json"):
+                    return parent
+        return None
+
+    def log_entries(self) -> set[str]:
+        return set(self._client.list(f"{self._client.connect()}/{LOG}"))
+
+    def open(self, path: str) -> pa.NativeFile:
+        """Open a file for reading. The log of a shallow clone names its files by their URLs."""
+        if self.folder is not None:
+            return LocalFolder(self.folder).open(path)
+        root = self._client.connect()
+        _, is_url, in_bucket = path.partition("://")
+        size, fetch = self._client.open(in_bucket if is_url else f"{root}/{path}")
+        if size <= _WHOLE_READ_BYTES:
+            return pa.BufferReader(fetch(0, size))
+        return pa.PythonFile(_Ranges(size, fetch), "r")
+
     def entries(self) -> set[str]:
         """The names at the top level."""
         return set(self._client.list(self._client.connect()))
 
-    def read(self, path: str) -> pa.Buffer:
-        size, fetch = self._client.open(f"{self._client.connect()}/{path}")
-        return fetch(0, size)
+    def replace(self, path: str, data: bytes | pa.Buffer) -> None:
+        self._client.replace(f"{self._client.connect()}/{path}", data)
 
     def write(self, path: str, data: pa.Buffer) -> None:
         self._client.write(f"{self._client.connect()}/{path}", [data])

@@ -3,100 +3,82 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import math
 import re
 import time
-from collections import Counter
-from typing import Any
+from typing import NamedTuple
 
 from deltalake.exceptions import CommitFailedError
 
-from jjq.store.delta.partition_files import folder_of, is_long
-from jjq.store.delta.table import KEEP_LOG, PARQUET, Table, settings
+from jjq.loading.delta_files import DataFile
+from jjq.store.delta.file_writer import FILE_BYTES, FileWriter
+from jjq.store.delta.log_erasure import erase_ended_values
+from jjq.store.delta.retention import Retention
+from jjq.store.delta.table import Table, partition_of
 
-# A target size, and how many files below half of it a Delta partition may have. Files grow in steps, because a compaction
-# rewrites every file below its target.
-_TIERS = ((1 << 20, 10), (16 << 20, 20), (128 << 20, 30))
+
+class _Tier(NamedTuple):
+    """A Delta partition's files below half of `target_bytes` are merged once there are `files` of them."""
+
+    target_bytes: int
+    files: int
+
+
+_TIERS = (_Tier(FILE_BYTES, 30), _Tier(16 << 20, 20), _Tier(1 << 20, 10))  # so that a row is merged only a few times
 _ORPHAN_HOURS = 1  # a younger file that the log does not name may belong to a write in progress
 _DATA_FILE = re.compile(r"(_change_data/)?([^/]+=[^/]*/)?part-\d+-[-0-9a-f]{36}[^/]*\.parquet(#\d+|\.new)?")
 
 
-def compact(table: Table) -> None:
-    column, files = table.partition_by, table.files()
-    done: set[object] = set()
-    if column:  # first, because a compaction by `deltalake` may move the table past its position
-        for long in {value for _, _, value in files if is_long(column, value)}:
-            _compact_long(table, column, long, files)
-            done.add(long)
-    for target, limit in reversed(_TIERS):
-        small = Counter(value for _, size, value in files if size < target // 2)
-        crowded = {value for value, count in small.items() if count >= limit} - done
-        done |= crowded
-        filters: list[Any] = [None] if crowded and not column else []
-        if column and None in crowded:  # a list of values cannot select the null partition
-            filters.append([(column, "=", "")])
-        if column and crowded - {None}:
-            filters.append([(column, "in", list(map(str, crowded - {None})))])
-        for chosen in filters:
-            with contextlib.suppress(CommitFailedError):  # another run has replaced these files
-                table.delta.optimize.compact(
-                    chosen, target, 2, writer_properties=PARQUET, post_commithook_properties=KEEP_LOG
-                )
+def compact(table: Table, writer: FileWriter) -> None:
+    """Merge the small files of each Delta partition that has many."""
+    by_value: dict[object, list[DataFile]] = {}
+    for file in table.files():
+        by_value.setdefault(tuple(file.partition.values()), []).append(file)
+    added = []
+    removed = []
+    with contextlib.suppress(CommitFailedError, FileNotFoundError):  # another run was faster
+        for files in by_value.values():
+            if small := _files_to_merge(files, writer.file_bytes):
+                added += writer.write_partition(partition_of(small[0]), table.rows(table.schema, small))
+                removed += small
+        if removed:
+            table.compact(added, removed)
 
 
-def _compact_long(table: Table, column: str, value: str, files: list[tuple[str, int, Any]]) -> None:
-    """`deltalake` would escape every character, which makes the folder's name too long."""
-    folder = folder_of(column, value)
-    own = sorted((file for file in files if file[0].startswith(f"{folder}/")), key=lambda file: file[1])
-    for target, limit in _TIERS:
-        if len(small := [file for file in own if file[1] < target // 2]) >= limit:
-            count = sum(total <= target for total in itertools.accumulate(size for _, size, _ in small))
-            table.merge(column, small[:count])
-            return
+def _files_to_merge(files: list[DataFile], file_bytes: int) -> list[DataFile]:
+    for tier in _TIERS:
+        small = [file for file in files if file.size < min(tier.target_bytes, file_bytes) // 2]
+        if len(small) >= tier.files:
+            return small
+    return []
 
 
-def vacuum(table: Table) -> None:
-    """`deltalake` only lists the files. Its own vacuum would add two versions, and delete files that are not the table's."""
-    delta, grace = table.delta, table.grace_hours
+def vacuum(table: Table, retention: Retention) -> None:
+    """Delete what has outlived its retention.
+
+    `deltalake` only lists the files. Its own vacuum would add two versions, and delete files that are not the table's.
+    """
+    hours = retention.file_hours
+    log_kept_from = _hours_ago(max(hours, retention.log_hours))  # first, so that the log forgets only deleted files
 
     def listed(hours: int, *, full: bool) -> set[str]:
-        return set(delta.vacuum(hours, dry_run=True, enforce_retention_duration=False, full=full))
+        return set(table.delta.vacuum(hours, dry_run=True, enforce_retention_duration=False, full=full))
 
-    unused = listed(grace, full=True)
-    replaced = listed(grace, full=False)  # from the log, so also those that another engine has deleted
+    unused = listed(hours, full=True)
+    replaced = listed(hours, full=False)  # from the log, so also those that another engine has deleted
     orphans = unused - replaced
-    if orphans and grace < _ORPHAN_HOURS:
+    if orphans and hours < _ORPHAN_HOURS:
         orphans &= listed(_ORPHAN_HOURS, full=True)
-    orphans.update(table.location.unfinished(time.time() - 3600 * max(grace, _ORPHAN_HOURS)))
+    orphans.update(table.location.unfinished(_hours_ago(max(hours, _ORPHAN_HOURS))))
     orphans = set(filter(_DATA_FILE.fullmatch, orphans))
-    obsolete = sorted(replaced & unused | orphans)
-    pending = [at for at in table.ended_at if at > time.time() - 3600 * grace]
-    erases = _ends_a_partition(table, replaced | orphans) or pending != table.ended_at
-    if erases:
-        _erase_log(table, pending)
-    elif orphans:
-        table.configure(settings(grace), always=True)  # a slow run can then no longer commit these files
-    table.location.delete(obsolete)
-    table.location.remove_empty_partitions(math.inf if erases else time.time() - 3600 * _ORPHAN_HOURS)
-    if table.saved_at == delta.version():  # otherwise the commit with the position could go
-        delta.cleanup_metadata()
+    if orphans:
+        table.touch()  # a slow run can then no longer commit these files
+    table.location.delete(sorted(replaced & unused | orphans))
+    has_erased = erase_ended_values(table, log_kept_from)
+    table.location.remove_empty_partitions(math.inf if has_erased else _hours_ago(_ORPHAN_HOURS))
+    if table.saved.version == table.delta.version():  # otherwise the commit with the position could go
+        table.delta.cleanup_metadata()
 
 
-def _ends_a_partition(table: Table, obsolete: set[str]) -> bool:
-    folders = {path.partition("/")[0] for path in obsolete if "=" in path.partition("/")[0]}
-    return bool(folders and folders - {path.partition("/")[0] for path, _, _ in table.files()})
-
-
-def _erase_log(table: Table, pending: list[float]) -> None:
-    """Replaces the log with a checkpoint, because its entries name a partition value that may have been erased."""
-    usual = settings(table.grace_hours)
-    shortest = {
-        "delta.logRetentionDuration": "interval 0 hours",
-        "delta.deletedFileRetentionDuration": f"interval {table.grace_hours} hours",
-    }
-    table.configure(usual | shortest, always=True)
-    table.delta.create_checkpoint()
-    table.delta.cleanup_metadata()
-    table.ended_at = pending
-    table.configure(usual, always=True)
+def _hours_ago(hours: int) -> float:
+    return time.time() - 3600 * hours

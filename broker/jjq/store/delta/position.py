@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from jjq.access.read_point import ReadPoint
+
+_STATE_KEY = "jjq.position"
 
 
 class Position(NamedTuple):
@@ -18,6 +21,21 @@ class Position(NamedTuple):
     starts: Sequence[int] = ()
     ends: Sequence[int] = ()
     lineages: Sequence[int] = ()
+    name: str = ""  # the value of the column `_topic`
+
+    @property
+    def records(self) -> int:
+        return sum(self.ends) - sum(self.starts)
+
+    def outdated(self) -> Position:
+        """Return these offsets for a copy whose rows must be compared again. No topic extends it, in any release."""
+        return self._replace(redacted_at=-1)
+
+    def has_moved_back(self, earlier: Position, partition: int) -> bool:
+        """Whether a recovery may have given some offsets of `earlier` to other records."""
+        if self.topic_id != earlier.topic_id or partition >= len(earlier.ends):
+            return False
+        return self.lineages[partition] != earlier.lineages[partition] or self.ends[partition] < earlier.ends[partition]
 
     def extends(self, earlier: Position) -> bool:
         """Whether records have only been appended or have expired since `earlier`."""
@@ -36,3 +54,28 @@ class Position(NamedTuple):
 
     def read_point(self, name: str) -> ReadPoint:
         return ReadPoint(self.topic_id, name, tuple(zip(self.ends, self.lineages, strict=True)), self.emptied_at)
+
+
+class SavedState(NamedTuple):
+    """What the description of each commit holds. `version` is that commit's.
+
+    `ended_at` has the times at which partition values that the log may still name lost their last rows. Each commit
+    carries them, because neither a file nor a removal shows that after another engine's checkpoint and vacuum.
+    """
+
+    position: Position
+    version: int
+    ended_at: Sequence[float] = ()
+
+    @classmethod
+    def from_description(cls, description: Mapping[str, Any]) -> SavedState | None:
+        """Return the state, or None for the commit of another engine."""
+        if _STATE_KEY not in description:
+            return None
+        stored = json.loads(description[_STATE_KEY])
+        position = Position(**{name: stored[name] for name in Position._fields if name in stored})
+        return cls(position, stored["version"], stored.get("ended_at", ()))
+
+    def description(self) -> dict[str, str]:
+        stored = {"version": self.version, "ended_at": self.ended_at, **self.position._asdict()}
+        return {_STATE_KEY: json.dumps(stored)}

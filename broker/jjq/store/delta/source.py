@@ -2,173 +2,176 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import pyarrow as pa
 
 from jjq.access.read_point import last_emptied, last_redacted
 from jjq.api.topic import Topic
-from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
 from jjq.config import has_bases
-from jjq.errors import CommitConflict, DataLoss, InvalidArgument
-from jjq.scans.change_feed import CHANGE_TYPE, INSERT
-from jjq.scans.latest import table_columns
+from jjq.errors import CommitConflict
+from jjq.scans.change_feed import CHANGE_TYPE
 from jjq.scans.reading import open_scan
 from jjq.scans.scan import Scan
-from jjq.store.delta.partition_files import NAME_BYTES, NULL_FOLDER, folder_of
+from jjq.store.delta.layout import Layout, delta_type
 from jjq.store.delta.position import Position
 
 Batches = Iterator[pa.RecordBatch]
-_MAX_VALUES = 10_000  # of the partition column in one write, which creates a file for each
-_READ_AS_NULL = ("", NULL_FOLDER)
+Ranges = Mapping[int, Sequence[range]]  # ascending offsets by partition; no entry or range is empty
 
 
 def position_of(topic: Topic) -> Position:
-    """The handle must be fresh. Its metadata is older than the offsets, so no redaction is recorded too early."""
-    row, offsets = topic.row, topic.offsets()
-    starts, ends, lineages = map(list, zip(*((at.start, at.end, at.lineage) for at in offsets), strict=True))
-    return Position(row.origin, row.id, last_emptied(row), last_redacted(row), starts, ends, lineages)
-
-
-def delta_type(kind: pa.DataType) -> pa.DataType:
-    """Delta Lake has no time of day or duration, so they become microseconds. Field metadata is dropped."""
-    if pa.types.is_time(kind) or pa.types.is_duration(kind):
-        return pa.int64()
-    if pa.types.is_map(kind):
-        return pa.map_(delta_type(kind.key_type), delta_type(kind.item_type))
-    if pa.types.is_list(kind):
-        return pa.list_(pa.field("element", delta_type(kind.value_type)))
-    if pa.types.is_struct(kind):
-        return pa.struct([(field.name, delta_type(field.type)) for field in kind])
-    return kind
-
-
-def _one_of(column: str, values: Collection[Any]) -> str:
-    def literal(value: Any) -> str:
-        return (
-            str(value) if isinstance(value, int) else "'" + str(value).replace("\\", "\\\\").replace("'", "\\'") + "'"
-        )
-
-    name = f"`{column.replace('`', '``')}`"
-    listed = ", ".join(literal(value) for value in values if value is not None)
-    return " OR ".join([f"{name} IN ({listed})"] * bool(listed) + [f"{name} IS NULL"] * (None in values))
+    """Return the state of a fresh handle. Its metadata is older than the offsets, so no redaction is recorded too early."""
+    row = topic.row
+    offsets = topic.offsets()
+    return Position(
+        origin=row.origin,
+        topic_id=row.id,
+        emptied_at=last_emptied(row),
+        redacted_at=last_redacted(row),
+        starts=[partition.start for partition in offsets],
+        ends=[partition.end for partition in offsets],
+        lineages=[partition.lineage for partition in offsets],
+        name=row.name,
+    )
 
 
 class Source:
-    """It registers no consumer, so it blocks nothing. Its reads outlast a correction."""
+    """Reads a pinned topic, which is known as `name`. It registers no consumer, and its reads outlast a correction.
 
-    def __init__(self, topic: Topic, partition_by: str | None, *, skip: bool) -> None:
-        self._topic = topic = topic.pinned()
-        self.position, self.partition_by, self._skip = position_of(topic), partition_by, skip
+    `has_omitted_keys` becomes true when it reads a record key for which the copy has no column.
+    """
+
+    def __init__(
+        self, topic: Topic, name: str, partition_by: str | None, metadata: Collection[str], *, skip: bool
+    ) -> None:
+        self.topic = topic
+        self.position = position_of(topic)._replace(name=name)
         topic.refresh()  # its columns now hold every record before the ends
-        self.is_keyed, self.has_base = bool(topic.key), has_bases(topic.row.config)
-        self._user = table_columns(topic, None)
-        # A correction moves the offsets of rows in Delta partitions that are not rewritten.
-        self._metadata = ["_partition", *([] if partition_by else ["_offset"]), "_timestamp"]
-        if topic.schema is None:
-            self._metadata += ["_key", "_headers"]
-        elif not topic.key and topic.config.cleanup_policy != "delete":
-            self._metadata.append("_key")
-        types = {field.name: field.type for field in self._user} | {
-            name: METADATA_TYPES[name] for name in self._metadata
-        }
-        self.schema = pa.schema([(name, delta_type(kind)) for name, kind in types.items()])
-        usable = [
-            field.name
-            for field in self._user
-            if field.type in (pa.date32(), pa.string()) or pa.types.is_integer(field.type)
-        ]
-        if partition_by is not None and partition_by not in usable:
-            raise InvalidArgument(
-                f"cannot partition by {partition_by!r}, which is not a date, integer or text column of topic "
-                f"{topic.name!r} (available: {', '.join(usable) or 'none'})"
-            )
-        if partition_by and partition_by.startswith(("_", ".")):
-            raise InvalidArgument(
-                f"cannot partition by {partition_by!r}, because a vacuum can skip folders that start with "
-                f"{partition_by[0]!r} and so keep erased values; choose another column or none"
-            )
+        self.layout = Layout(topic, partition_by, metadata)
+        self.schema = self.layout.schema
+        self.key = list(topic.key or ())
+        self.has_base = has_bases(topic.row.config)
+        self.has_feed = CHANGE_TYPE not in map(str.lower, self.schema.names)
+        self.has_omitted_keys = False
+        self._omits_keys = not self.key and "_key" not in self.schema.names
+        self._partition_by = partition_by
+        self._metadata = metadata
+        self._skip = skip
 
-    def rows(
-        self, at: Position, *, values: Collection[Any] | None = None, columns: Sequence[str] | None = None
+    def of_replaced(self, topic_id: str) -> Source:
+        """Return the source for a topic that this one has replaced. Raises TopicDeleted."""
+        replaced = self.topic.pinned(topic_id)
+        return Source(replaced, self.position.name, self._partition_by, self._metadata, skip=self._skip)
+
+    def rows(self, schema: pa.Schema, excluded: Ranges) -> Batches:
+        """Yield some columns of the table, without the records at some offsets."""
+        for records in self._scan(schema):
+            yield self.convert(_outside(records, excluded), schema)
+
+    def rows_with(self, values: Collection[Any], excluded: Ranges) -> Batches:
+        """Yield the rows that have these partition values, without the records at some offsets."""
+        assert self.layout.partition is not None
+        if not values:
+            return
+        filter_omits_base = self.has_base and not self.key
+        where = None if filter_omits_base else self.layout.condition(values)
+        for records in self._scan(self.schema, where=where):
+            rows = self.convert(_outside(records, excluded), self.schema)
+            column = rows[self.layout.partition.name]
+            yield rows.filter(pc.is_in(column, pa.array(values, column.type)))
+
+    def rows_within(self, schema: pa.Schema, ranges: Ranges) -> Batches:
+        """Yield the records at some offsets of a topic without a key."""
+        starts = {partition: own[0].start for partition, own in ranges.items()}
+        reaches_base = any(start < self.position.starts[partition] for partition, start in starts.items())
+        for records in self._scan(schema, start="earliest" if reaches_base else starts, partitions=list(ranges)):
+            yield self.convert(records.filter(_is_within(records, ranges)), schema)
+
+    def changes(self, schema: pa.Schema, saved: Position) -> Batches:
+        """Yield the change feed since a position, with all that `convert` needs for `schema`. Raises DataLoss."""
+        start = saved.read_point(self.topic.name)
+        end = self.position.read_point(self.topic.name)
+        columns = self._stored_columns(schema)
+        with self.topic.change_feed(start, end, columns, self._stored_metadata(schema), list(end.ends)) as feed:
+            self._check_types(feed.schema)
+            yield from feed
+
+    def convert(self, records: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
+        """Return records as rows of the copy."""
+        partition = self.layout.partition
+        columns = []
+        for field in schema:
+            if partition and field.name == partition.name:
+                columns.append(partition.values(records))
+            elif field.name == "_topic":  # a replaced topic has a hidden name
+                columns.append(pa.repeat(self.position.name, len(records)))
+            else:
+                columns.append(records[field.name].cast(field.type))
+        return pa.record_batch(columns, schema.names)
+
+    def _scan(
+        self,
+        schema: pa.Schema,
+        *,
+        start: Any = "earliest",
+        partitions: list[int] | None = None,
+        where: str | None = None,
     ) -> Batches:
-        """The table up to the ends of `at`, or its rows with these `values` in the partition column."""
-        where, column = None, self.partition_by or ""
-        if values is not None and (self.is_keyed or not self.has_base):  # a filtered read of records omits the base
-            where = _one_of(column, values)
-        for batch in self._read("earliest", at, columns, where):
-            yield (
-                batch if values is None else batch.filter(pc.is_in(batch[column], pa.array(values, batch[column].type)))
-            )
-
-    def added_since(self, saved: Position) -> Batches:
-        """The new rows. In a keyed topic, `changes_since` must have found only inserts."""
-        if self.is_keyed:
-            return self._converted(self._feed(saved, self._user.names, self._metadata), self.schema)
-        ends = dict(enumerate(saved.ends))
-        starts = {partition: max(start, ends.get(partition, 0)) for partition, start in enumerate(self.position.starts)}
-        return self._read(starts, self.position, None, None)
-
-    def changes_since(self, saved: Position) -> tuple[bool, set[Any]] | None:
-        """Whether a keyed topic only gained rows, and the partition values that changed. None if any may have."""
-        if CHANGE_TYPE in map(str.lower, self._user.names):  # such a topic has no feed
-            return None
-        column, only_inserts, values = self.partition_by, True, set()
-        try:
-            with self._feed(saved, [column] if column else list(self._topic.key or ()), []) as feed:
-                for batch in feed:
-                    only_inserts &= batch[CHANGE_TYPE].unique().to_pylist() == [INSERT]
-                    if column:
-                        values.update(self._values(batch[column]))
-                    elif not only_inserts:
-                        return None
-        except DataLoss:  # the history or retention has passed the position
-            return None
-        return only_inserts, values
-
-    def _feed(self, saved: Position, columns: Sequence[str], metadata: Sequence[str]) -> pa.RecordBatchReader:
-        start, end = saved.read_point(self._topic.name), self.position.read_point(self._topic.name)
-        return self._topic.change_feed(start, end, columns, metadata, list(end.ends))
-
-    def _read(self, start: Any, at: Position, columns: Sequence[str] | None, where: str | None) -> Batches:
-        ends = dict(enumerate(zip(at.ends, at.lineages, strict=True)))
+        ends = dict(enumerate(zip(self.position.ends, self.position.lineages, strict=True)))
+        metadata = self._stored_metadata(schema)
+        if self._omits_keys:
+            metadata.append("_key")
         scan = Scan(
-            self._topic, start, "latest", columns or self._user.names, [] if columns else self._metadata, list(ends), where,
-            current=self.is_keyed, with_base=not self.is_keyed, skip=self._skip, ends=ends,
-        )  # fmt: skip
-        return self._converted(open_scan(scan)[1], pa.schema(map(self.schema.field, columns or self.schema.names)))
-
-    def _converted(self, reader: pa.RecordBatchReader, schema: pa.Schema) -> Batches:
-        values = set()
-        with reader:
-            if any(delta_type(reader.schema.field(field.name).type) != field.type for field in schema):
-                raise CommitConflict(f"the columns of topic {self._topic.name!r} changed during the export; run again")
-            for batch in reader:
-                if self.partition_by:
-                    values.update(self._values(batch[self.partition_by]))
-                    if len(values) > _MAX_VALUES:
-                        raise self._unusable(f"more than {_MAX_VALUES:,} values")
-                yield batch.select(schema.names).cast(schema)
-
-    def _values(self, column: pa.Array) -> list[Any]:
-        try:
-            values: list[Any] = column.unique().to_pylist()
-        except (OverflowError, ValueError):
-            raise self._unusable("a date outside the years 1 to 9999") from None
-        if refused := [value for value in _READ_AS_NULL if value in values]:
-            raise self._unusable(f"the value {refused[0]!r}, which Delta Lake would read as null")
-        for value in values:
-            if isinstance(value, str) and len(folder_of(self.partition_by or "", value).encode()) > NAME_BYTES:
-                raise self._unusable(
-                    f"the value {short_repr(value)}, whose folder's name would exceed {NAME_BYTES} bytes"
-                )
-        return values
-
-    def _unusable(self, what: str) -> InvalidArgument:
-        return InvalidArgument(
-            f"the partition column {self.partition_by!r} has {what}; correct the rows, or overwrite the Delta table "
-            "with another partition column or none"
+            self.topic,
+            start,
+            columns=self._stored_columns(schema),
+            metadata=metadata,
+            partitions=partitions or list(ends),
+            where=where,
+            current=bool(self.key),
+            with_base=not self.key,
+            skip=self._skip,
+            ends=ends,
         )
+        _, reader = open_scan(scan)
+        with reader:
+            self._check_types(reader.schema)
+            for records in reader:
+                if self._omits_keys and records["_key"].null_count < len(records):
+                    self.has_omitted_keys = True
+                yield records
+
+    def _stored_names(self, schema: pa.Schema) -> list[str]:
+        partition = self.layout.partition
+        names = [partition.source if partition and name == partition.name else name for name in schema.names]
+        return list(dict.fromkeys([*names, "_partition", "_offset"]))
+
+    def _stored_columns(self, schema: pa.Schema) -> list[str]:
+        return [name for name in self._stored_names(schema) if name not in METADATA_TYPES]
+
+    def _stored_metadata(self, schema: pa.Schema) -> list[str]:
+        return [name for name in self._stored_names(schema) if name in METADATA_TYPES]
+
+    def _check_types(self, found: pa.Schema) -> None:
+        types = {field.name: field.type for field in found}
+        if any(field.name in types and delta_type(types[field.name]) != field.type for field in self.schema):
+            raise CommitConflict(f"the columns of topic {self.position.name!r} changed during the export; run again")
+
+
+def _outside(records: pa.RecordBatch, ranges: Ranges) -> pa.RecordBatch:
+    return records.filter(pc.invert(_is_within(records, ranges))) if ranges else records
+
+
+def _is_within(records: pa.RecordBatch, ranges: Ranges) -> pa.Array:
+    offsets = records["_offset"]
+    found = pa.repeat(False, len(records))
+    for partition in records["_partition"].unique().to_pylist():
+        is_own = pc.equal(records["_partition"], partition)
+        for span in ranges.get(partition, ()):
+            is_in_span = pc.and_(pc.greater_equal(offsets, span.start), pc.less(offsets, span.stop))
+            found = pc.or_(found, pc.and_(is_own, is_in_span))
+    return found

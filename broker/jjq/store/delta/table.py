@@ -1,279 +1,263 @@
 """The Delta table of an export, and its commits.
 
-- Every commit except a compaction carries the position of its rows.
-- Such a commit is based on the version that gave the previous position, and is never retried on a later one. Of two
+- Every commit carries the position of its rows.
+- A commit is based on the version that gave the previous position, and is never retried on a later one. Of two
   competing runs, one therefore fails before it can repeat a row.
-- The log has statistics only for metadata columns, because others would keep erased values.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-import json
-import queue
-import threading
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
-from urllib.parse import unquote
 
 import pyarrow as pa
-from deltalake import (
-    ColumnProperties,
-    CommitProperties,
-    DeltaTable,
-    PostCommitHookProperties,
-    Schema,
-    TableFeatures,
-    WriterProperties,
-    write_deltalake,
-)
+from deltalake import CommitProperties, DeltaTable, PostCommitHookProperties, Schema, TableFeatures, write_deltalake
 from deltalake.exceptions import TableNotFoundError
 from deltalake.transaction import RemoveAction
 
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import CommitConflict, InvalidArgument
 from jjq.loading.delta import GRACE_PROPERTY
+from jjq.loading.delta_files import MAPPING_PROPERTY, DataFile, FileReader, list_files
+from jjq.loading.delta_folder import LOG, read_ahead
+from jjq.store.delta.column_changes import column_types, has_renamed_fields, with_comments
+from jjq.store.delta.file_writer import WITH_STATISTICS, NewFile
+from jjq.store.delta.layout import Layout, PartitionColumn
 from jjq.store.delta.location import Location
-from jjq.store.delta.partition_files import merge_files, write_files
-from jjq.store.delta.position import Position
+from jjq.store.delta.partition_values import as_text
+from jjq.store.delta.position import Position, SavedState
 
-PARQUET = WriterProperties(
-    compression="ZSTD",
-    compression_level=1,
-    max_row_group_size=1 << 18,
-    column_properties={"_offset": ColumnProperties(dictionary_enabled=False)},
-)
-KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
-_POSITION = "jjq.position"
-_QUEUED_BATCHES = 2
+_BATCH_BYTES = 8 << 20
 _MAX_ENDINGS = 100  # beyond these, only the latest is kept
-_KEEP_ROWS = ("OPTIMIZE", "VACUUM START", "VACUUM END", "SET TBLPROPERTIES", "UNSET TBLPROPERTIES", "COMPUTE STATS")
-
-
-def settings(grace_hours: int) -> dict[str, str]:
-    return {
-        GRACE_PROPERTY: str(grace_hours),
-        "delta.checkpointInterval": "10",
-        "delta.enableExpiredLogCleanup": "false",  # another engine could remove the commit that has the position
-        "delta.logRetentionDuration": f"interval {grace_hours} hours",
-        "delta.deletedFileRetentionDuration": f"interval {max(1, grace_hours)} hours",
-    }
-
-
-def _committing(position: Position, version: int, ended_at: Collection[float] = ()) -> dict[str, Any]:
-    saved = {_POSITION: json.dumps({"version": version, "ended_at": list(ended_at), **position._asdict()})}
-    return {"commit_properties": CommitProperties(saved, max_commit_retries=0), "post_commithook_properties": KEEP_LOG}
+# The operations of other engines that leave the rows as they are. A changed type is found by comparing the columns.
+_KEEP_ROWS = (
+    "OPTIMIZE", "VACUUM START", "VACUUM END", "SET TBLPROPERTIES", "UNSET TBLPROPERTIES", "COMPUTE STATS",
+    "CHANGE COLUMN", "CHANGE COLUMNS", "UPDATE FIELD METADATA", "UPDATE TABLE METADATA",
+)  # fmt: skip
 
 
 class Table:
-    """Discard it after an error, because the commit may have happened.
+    """One version of a copy, which its own commits advance. Discard it after an error, because a commit may have happened.
 
-    `position` is that of version `saved_at`. If another engine has changed the table, `foreign_change` says how.
-    `ended_at` has the times at which partition values that the log may still name lost their last rows. Each commit
-    carries them, because neither a file nor a removal shows that after another engine's checkpoint and vacuum.
+    If another engine has changed the table since `saved`, `foreign_change` says how. `replaced_bytes` counts the files
+    that this object has removed.
     """
 
     def __init__(self, location: Location, delta: DeltaTable) -> None:
-        self.location, self.delta = location, delta
-        self.position, self.saved_at = Position(""), -1
-        self.ended_at: list[float] = []
-        self.foreign_change: str | None = "the log has lost the export's last commit"
-        for version, commit in zip(itertools.count(delta.version(), -1), delta.history(), strict=False):
-            if _POSITION in commit:
-                saved = json.loads(commit[_POSITION])
-                self.position = Position(**{name: saved[name] for name in Position._fields if name in saved})
-                self.saved_at, self.ended_at = saved["version"], saved.get("ended_at", [])
-                # The history omits commits without a description.
-                self.foreign_change = None if self.saved_at == version else "a commit has no description"
-                break
-            if commit.get("operation") not in _KEEP_ROWS:
-                self.foreign_change = f"version {version} is {commit.get('operation')!r}"
-                break
+        self.location = location
+        self.delta = delta
+        self.saved = SavedState(Position(""), version=-1)
+        self.foreign_change: str | None = None
+        self.replaced_bytes = 0
+        self._files: list[DataFile] | None = None
+        self._read_history()
         if self.foreign_change:  # the history is unreliable if another run commits or cleans the log meanwhile
             loaded = delta.version()
             delta.update_incremental()
             if delta.version() != loaded:
                 raise CommitConflict(f"another writer is committing to {location.name}; run again")
-            if self.partition_by:
-                self._note_ending()
+        mapping = self.properties.get(MAPPING_PROPERTY, "none").lower()
+        self._is_mapped = mapping != "none"
+        if mapping == "id" or has_renamed_fields(self.schema):
+            self._require_no_mapping()
 
     @classmethod
     def open(cls, location: Location) -> Table | None:
-        """None if the location is empty. Raises InvalidArgument if it holds anything but an export."""
+        """Open a copy, or return None if the location is empty. Raises InvalidArgument if it holds anything else."""
         entries = location.entries()
-        try:
-            delta = DeltaTable(location.uri, storage_options=location.options) if "_delta_log" in entries else None
-        except TableNotFoundError:  # a run was killed before its first commit
-            delta, entries = None, entries - {"_delta_log"}
-        if delta is not None and GRACE_PROPERTY in delta.metadata().configuration:
-            return cls(location, delta)
-        if entries:
-            found = (
-                f"other files, such as {min(entries)!r}" if delta is None else "a Delta table that jjq did not export"
-            )
-            raise InvalidArgument(f"{location.name} holds {found}; choose an empty location")
+        if LOG in entries:
+            with contextlib.suppress(TableNotFoundError):  # a run was killed before its first commit
+                delta = DeltaTable(location.uri, storage_options=location.options)
+                if GRACE_PROPERTY not in delta.metadata().configuration:
+                    raise _occupied(location, "a Delta table that jjq did not export")
+                return cls(location, delta)
+        if others := entries - {LOG}:
+            raise _occupied(location, f"other files, such as {min(others)!r}")
         return None
 
     @classmethod
-    def create(
-        cls, location: Location, origin: str, schema: pa.Schema, partition_by: str | None, grace_hours: int
-    ) -> Table:
-        """The first version is empty, so that the next run recognises the files of a killed one."""
+    def create(cls, location: Location, origin: str, layout: Layout, properties: Mapping[str, str]) -> Table:
+        """Commit an empty first version, so that the next run recognises the files of a killed one."""
         delta = DeltaTable.create(
             location.uri,
-            schema,
-            partition_by=partition_by,
-            configuration=_with_statistics(settings(grace_hours), schema.names),
+            layout.schema,
+            partition_by=_partition_names(layout),
+            configuration=_with_statistics(properties, layout.schema),
             storage_options=location.options,
             raise_if_key_not_exists=False,
-            **_committing(Position(origin), 0),
+            **_commit_options(SavedState(Position(origin), version=0)),
         )
         delta.load_as_version(0)  # a competing run may already have saved a later position
         return cls(location, delta)
 
     @property
-    def partition_by(self) -> str | None:
-        return next(iter(self.delta.metadata().partition_columns), None)
+    def position(self) -> Position:
+        return self.saved.position
 
     @property
-    def grace_hours(self) -> int:
-        return int(self.delta.metadata().configuration[GRACE_PROPERTY])
+    def properties(self) -> dict[str, str]:
+        return self.delta.metadata().configuration
 
-    def configure(self, wanted: Mapping[str, str], *, always: bool = False) -> None:
-        """Commits these properties if they differ, or `always`."""
-        wanted = _with_statistics(wanted, [field.name for field in self.delta.schema().fields])
-        if always or not wanted.items() <= self.delta.metadata().configuration.items():
-            self._commit(self.position, self.delta.alter.set_table_properties, wanted, raise_if_not_exists=False)
+    @property
+    def schema(self) -> pa.Schema:
+        return pa.schema(self.delta.schema().to_arrow())
+
+    @property
+    def partition(self) -> PartitionColumn | None:
+        names = self.delta.metadata().partition_columns
+        return PartitionColumn.of_field(self.schema.field(names[0])) if names else None
+
+    def files(self) -> list[DataFile]:
+        """Return the current files, oldest first."""
+        if self._files is None:
+            self._files = sorted(list_files(self.delta), key=lambda file: file.modified_ms)
+        return self._files
+
+    def size(self) -> int:
+        return sum(file.size for file in self.files())
+
+    def rows(self, schema: pa.Schema, files: Iterable[DataFile]) -> Iterator[pa.RecordBatch]:
+        for reader in read_ahead(partial(FileReader, self.location, schema=schema), files):
+            with contextlib.closing(reader):
+                yield from reader.batches(_BATCH_BYTES)
+
+    def configure(self, properties: Mapping[str, str]) -> None:
+        """Commit these properties if they differ."""
+        wanted = _with_statistics(properties, self.schema)
+        if not wanted.items() <= self.properties.items():
+            self._commit(self.position, partial(self.delta.alter.set_table_properties, wanted, False))
 
     def add_columns(self, schema: pa.Schema) -> bool:
-        """Adds the missing columns. Returns False instead if a column has gone or has another type."""
-        old = {field.name: field for field in self.delta.schema().fields}
-        new = {field.name: field for field in Schema.from_arrow(schema).fields}
-        if any(name not in new or new[name].type != field.type for name, field in old.items()):
+        """Add the missing columns. Returns False instead if the files must be written again for this schema."""
+        old = column_types(self.schema)
+        if not old.items() <= column_types(schema).items():
             return False
-        if added := [field for name, field in new.items() if name not in old]:
-            if any(field.name in METADATA_TYPES for field in added):  # earlier rows may have this metadata
-                return False
-            self._commit(self.position, self.delta.alter.add_columns, added)
+        added = [field for field in Schema.from_arrow(schema).fields if field.name not in old]
+        if any(field.name in METADATA_TYPES for field in added):  # earlier rows may have this metadata
+            return False
+        if added:
+            self._require_no_mapping()
+            self._commit(self.position, partial(self.delta.alter.add_columns, added))
         return True
 
-    def rows(self, schema: pa.Schema) -> Iterator[pa.RecordBatch]:
-        return (batch.cast(schema) for batch in pa.RecordBatchReader.from_stream(self.delta.scan(schema.names)))
+    def append(self, position: Position, added: Sequence[NewFile]) -> None:
+        self._commit_files(position, added, [], data_change=True)
 
-    def write(self, position: Position, schema: pa.Schema, batches: Iterable[pa.RecordBatch], **how: Any) -> int:
-        """Commits the rows, even if there are none, and returns their number. `how` is for `write_deltalake`.
+    def replace(self, position: Position, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
+        self._note_ended_values(added, removed)
+        self._commit_files(position, added, removed, data_change=True)
 
-        The caller's thread reads the rows while another writes them, so that signals and read errors reach the caller.
-        """
-        if self.partition_by:  # this write replaces its partition column
-            self._note_ending()
-        queued: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        room, count = threading.Semaphore(_QUEUED_BATCHES), 0
+    def compact(self, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
+        """Replace files with others that have the same rows. Streams ignore such a commit."""
+        self._commit_files(self.position, added, removed, data_change=False)
 
-        def dequeued() -> Iterator[pa.RecordBatch]:
-            while (item := queued.get()) is not None:
-                if isinstance(item, Exception):
-                    raise item
-                room.release()
-                yield item
+    def overwrite(self, position: Position, added: Sequence[NewFile], layout: Layout) -> None:
+        """Replace all rows, and change the columns to those of `layout`."""
+        if layout.partition != self.partition or column_types(layout.schema) != column_types(self.schema):
+            self._require_no_mapping()
+        columns = self.delta.schema()
+        if not self._is_mapped:
+            columns = Schema.from_arrow(with_comments(layout.schema, self.schema))
+        features = self.delta.protocol().reader_features or ()
+        if '"timestamp_ntz"' in columns.to_json() and "timestampNtz" not in features:
+            add_feature = partial(self.delta.alter.add_feature, TableFeatures.TimestampWithoutTimezone, True)
+            self._commit(self.position.outdated(), add_feature)
+        self.replaced_bytes += self.size()
+        self._note_ended_values(added, self.files())
+        names = _partition_names(layout)
+        if names != self.delta.metadata().partition_columns:  # a commit of files cannot change them
+            no_rows = pa.RecordBatchReader.from_batches(layout.schema, [])
+            options: dict[str, Any] = {"mode": "overwrite", "schema_mode": "overwrite", "partition_by": names}
+            self._commit(Position(position.origin), partial(write_deltalake, self.delta, no_rows, **options))
+        actions: list[Any] = [file.action(data_change=True) for file in added]
+        self._commit(position, partial(self.delta.create_write_transaction, actions, "overwrite", columns, names))
 
-        arguments = position, write_deltalake, self.delta, pa.RecordBatchReader.from_batches(schema, dequeued())
-        with ThreadPoolExecutor(1) as pool:
-            try:
-                writing = pool.submit(self._commit, *arguments, writer_properties=PARQUET, **how)
-                writing.add_done_callback(lambda _: room.release())
-                for batch in batches:
-                    room.acquire()
-                    if writing.done():  # it has failed
-                        break
-                    queued.put(batch)
-                    count += len(batch)
-                queued.put(None)
-                writing.result()
-            finally:
-                queued.put(InterruptedError())  # fails the write, unless it has all rows
-        return count
+    def reload(self) -> None:
+        """Read the same version again, after its log files have changed."""
+        self.delta = DeltaTable(self.location.uri, self.delta.version(), storage_options=self.location.options)
 
-    def write_partitions(
-        self,
-        position: Position,
-        schema: pa.Schema,
-        batches: Iterable[pa.RecordBatch],
-        column: str,
-        replaced: Collection[Any] | None,
-    ) -> int:
-        """Like `write`. The rows replace those with the partition values `replaced`, or all rows and columns if that is None."""
-        added, count = write_files(self.location, column, batches)
-        delta, columns, removed = self.delta, self.delta.schema(), []
-        old = self.files() if replaced is None or replaced else []
-        old = [file for file in old if replaced is None or file[2] in replaced]
-        if {_text(value) for _, _, value in old} - {file.partition_values[column] for file in added}:
-            self._note_ending()
-        if replaced is None:
-            columns, features = Schema.from_arrow(schema), delta.protocol().reader_features or ()
-            if column != self.partition_by:  # a commit of files cannot change that
-                self.write(
-                    Position(position.origin),
-                    schema,
-                    (),
-                    mode="overwrite",
-                    schema_mode="overwrite",
-                    partition_by=column,
-                )
-            elif '"timestamp_ntz"' in columns.to_json() and "timestampNtz" not in features:
-                self._commit(self.position, delta.alter.add_feature, TableFeatures.TimestampWithoutTimezone, True)
-        elif replaced:
-            removed = _removals(column, old, data_change=True)
-        mode = "overwrite" if replaced is None else "append"
-        self._commit(position, delta.create_write_transaction, [*added, *removed], mode, columns, column)
-        return count
+    def touch(self) -> None:
+        """Commit a version without changes."""
+        self.append(self.position, [])
 
-    def merge(self, column: str, files: list[tuple[str, int, Any]]) -> None:
-        """Replaces files of one partition value with a single file."""
-        added = merge_files(self.location, column, files[0][2], [path for path, _, _ in files])
-        actions = [added, *_removals(column, files, data_change=False)]
-        self._commit(self.position, self.delta.create_write_transaction, actions, "append", self.delta.schema(), column)
+    def forget_endings(self, up_to: float) -> None:
+        """Record that the log no longer names the partition values that ended up to a time."""
+        self.saved = self.saved._replace(ended_at=[at for at in self.saved.ended_at if at > up_to])
+        self.touch()
 
-    def files(self) -> list[tuple[str, int, Any]]:
-        """The path, size and partition value of each current file."""
-        if not (found := self.delta.get_add_actions(flatten=True)).num_rows:
-            return []
-        files, column = pa.table(found), self.partition_by
-        values = files[f"partition.{column}"].to_pylist() if column else [None] * len(files)
-        return list(zip(map(unquote, files["path"].to_pylist()), files["size_bytes"].to_pylist(), values, strict=True))
+    def _read_history(self) -> None:
+        for version, description in zip(itertools.count(self.delta.version(), -1), self.delta.history(), strict=False):
+            if saved := SavedState.from_description(description):
+                self.saved = saved
+                if saved.version != version:  # the history omits such commits
+                    self.foreign_change = self.foreign_change or "a commit has no description"
+                return
+            operation = description.get("operation")
+            if operation not in _KEEP_ROWS:
+                self.foreign_change = self.foreign_change or f"version {version} is {operation!r}"
+        self.foreign_change = self.foreign_change or "the log has lost the export's last commit"
 
-    def _note_ending(self) -> None:
-        self.ended_at = [*self.ended_at[:_MAX_ENDINGS], time.time()]
+    def _require_no_mapping(self) -> None:
+        if self._is_mapped:
+            raise InvalidArgument(
+                f"another program has enabled column mapping on the Delta table {self.location.name}, and jjq cannot "
+                "write changed columns to such a table; export to an empty location"
+            )
 
-    def _commit(self, position: Position, operation: Any, *arguments: Any, **options: Any) -> None:
-        version = self.delta.version() + 1
-        operation(*arguments, **options, **_committing(position, version, self.ended_at))
-        if self.delta.version() != version:  # a commit of files does not advance it
-            self.delta.load_as_version(version)
-        self.position, self.saved_at = position, version
+    def _note_ended_values(self, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
+        """Save the time in the next commit, if a partition value loses its last row or may have lost it."""
+        if self.partition is None:
+            return
+        remaining = {tuple(partition_of(file).items()) for file in set(self.files()) - set(removed)}
+        remaining.update(tuple(file.partition.items()) for file in added)
+        if self.foreign_change or any(tuple(partition_of(file).items()) not in remaining for file in removed):
+            self.saved = self.saved._replace(ended_at=[*self.saved.ended_at[:_MAX_ENDINGS], time.time()])
+
+    def _commit_files(
+        self, position: Position, added: Sequence[NewFile], removed: Sequence[DataFile], *, data_change: bool
+    ) -> None:
+        now_ms = int(time.time() * 1000)
+        actions: list[Any] = [file.action(data_change=data_change) for file in added]
+        actions += [RemoveAction(file.path, data_change, now_ms, file.size, partition_of(file)) for file in removed]
+        names = self.delta.metadata().partition_columns
+        write = partial(self.delta.create_write_transaction, actions, "append", self.delta.schema(), names)
+        self._commit(position, write)
+        self.replaced_bytes += sum(file.size for file in removed)
+
+    def _commit(self, position: Position, operation: Callable[..., object]) -> None:
+        state = SavedState(position, self.delta.version() + 1, self.saved.ended_at)
+        operation(**_commit_options(state))
+        if self.delta.version() != state.version:  # a commit of files does not advance it
+            self.delta.load_as_version(state.version)
+        self.saved = state
+        self._files = None
 
 
-def _text(value: object) -> str | None:
-    return None if value is None else str(value)
+def partition_of(file: DataFile) -> dict[str, str | None]:
+    """Return a file's partition value by column, as the log stores it."""
+    return {column: as_text(value) for column, value in file.partition.items()}
 
 
-def _removals(column: str, files: Iterable[tuple[str, int, Any]], *, data_change: bool) -> list[RemoveAction]:
-    now_ms = int(time.time() * 1000)
-    return [
-        RemoveAction(
-            path=path,
-            data_change=data_change,
-            deletion_timestamp=now_ms,
-            size=size,
-            partition_values={column: _text(value)},
-        )
-        for path, size, value in files
-    ]
+def _partition_names(layout: Layout) -> list[str]:
+    return [layout.partition.name] if layout.partition else []
 
 
-def _with_statistics(wanted: Mapping[str, str], names: Iterable[str]) -> dict[str, str]:
-    """Spark refuses to write to a table whose statistics name a missing column."""
-    present = [name for name in names if name in ("_partition", "_offset", "_timestamp")]
-    return {**wanted, "delta.dataSkippingStatsColumns": ",".join(present)}
+def _occupied(location: Location, content: str) -> InvalidArgument:
+    return InvalidArgument(f"{location.name} holds {content}; choose an empty location")
+
+
+def _commit_options(state: SavedState) -> dict[str, Any]:
+    return {
+        "commit_properties": CommitProperties(state.description(), max_commit_retries=0),
+        "post_commithook_properties": PostCommitHookProperties(cleanup_expired_logs=False),
+    }
+
+
+def _with_statistics(properties: Mapping[str, str], schema: pa.Schema) -> dict[str, str]:
+    """Add the columns that have statistics. Spark refuses to write to a table that names a missing one."""
+    present = [name for name in schema.names if name in WITH_STATISTICS]
+    return {**properties, "delta.dataSkippingStatsColumns": ",".join(present)}

@@ -1,0 +1,87 @@
+"""Turns a keyed topic's change feed into the rows that its copy gains, and the keys whose copied rows it loses.
+
+Each preimage or delete removes one earlier row. That row was either added earlier in the same feed, or is in the copy.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.columns.row_bytes import row_bytes
+from jjq.errors import DataLoss
+from jjq.loading.delta_files import DataFile
+from jjq.scans.change_feed import CHANGE_TYPE
+from jjq.store.delta.file_writer import chunks
+from jjq.store.delta.position import Position
+from jjq.store.delta.source import Batches, Source
+from jjq.store.delta.table import partition_of
+
+MAX_REMOVAL_BYTES = 32 << 20
+_CHUNK_BYTES = 16 << 20
+_REMOVALS = pa.schema({"key": pa.large_binary(), "offset": pa.int64()})
+
+
+class ChangedKeys:
+    """The changes since a position. After `new_rows` has ended, `stale_rows` is the number that the copy must lose."""
+
+    def __init__(self, source: Source, saved: Position, removals: pa.Table, partition_values: set[Any]) -> None:
+        self._source = source
+        self._saved = saved
+        self._partition_values = partition_values
+        self.stale_rows = len(removals)
+        last = removals.group_by("key", use_threads=False).aggregate([("offset", "max")])
+        self._keys = last["key"].combine_chunks()
+        self._last_removed_at = last["offset_max"].combine_chunks()
+
+    @classmethod
+    def read(cls, source: Source, saved: Position) -> ChangedKeys | None:
+        """Read the keys of the feed. Returns None if the topic has no such feed, or they are too many for memory."""
+        if not source.has_feed:
+            return None
+        partition = source.layout.partition
+        key = source.layout.select(source.key)
+        columns = source.layout.select([*source.key, partition.name]) if partition else key
+        removals = []
+        size = 0
+        values = set()
+        try:
+            for changes in source.changes(columns, saved):
+                removed = changes.filter(_is_removal(changes))
+                keys = row_bytes(source.convert(removed, key))
+                removals.append(pa.record_batch([keys, removed["_offset"]], schema=_REMOVALS))
+                size += removals[-1].nbytes
+                if size > MAX_REMOVAL_BYTES:
+                    return None
+                if partition:
+                    values.update(partition.values(removed).unique().cast(pa.string()).to_pylist())
+        except DataLoss:  # the history or retention has passed the position
+            return None
+        return cls(source, saved, pa.Table.from_batches(removals, _REMOVALS), values)
+
+    def new_rows(self) -> Batches:
+        """Yield the added rows that no later change has removed."""
+        schema = self._source.schema
+        for chunk in chunks(self._source.changes(schema, self._saved), _CHUNK_BYTES):
+            for added in chunk.filter(pc.invert(_is_removal(chunk))).combine_chunks().to_batches():
+                rows = self._source.convert(added, schema)
+                removed_at = self._last_removed_at.take(pc.index_in(self._keys_of(rows), self._keys))
+                # A postimage has the offset of its own preimage.
+                is_current = pc.greater_equal(added["_offset"], removed_at).fill_null(True)
+                self.stale_rows -= is_current.false_count
+                yield rows.filter(is_current)
+
+    def may_be_in(self, file: DataFile) -> bool:
+        return self._partition_values.issuperset(partition_of(file).values())
+
+    def is_stale(self, copied: pa.RecordBatch) -> pa.Array:
+        return pc.is_in(self._keys_of(copied), self._keys)
+
+    def _keys_of(self, rows: pa.RecordBatch) -> pa.Array:
+        return row_bytes(rows.select(self._source.key))
+
+
+def _is_removal(changes: pa.RecordBatch | pa.Table) -> pa.Array:
+    return pc.is_in(changes[CHANGE_TYPE], pa.array(["update_preimage", "delete"]))

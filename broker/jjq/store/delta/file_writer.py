@@ -1,0 +1,184 @@
+"""Writes the Parquet files of a copy, for `deltalake` to commit. Every buffer is bounded by bytes.
+
+`write_deltalake` counts rows instead, and keeps a buffered file open for every partition value until the end of a write.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+import uuid
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from functools import partial
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+from deltalake.transaction import AddAction
+from pyarrow import parquet
+
+from jjq.columns import compute as pc
+from jjq.store.delta.location import Location
+from jjq.store.delta.partition_values import as_text, checked_values, folder_of, unusable
+
+CHUNK_BYTES = 64 << 20  # of the rows that are divided among partition values together
+FILE_BYTES = 64 << 20
+KEYED_FILE_BYTES = 4 << 20
+WITH_STATISTICS = ("_partition", "_offset", "_timestamp")  # those of other columns would keep erased values in the log
+_KEYED_FILES = 128  # beyond this number, the files of a keyed table grow
+_ROW_GROUP_BYTES = 32 << 20
+_WRITERS = 8
+_MAX_VALUES = 10_000  # of the partition column in one write, which creates a file for each
+
+
+class NewFile(NamedTuple):
+    """A file that no commit names yet. `bounds` has the statistics for the log."""
+
+    path: str
+    size: int
+    rows: int
+    partition: dict[str, str | None]
+    written_ms: int
+    bounds: dict[str, dict[str, Any]]
+
+    def action(self, *, data_change: bool) -> AddAction:
+        statistics = json.dumps({"numRecords": self.rows, **self.bounds})
+        return AddAction(self.path, self.size, self.partition, self.written_ms, data_change, statistics)
+
+
+class FileWriter:
+    """Writes files for a table that has `table_bytes` so far. `column` is its partition column."""
+
+    def __init__(self, location: Location, column: str | None, table_bytes: int, *, is_keyed: bool) -> None:
+        self._location = location
+        self._column = column
+        self._table_bytes = table_bytes
+        self._is_keyed = is_keyed
+        self._written_bytes = 0
+
+    @property
+    def file_bytes(self) -> int:
+        """The size at which a file ends. A keyed table has small files, because an update rewrites one."""
+        if not self._is_keyed:
+            return FILE_BYTES
+        share = max(self._table_bytes, self._written_bytes) // _KEYED_FILES
+        return min(FILE_BYTES, max(KEYED_FILE_BYTES, share))
+
+    def write(self, batches: Iterable[pa.RecordBatch]) -> list[NewFile]:
+        """Write any rows. Each chunk of them gives a file for each of its partition values."""
+        if self._column is None:
+            return self.write_partition({}, batches)
+        files = []
+        values = set()
+        with ThreadPoolExecutor(_WRITERS) as pool:
+            for chunk in chunks(batches, CHUNK_BYTES):
+                chunk = chunk.combine_chunks()
+                values.update(checked_values(self._column, chunk[self._column]))
+                if len(values) > _MAX_VALUES:
+                    raise unusable(self._column, f"more than {_MAX_VALUES:,} values")
+                numbered = pa.table({"value": chunk[self._column], "row": pc.arange(0, len(chunk))})
+                groups = numbered.group_by("value", use_threads=False).aggregate([("row", "list")])
+                for written in pool.map(partial(self._write_group, self._column, chunk), groups["row_list"]):
+                    files += written
+        return files
+
+    def write_partition(self, partition: dict[str, str | None], batches: Iterable[pa.RecordBatch]) -> list[NewFile]:
+        """Write rows that all have the same partition value."""
+        groups = chunks(batches, min(self.file_bytes, _ROW_GROUP_BYTES))
+        stored = (group.drop_columns(list(partition)) for group in groups)
+        files = []
+        while file := self._write_file(partition, stored):
+            files.append(file)
+        return files
+
+    def _write_group(self, column: str, chunk: pa.Table, numbers: pa.ListScalar) -> list[NewFile]:
+        rows = chunk.take(numbers.values)
+        return self.write_partition({column: as_text(rows[column][0])}, rows.to_batches())
+
+    def _write_file(self, partition: dict[str, str | None], groups: Iterator[pa.Table]) -> NewFile | None:
+        """Write row groups until the file is full. Returns None if there are no more."""
+        group = next(groups, None)
+        if group is None:
+            return None
+        content = pa.BufferOutputStream()
+        bounds = _Bounds()
+        rows = 0
+        with _parquet_writer(content, group.schema) as writer:
+            while group is not None:
+                writer.write_table(group)
+                bounds.add(group)
+                rows += len(group)
+                if content.tell() >= self.file_bytes:
+                    break
+                group = next(groups, None)
+        data = content.getvalue()
+        folders = [folder_of(column, value) for column, value in partition.items()]
+        path = "/".join([*folders, f"part-00000-{uuid.uuid4()}-c000.zstd.parquet"])
+        self._location.write(path, data)
+        self._written_bytes += len(data)
+        return NewFile(path, len(data), rows, partition, int(time.time() * 1000), bounds.for_log())
+
+
+def _parquet_writer(content: pa.NativeFile, schema: pa.Schema) -> Any:
+    """Start a file. A column of mostly distinct values gives up its dictionary early, which saves time and space."""
+    return parquet.ParquetWriter(
+        content, schema, compression="zstd", store_schema=False, dictionary_pagesize_limit=128 << 10
+    )
+
+
+class _Bounds:
+    """Collects the lowest and highest values of a file's metadata columns."""
+
+    def __init__(self) -> None:
+        self._extremes: dict[str, list[pa.Scalar]] = {}
+
+    def add(self, rows: pa.Table) -> None:
+        for name in WITH_STATISTICS:
+            if name in rows.column_names:
+                self._extremes.setdefault(name, []).extend(pc.min_max(rows[name]).values())
+
+    def for_log(self) -> dict[str, dict[str, Any]]:
+        lowest = {}
+        highest = {}
+        for name, extremes in self._extremes.items():
+            with contextlib.suppress(OverflowError, ValueError):  # a time outside the years 1 to 9999 has none
+                values = [value.as_py() for value in extremes]
+                low = min(values)
+                high = max(values)
+                if name == "_timestamp":
+                    low = _in_milliseconds(low)
+                    high = _in_milliseconds(high + timedelta(microseconds=999))
+                lowest[name] = low
+                highest[name] = high
+        return {"minValues": lowest, "maxValues": highest, "nullCount": dict.fromkeys(self._extremes, 0)}
+
+
+def _in_milliseconds(moment: Any) -> str:
+    return f"{moment.replace(tzinfo=None).isoformat(timespec='milliseconds')}Z"
+
+
+def chunks(batches: Iterable[pa.RecordBatch], chunk_bytes: int) -> Iterator[pa.Table]:
+    """Join and split batches into tables of about `chunk_bytes`. None of them is empty."""
+    held: list[pa.RecordBatch] = []
+    room = chunk_bytes
+    for batch in filter(len, batches):
+        row_bytes = max(1, batch.nbytes // len(batch))
+        while len(batch):
+            part = batch[: room // row_bytes + 1]
+            batch = batch[len(part) :]
+            held.append(part)
+            room -= len(part) * row_bytes
+            if room <= 0:
+                yield _take_all(held)
+                room = chunk_bytes
+    if held:
+        yield _take_all(held)
+
+
+def _take_all(held: list[pa.RecordBatch]) -> pa.Table:
+    """Empty the list, so that the caller has the only reference to its rows."""
+    rows = pa.Table.from_batches(held)
+    held.clear()
+    return rows

@@ -1,0 +1,59 @@
+"""The folders of a partitioned copy, and the values that cannot name one."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+from urllib.parse import quote
+
+import pyarrow as pa
+
+from jjq.base.checks import short_repr
+from jjq.errors import InvalidArgument
+
+_NULL_FOLDER = "__HIVE_DEFAULT_PARTITION__"
+_NAME_BYTES = 255  # the limit of most file systems, and of MinIO
+
+
+def folder_of(column: str, value: str | None) -> str:
+    """Name a value's folder. Polars takes the value from it, so it is never cut. In a long value, only ASCII is escaped."""
+    # Polars does not decode the column's name, so only the characters that would break a path are escaped.
+    name = re.sub(r"[\x00-\x1f/\\%=:#?]", _escaped, column)
+    if value is None:
+        return f"{name}={_NULL_FOLDER}"
+    if len(quote(f"{column}={value}", safe="").replace("~", "%7E")) > _NAME_BYTES:
+        return f"{name}=" + re.sub(r"[\x00-\x9f]+", _escaped, value)
+    return f"{name}={quote(value, safe='')}"
+
+
+def checked_values(column: str, values: pa.Array) -> list[Any]:
+    """Return the distinct values. Raises InvalidArgument if one cannot be a partition value."""
+    try:
+        distinct: list[Any] = values.unique().to_pylist()
+    except (OverflowError, ValueError):
+        raise unusable(column, "a date outside the years 1 to 9999") from None
+    for value in distinct:
+        if value in ("", _NULL_FOLDER):
+            raise unusable(column, f"the value {value!r}, which Delta Lake would read as null")
+        if isinstance(value, str) and len(folder_of(column, value).encode()) > _NAME_BYTES:
+            raise unusable(
+                column, f"the value {short_repr(value)}, whose folder's name would exceed {_NAME_BYTES} bytes"
+            )
+    return distinct
+
+
+def as_text(value: pa.Scalar) -> str | None:
+    """Return a partition value as the log stores it."""
+    text: str | None = value.cast(pa.string()).as_py()
+    return text
+
+
+def unusable(column: str, what: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"the partition column {column!r} has {what}; correct the rows, or overwrite the Delta table with another "
+        "partition column or without one"
+    )
+
+
+def _escaped(found: re.Match[str]) -> str:
+    return quote(found[0], safe="")

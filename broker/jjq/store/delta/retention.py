@@ -1,0 +1,94 @@
+"""How long a copy keeps its replaced files and its log, as table properties. This module does no I/O.
+
+jjq sets Delta Lake's two retention properties from the grace period. A longer value that it did not write is the user's,
+and stays. A stream needs the files of the commits that it reads, so that value also keeps the replaced files.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from jjq.errors import InvalidArgument
+from jjq.loading.delta import GRACE_PROPERTY
+
+LOG_PROPERTY = "delta.logRetentionDuration"
+FILES_PROPERTY = "delta.deletedFileRetentionDuration"
+_EXTENDED_PROPERTY = "jjq.export.extendedHours"  # to which jjq has raised one property to match the user's other one
+_DEFAULT_GRACE_HOURS = 1
+_SECONDS = {
+    "week": 604_800, "day": 86_400, "hour": 3600, "minute": 60, "second": 1, "millisecond": 1e-3, "microsecond": 1e-6,
+}  # fmt: skip
+_TERM = rf"(\d+(?:\.\d+)?)\s+({'|'.join(_SECONDS)})s?"
+
+
+class Retention(NamedTuple):
+    """`properties` are those that the table should have. `notes` tell the user what became of their own values."""
+
+    file_hours: int
+    log_hours: int
+    properties: dict[str, str]
+    notes: list[str]
+
+
+def choose_retention(current: Mapping[str, str], grace_hours: int | None) -> Retention:
+    """Combine a table's properties with the grace period that the caller gave, if any."""
+    saved_grace = int(current.get(GRACE_PROPERTY, _DEFAULT_GRACE_HOURS))
+    grace = saved_grace if grace_hours is None else grace_hours
+    custom = _custom_values(current, saved_grace)
+    longer = {name: text for name, text in custom.items() if _hours(name, text) > grace}
+    hours = {name: _hours(name, text) for name, text in longer.items()}
+    file_hours = max([grace, *hours.values()]) if grace_hours is None else grace
+    log_hours = hours.get(LOG_PROPERTY, grace)
+    properties = {
+        GRACE_PROPERTY: str(grace),
+        "delta.checkpointInterval": "10",
+        "delta.enableExpiredLogCleanup": "false",  # another engine could remove the commit that has the position
+        LOG_PROPERTY: interval(grace),
+        FILES_PROPERTY: interval(max(1, file_hours)),
+    }
+    if FILES_PROPERTY in longer:
+        file_hours = min(file_hours, hours[FILES_PROPERTY])
+    elif file_hours != grace or _EXTENDED_PROPERTY in current:
+        properties[_EXTENDED_PROPERTY] = str(file_hours)
+    for name, text in longer.items():
+        is_portable = re.fullmatch(r"interval \d+ [a-z]+", text)  # `deltalake` ignores Spark's other forms
+        properties[name] = text if is_portable else interval(hours[name])
+    notes = [
+        f"{name} was {text!r}, and now follows the grace period of {grace:,} h; --grace-hours changes that"
+        for name, text in custom.items()
+        if name not in longer
+    ]
+    if longer:
+        notes.append(
+            f"because of {' and '.join(longer)}, deleted and redacted values stay in replaced files for "
+            f"{file_hours:,} h, and removed partition values in the log for {max(log_hours, file_hours):,} h. A stream "
+            f"can be {min(log_hours, file_hours):,} h behind. --grace-hours sets the time for the files"
+        )
+    return Retention(file_hours, log_hours, properties, notes)
+
+
+def interval(hours: int) -> str:
+    return f"interval {hours} hours"
+
+
+def _custom_values(current: Mapping[str, str], grace: int) -> dict[str, str]:
+    """Return the retention properties that jjq did not write. An interrupted cleanup by 0.12.0 can leave 0 hours."""
+    own_hours = {
+        LOG_PROPERTY: [0, grace],
+        FILES_PROPERTY: [0, max(1, grace), int(current.get(_EXTENDED_PROPERTY, 0))],
+    }
+    return {
+        name: current[name]
+        for name, hours in own_hours.items()
+        if name in current and current[name] not in map(interval, hours)
+    }
+
+
+def _hours(name: str, text: str) -> int:
+    if not re.fullmatch(rf"\s*(interval\s+)?({_TERM}\s*)+", text.lower()):
+        raise InvalidArgument(f"the Delta table's {name} is {text!r}; set it to a value such as 'interval 30 days'")
+    seconds = sum(float(number) * _SECONDS[unit] for number, unit in re.findall(_TERM, text.lower()))
+    return math.ceil(seconds / 3600)

@@ -37,7 +37,7 @@ def test_query_resumes_once_and_fences_its_old_checkpoint(session, store, source
     with pytest.raises(StreamingQueryException, match="WriterConflict"):
         run("old")
 
-    assert stored(store, columns=["id"]) == [(1,), (2,), (3,)]
+    assert stored(store) == [(1, False), (2, False), (3, False)]
     assert [json.loads(value) for (value,) in stored(store, "dead")] == [{"id": None}] * 2
     [writer] = store.writers()
     assert writer.query.name == "my job"

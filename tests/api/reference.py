@@ -59,7 +59,7 @@ ELSEWHERE = {
     "ten minutes. See the [guide](../guides/services.md#bill-them-in-a-worker) and [rules](consumers.md#workers).",
     jjq.Store.erase_replaced: "See [leftover drafts](topics.md#leftover-drafts).",
     jjq.Store.export_delta: "`progress` gets the rows done, an estimate of their total and the step. The table remembers "
-    "`partition_by` and `grace_hours`. See the [guide](../guides/delta.md).",
+    "`partition_by`, `metadata` and `grace_hours`. See the [guide](../guides/delta.md).",
     jjq.Topic.trim: "See [positions](topics.md#positions) and the [guide](../guides/operations.md#trim-a-topic).",
     jjq.Store.redact: "See the [guide](../guides/redaction.md) and [rules](redaction.md).",
     jjq.Store.alter_pipe: "See the [settings](pipes.md#settings). `schema` declares further columns.",

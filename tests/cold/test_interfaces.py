@@ -109,7 +109,9 @@ def test_outage_fails_a_query_that_tolerates_data_loss(store, topic, flight, buc
 
 def test_statistics_skip_cold_data(store, bucket_proxy):
     table = pa.table({"n": range(400_000)})
-    topic = store.create_topic("t", schema=table.schema, segment_bytes=1 << 20, local_retention_bytes=0)
+    topic = store.create_topic(
+        "t", schema=table.schema, segment_bytes=1 << 20, local_retention_bytes=0, compression=None
+    )
     for number in range(8):
         topic.push_table(table.slice(number * 50_000, 50_000), writer_id="loader", batch_id=number)
     total = maintain(store).evicted_bytes

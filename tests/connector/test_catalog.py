@@ -280,7 +280,7 @@ def test_properties_and_comments_are_set_and_unset(adapter, store):
     fixed = {"provider": "jjq", "partitions": "2"}
     given = {"retention": "7 days", "compression": "lz4", "sync": "none"}
     assert alter(adapter, "t", ID, **given, **fixed) == own | given | fixed
-    assert alter(adapter, "t", ID, **dict.fromkeys(own | given)) == fixed
+    assert alter(adapter, "t", ID, **dict.fromkeys(own | given)) == fixed | {"compression": "zstd"}
 
 
 def test_columns_are_removed_or_narrowed_only_without_records(adapter, store, users):

@@ -75,7 +75,9 @@ def test_records_that_a_repair_gave_up_are_kept(path, copy, number, catalog):
 
 def test_rows_that_a_damaged_base_lost_are_kept(place, copy):
     with jjq.open(path := place / "keyed", maintenance=False) as store:
-        store.create_topic("t", schema={"n": int}, key="n", history="1 day").push_table(pa.table({"n": range(1000)}))
+        store.create_topic("t", schema={"n": int}, key="n", history="1 day", compression=None).push_table(
+            pa.table({"n": range(1000)})
+        )
         backup(store, copy)
         pass_history(store)
         maintain(store)

@@ -99,8 +99,8 @@ def test_real_full_disk_recovers_when_space_is_freed(small_disk: Path) -> None:
             assert "space" in str(full)
             with open_alone(path) as other:
                 for each in (store, other):
-                    with pytest.raises(StoreError):
-                        each.topic("t").push(b"does not fit" * 2000)
+                    with pytest.raises(StoreError, match="space"):  # compaction may first make room for a few more
+                        acknowledged.extend(pushed_until_full(each.topic("t"), 24_000))
             assert values_in(path) == acknowledged
             ballast.unlink()
             acknowledged += push_one(topic, [next(values) for _ in range(kind + 1)], kind)

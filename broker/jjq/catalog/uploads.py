@@ -85,10 +85,6 @@ class UploadCatalog:
         """Returns (count, bytes) for each state that occurs."""
         return {state: (count, size) for state, count, size in self._driver.rows("upload_totals")}
 
-    def dead_bytes(self) -> int:
-        """Returns the size of the objects that await deletion."""
-        return int(self._driver.rows("dead_upload_bytes")[0][0])
-
     def local_segments(self, topic_id: str, partition: int) -> list[Segment]:
         """Returns the closed segments that have not been evicted, oldest first."""
         return [Segment(*row) for row in self._driver.rows("local_segments", topic_id=topic_id, partition=partition)]

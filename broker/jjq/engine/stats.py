@@ -27,6 +27,7 @@ from jjq.model import PartitionLag, PartitionOffsets
 from jjq.storage.bucket.cold import Settings
 from jjq.storage.bucket.reader import estimate_offset
 from jjq.storage.context import Context
+from jjq.storage.space import StoreUsage, Usage
 from jjq.storage.statistics import RATE_S, ChannelFigures, Figures, TopicFigures
 
 _NOTICE_US = 30_000_000  # a broker renews its notice every ten seconds
@@ -49,6 +50,7 @@ def stats(context: Context, topic: str | None = None, retries: int = 2) -> dict[
     if retries and any(handle.successor_row() for handle in handles.values() if handle.id not in figures.topics):
         return stats(context, topic, retries - 1)
     cold = context.cold.settings()
+    usage = context.storage.usage()
     notice = json.loads(context.catalog.meta(Meta.SMALL_BATCHES.key()) or "{}")
     small = notice["rates"] if notice and context.now_us() - notice["at"] < _NOTICE_US else {}
     topics = [
@@ -58,10 +60,10 @@ def stats(context: Context, topic: str | None = None, retries: int = 2) -> dict[
     ]
     return {
         "at": context.now_us(),
-        "store": _store(context),
+        "store": _store(context, usage),
         "topics": topics,
         **hidden_topics.statistics(context, topic),
-        "cold": _cold(context, cold, topics, large_objects=topic is None),
+        "cold": _cold(context, cold, usage.bucket, topics, large_objects=topic is None),
         "subscribers": [_subscriber(each, lag) for each in subscribers if (lag := figures.subscribers.get(each.id))],
         "channels": [_channel(each, found) for each in channels if (found := figures.channels.get(each.id))],
         "groups": _groups(context, {each["name"] for each in topics}),
@@ -82,27 +84,32 @@ def save_small_batches(context: Context, rates: Mapping[str, int]) -> None:
         context.catalog.set_meta(Meta.SMALL_BATCHES.key(), notice, durable=False)
 
 
-def _store(context: Context) -> dict[str, Any]:
+def _store(context: Context, usage: StoreUsage) -> dict[str, Any]:
     found: dict[str, Any] = {
         "path": context.location,
         "id": context.id,
         "disk_free_bytes": context.storage.free_bytes(),
     }
-    for medium, usage in context.storage.usage()._asdict().items():
-        found[f"{medium}_bytes"] = None if usage is None else sum(usage)
-        found[medium] = None if usage is None else usage._asdict()
+    for medium, parts in usage._asdict().items():
+        found[f"{medium}_bytes"] = None if parts is None else sum(parts)
+        found[medium] = None if parts is None else parts._asdict()
     return found
 
 
 def _cold(
-    context: Context, settings: Settings | None, topics: list[dict[str, Any]], *, large_objects: bool
+    context: Context,
+    settings: Settings | None,
+    bucket: Usage | None,
+    topics: list[dict[str, Any]],
+    *,
+    large_objects: bool,
 ) -> dict[str, Any]:
     uploads = context.catalog.uploads
     parts = [*topics, _tiers(uploads.tiers(None), archives=settings is not None)] if large_objects else topics
     return {
         "url": None if settings is None else settings.url,
         **{name: sum(each[name] for each in parts) for name in Tiers._fields},
-        "dead_bytes": uploads.dead_bytes(),
+        "dead_bytes": 0 if bucket is None else bucket.obsolete_bytes,
         "grace_us": context.cold.grace_us(),
         "warning": context.cold.warning(),
     }

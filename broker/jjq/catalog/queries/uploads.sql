@@ -37,9 +37,6 @@ SELECT key FROM uploads
 -- name: upload_totals
 SELECT state, COUNT(*), CAST(SUM(bytes) AS BIGINT) FROM uploads GROUP BY state
 
--- name: dead_upload_bytes
-SELECT COALESCE(SUM(bytes), 0) FROM uploads WHERE state <> 'live' AND state = 'dead'
-
 -- name: local_segments
 SELECT s.uuid, s.kind, s.base, s.end_offset, s.length, s.crc, s.meta_crc, s.schema_version, s.min_ts, s.max_ts,
 s.prefix_max_ts, s.appended_at, s.level, u.key

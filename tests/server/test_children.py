@@ -127,6 +127,11 @@ def test_pipes_and_maintenance_each_get_a_process_that_stops_with_the_broker(ser
         os.kill(min(children), signal.SIGSTOP)
         assert broker.stop() == 0
         assert not any(map(is_running, children))
+        assert [
+            line
+            for line in broker.log()
+            if line["level"] != "info" and line["logger"] == "jjq.server" and "child" in line
+        ] == []
 
 
 @pytest.mark.slow

@@ -77,10 +77,10 @@ def main() -> int:
     assignments = Assignments()
     threading.Thread(target=_listen, args=(assignments,), name="jjq-broker", daemon=True).start()
     try:
-        with contextlib.suppress(BrokenPipeError):  # the broker has died
+        with contextlib.suppress(BrokenPipeError), reports:  # that error means that the broker has died
             _work(setup, assignments, reports)
     except Exception as error:
-        log.error("a child process cannot continue: %s", error, exc_info=not isinstance(error, JjqError))
+        log.exception("a child process cannot continue: %s", error, exc_info=not isinstance(error, JjqError))
         return 1
     return 0
 

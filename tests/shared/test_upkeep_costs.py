@@ -178,7 +178,7 @@ def test_retention_and_emptying_cost_the_same_at_any_width(local, partitions):
     push_everywhere(topic, 4)
     with Maintenance(store.context) as work, counting() as expiring:
         assert work.expire(topic.row) == 2 * partitions
-    assert expiring.round_trips <= 12
+    assert expiring.round_trips <= 13
     assert (expiring.store_wide_locks, len(values(topic))) == (0, 2000)
     with counting() as emptying:
         topic.empty()

@@ -148,6 +148,16 @@ def test_job_is_behind_only_with_unread_records_and_no_recent_commit(store, orde
 
 
 @pytest.mark.embedded
+def test_occasional_write_has_its_querys_progress_but_a_copied_checkpoint_has_its_own(store, orders):
+    with backdated():
+        commit_query(store, "spark:q:1:rare", [offsets_in(orders, 1)], ["rare"], name="rare")
+        commit_query(store, "spark:q:to:trial", [offsets_in(orders, 1)], ["trial"], name="trial")
+    commit_query(store, "spark:q:1:out", [offsets_in(orders, 8)], ["out"], name="usual", batch=1)
+    assert by_name(store, "lag") == {"rare": 2, "usual": 2, "trial": 9}
+    assert by_name(store, "state") == {"rare": "active", "usual": "active", "trial": "behind"}
+
+
+@pytest.mark.embedded
 def test_list_keeps_the_latest_jobs(store, orders, monkeypatch):
     monkeypatch.setattr("jjq.engine.jobs.listing.MAX_LISTED", 2)
     monkeypatch.setattr("jjq.catalog.job_list.KEPT_EXPORTS", 1)

@@ -33,7 +33,8 @@ def commit_query(store, writer, source_offsets, targets, *, batch=0, dead_letter
     written = tuple(_written(store, name) for name in targets)
     info = QueryInfo(source_offsets=tuple(source_offsets), targets=written, **details)
     run = RunId(uuid.uuid4().hex, is_micro_batch=True, query=QueryRecord(info, is_sink=True))
-    store.commit([], writer, batch, query_id=writer.removeprefix("spark:"), run_id=str(run))
+    query_id, _, _ = writer.removeprefix("spark:").partition(":")
+    store.commit([], writer, batch, query_id=query_id, run_id=str(run))
 
 
 def record_export(store, name, location):

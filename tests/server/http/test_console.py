@@ -44,7 +44,7 @@ def test_overview_updates_and_keeps_the_focus(console: Console, store: jjq.Store
     store.topic("orders.workers.dead").push_table(
         pa.table({"value": [b"x"] * 999}), writer_id="job", batch_id=2**53 + 1
     )
-    console.expect_column("Records", ["1,000", "120"])
+    console.expect_column("Records", ["1,000", "120"], "#topics")
     assert console.texts(":focus") == ["orders.workers.dead"]
     console.expect_column("Last batch", [str(2**53 + 1)])
     console.browser.until("return document.querySelector('#throughput .line').getBBox().height > 40")
@@ -175,7 +175,7 @@ def test_record_contents_stay_text(console: Console, store: jjq.Store) -> None:
     row = dict(zip(columns, [MARKUP, b"\xff", [MARKUP], "a\0\u202eb"], strict=True))
     store.create_topic("text", schema=pa.schema(columns)).push(row, key=MARKUP, headers={MARKUP: MARKUP})
     console.open("topic/text")
-    cells = [MARKUP, MARKUP, "base64 /w==", f'["{MARKUP}"]', r"a\u0000\u202eb", f"{MARKUP}: {MARKUP}"]
+    cells = [MARKUP, "base64 /w==", f'["{MARKUP}"]', r"a\u0000\u202eb", MARKUP, f"{MARKUP}: {MARKUP}"]
     console.expect("#records .preview", cells)
     console.press("Partition 0, offset 0")
     assert json.loads(console.texts("dialog pre")[0])["value"] == row | {"2020": {"base64": "/w=="}}

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+from dataclasses import replace
+
 from jjq.api.jobs import ExportRun, Job, topics_of
 from jjq.base.checks import check_int, list_of, short_repr
 from jjq.catalog.job_list import ExportRecord, JobListCatalog
@@ -11,10 +14,12 @@ from jjq.config import MAX_PARTITIONS
 from jjq.engine.jobs.status import export_status, query_status
 from jjq.engine.jobs.tables import Tables
 from jjq.errors import InvalidArgument
+from jjq.model import WriterInfo
 from jjq.storage.context import Context
 
 MAX_LISTED = 500  # of each kind, because every job is a series in the metrics
 _MAX_LOCATION_BYTES = 4096
+_ONE_OF_SEVERAL = re.compile(r"spark:[^:]+:\d+:")  # `write_batches` names its writers spark:QUERY:NUMBER:TOPIC
 
 
 class EngineJobs:
@@ -29,7 +34,7 @@ class EngineJobs:
         exports = [export for export in entries.exports if not export.is_retired]
         queries = [
             (writer, writer.query)
-            for writer in described_writers(self._context.catalog.driver)
+            for writer in _with_shared_progress(described_writers(self._context.catalog.driver))
             if writer.query is not None and entries.retired_writers.get(writer.id) != writer.updated_at
         ]
         if not exports and not queries:
@@ -47,7 +52,7 @@ class EngineJobs:
         return _latest(query_jobs, topic) + _latest(export_jobs, topic)
 
     def retire(self, job_id: str) -> bool:
-        for writer in described_writers(self._context.catalog.driver):
+        for writer in _with_shared_progress(described_writers(self._context.catalog.driver)):
             if writer.id == job_id and writer.query is not None:
                 self._context.catalog.set_meta(Meta.UNLISTED.key(job_id), str(writer.updated_at))
                 return True
@@ -74,6 +79,20 @@ class EngineJobs:
             ran_at=self._context.now_us(),
         )
         self._catalog.save_export(record)
+
+
+def _with_shared_progress(writers: list[WriterInfo]) -> list[WriterInfo]:
+    """Gives each writer of `write_batches` its query's last commit, so that an occasional write does not seem stalled."""
+    latest: dict[str | None, tuple[int, tuple[str, ...]]] = {}
+    shared = []
+    for writer in sorted(writers, key=lambda writer: writer.updated_at, reverse=True):
+        if writer.query is None or not _ONE_OF_SEVERAL.match(writer.id):
+            shared.append(writer)
+            continue
+        updated_at, offsets = latest.setdefault(writer.query_id, (writer.updated_at, writer.query.source_offsets))
+        query = replace(writer.query, source_offsets=offsets)
+        shared.append(replace(writer, updated_at=updated_at, query=query))
+    return shared
 
 
 def _latest(jobs: list[Job | None], topic: str | None) -> list[Job]:

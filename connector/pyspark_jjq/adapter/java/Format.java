@@ -11,6 +11,8 @@ import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 
 /** The entry point of format("jjq"). Spark creates one for each load, save and use of a table. */
 public class Format implements TableProvider {
+  private static final String[] SELECTORS = {"topic", "subscribe", "subscribePattern", "assign"};
+
   private TableProvider plain; // the source without the adapter, if it was needed
   private CaseInsensitiveStringMap inferredWith; // null if the schema is the user's or a table's
 
@@ -32,7 +34,18 @@ public class Format implements TableProvider {
 
   @Override
   public Table getTable(StructType schema, Transform[] partitioning, Map<String, String> properties) {
-    return new FormatTable(schema, inferredWith != null, this);
+    return new FormatTable(schema, inferredWith != null, this, topicsIn(new CaseInsensitiveStringMap(properties)));
+  }
+
+  /** Returns the value of the option that selects the topics, or null if the rows of a write name their own. */
+  private static String topicsIn(CaseInsensitiveStringMap options) {
+    for (String option : SELECTORS) {
+      Object topics = options.get(option);
+      if (topics != null) {
+        return topics.toString();
+      }
+    }
+    return null;
   }
 
   synchronized TableProvider plain() {

@@ -23,13 +23,19 @@ final class FormatTable extends BaseTable {
 
   private final boolean isInferred;
   private final Format format;
+  private final String name; // for Spark's plans and progress reports
   private final Map<Object, Object> moments = new HashMap<Object, Object>(); // by the options of a read
   private Boolean isAdapted; // at the first use
 
-  FormatTable(StructType schema, boolean isInferred, Format format) {
+  FormatTable(StructType schema, boolean isInferred, Format format, String topics) {
     super(schema);
     this.isInferred = isInferred;
     this.format = format;
+    this.name = nameFor(topics);
+  }
+
+  static String nameFor(String topics) {
+    return topics == null ? "jjq" : "jjq[" + topics + "]";
   }
 
   /** Spark activates a query's session when it plans the query, but not always when it creates the table. */
@@ -54,7 +60,7 @@ final class FormatTable extends BaseTable {
 
   @Override
   public String name() {
-    return "jjq";
+    return name;
   }
 
   @Override

@@ -56,6 +56,7 @@ final class RealTimeWrite implements StreamingWrite, StreamingDataWriterFactory 
 
   @Override public StreamingDataWriterFactory createStreamingWriterFactory(PhysicalWriteInfo info) { return this; }
   @Override public boolean useCommitCoordinator() { return false; }
+  @Override public String toString() { return FormatTable.nameFor(topic); }
   @Override public void commit(long batch, WriterCommitMessage[] messages) { Plans.refreshCaches(topic); }
   @Override public void abort(long batch, WriterCommitMessage[] messages) { Plans.refreshCaches(topic); }
 }

@@ -185,6 +185,8 @@ def describe(cli: Invocation, topic: str) -> None:
     """Show a topic's settings, schema, consumers, jobs and partitions."""
     with cli.open() as store:
         info = _document(store.topic(topic)) | _consumers(store, topic)
+        jobs = [] if is_hidden(topic) else store.backend.jobs().all(topic)
+    info["jobs"] = [job_document(job) for job in jobs]
     config = info["config"]
     summary = {
         "topic": info["name"],
@@ -417,7 +419,7 @@ def _replaced(kept: dict[str, Any]) -> str:
 
 def _consumers(store: jjq.Store, topic: str) -> dict[str, Any]:
     if is_hidden(topic):
-        return {"groups": [], "subscribers": [], "channels": [], "jobs": []}
+        return {"groups": [], "subscribers": [], "channels": []}
     try:
         groups = [each.name for each in store.groups(topic)]
     except jjq.InvalidArgument:  # the broker is of version 0.3.0 or older
@@ -426,7 +428,6 @@ def _consumers(store: jjq.Store, topic: str) -> dict[str, Any]:
         "groups": groups,
         "subscribers": [each.name for each in store.subscribers(topic)],
         "channels": [each.name for each in store.channels(topic)],
-        "jobs": [job_document(job) for job in store.backend.jobs().all(topic)],
     }
 
 

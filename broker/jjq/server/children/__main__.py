@@ -80,7 +80,7 @@ def main() -> int:
         with contextlib.suppress(BrokenPipeError), reports:  # that error means that the broker has died
             _work(setup, assignments, reports)
     except Exception as error:
-        log.exception("a child process cannot continue: %s", error, exc_info=not isinstance(error, JjqError))
+        log.warning("a child process cannot continue: %s", error, exc_info=not isinstance(error, JjqError))
         return 1
     return 0
 

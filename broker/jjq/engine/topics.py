@@ -47,7 +47,8 @@ def find(context: Context, name: str) -> TopicRow:
     if row is None and is_hidden(name):
         raise TopicNotFound(
             f"this draft of topic {visible_name(name)!r} was swapped in, was discarded or has expired; a redaction, "
-            "erasure, rename or deletion of a topic discards its drafts"
+            "erasure, rename or deletion of a topic discards its drafts",
+            draft_of=visible_name(name),
         )
     if row is None:
         hint = which(name, context.catalog.topic_names())

@@ -32,7 +32,7 @@ from jjq.plans.partial_swap import copy_remaining
 from jjq.plans.plan import ALL_ROWS, Append, Swap, WriterBatch, correcting
 from jjq.plans.preconditions import check_same_table, warn_of_unknown_trim
 from jjq.plans.provenance import Provenance
-from jjq.plans.repeating import latest, losing_as_conflict, repeating
+from jjq.plans.repeating import latest, losing_as_conflict, removal_as_conflict, repeating
 from jjq.plans.target import WriteStore, topic_at
 from jjq.reports import Progress, no_progress
 
@@ -64,7 +64,7 @@ class Correction:
         return Records.at(self.topic, self.point, progress)
 
     def count(self, where: Filter, progress: Progress = no_progress) -> int:
-        with losing_as_conflict(self.topic.name):
+        with losing_as_conflict(self.topic.name), removal_as_conflict(self.store, self.point):
             return sum(map(len, self._rows(progress).matching(where)))
 
     def delete(self, where: Filter, progress: Progress = no_progress, batch: WriterBatch | None = None) -> int:

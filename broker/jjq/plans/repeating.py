@@ -12,12 +12,12 @@ from typing import TypeVar
 
 from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
-from jjq.errors import CommitConflict, TopicDeleted, TopicNotFound
+from jjq.errors import CommitConflict, DataLoss, TopicDeleted, TopicNotFound
 from jjq.filters.predicates import Predicate
 from jjq.model import visible_name
-from jjq.plans.preconditions import Precondition, discarded_draft, may_copy_again
+from jjq.plans.preconditions import Precondition, discarded_draft, may_copy_again, was_trimmed
 from jjq.plans.rebasing import rebase
-from jjq.plans.target import WriteStore
+from jjq.plans.target import WriteStore, topic_at
 
 Result = TypeVar("Result")
 _ATTEMPTS = 100
@@ -25,9 +25,9 @@ _ATTEMPTS = 100
 
 @contextlib.contextmanager
 def losing_as_conflict(name: str) -> Iterator[None]:
-    """Raises CommitConflict if the topic is replaced or deleted while the block uses it.
+    """Raises CommitConflict if the topic is replaced or deleted while the block uses it, or if its draft is discarded.
 
-    If the name is that of a draft, it does so too if the draft is discarded.
+    An older broker does not say that a missing topic was a draft, so pass the draft's name if it is known.
     """
     topic = visible_name(name)
     try:
@@ -37,9 +37,21 @@ def losing_as_conflict(name: str) -> Iterator[None]:
             raise
         raise Precondition.SAME_TOPIC.failed(topic) from error
     except TopicNotFound as error:
-        if name == topic:
+        if name == topic and error.details.get("draft_of") != topic:
             raise
         raise discarded_draft(topic) from error
+
+
+@contextlib.contextmanager
+def removal_as_conflict(store: WriteStore, point: ReadPoint) -> Iterator[None]:
+    """Raises CommitConflict if the block misses records because the topic was emptied or trimmed after `point`."""
+    try:
+        yield
+    except DataLoss as error:
+        topic = topic_at(store, point)  # raises the conflict for an emptied topic
+        if was_trimmed(topic, point):
+            raise Precondition.NOT_TRIMMED.failed(topic.name) from error
+        raise
 
 
 def latest(topic: Topic) -> tuple[Topic, ReadPoint]:
@@ -72,14 +84,14 @@ def repeating(
     """
     for _ in range(_ATTEMPTS - 1):
         try:
-            with losing_as_conflict(draft or point.topic):
+            with losing_as_conflict(draft or point.topic), removal_as_conflict(store, point):
                 return attempt(point)
         except CommitConflict as error:
             later = _next_point(store, point, where, error, accepts_appends)
             if later is None or not _exists(store, draft):
                 raise
             point = later
-    with losing_as_conflict(draft or point.topic):
+    with losing_as_conflict(draft or point.topic), removal_as_conflict(store, point):
         return attempt(point)
 
 

@@ -3,15 +3,20 @@
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import datetime
+from decimal import Decimal
 from pathlib import Path
 
+import pandas as pd
+import pyarrow as pa
 import pytest
 from chispa import assert_df_equality
 from chispa.dataframe_comparer import DataFramesNotEqualError
 from pyspark.errors import StreamingQueryException
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import DataFrame, Row, SparkSession, functions
 
 from jjq.errors import InvalidArgument, SchemaMismatch
+from pyspark_jjq import write_batches
 from pyspark_jjq.testing import Topics, topics
 from tests.support.stores import assert_intact
 
@@ -55,13 +60,90 @@ def test_repeated_batch_exposes_a_job_that_is_not_exactly_once(given: Topics) ->
         assert given.frame(job.__name__).count() == rows
 
 
+def test_query_with_a_watermark_repeats_its_last_records_and_its_closing_batch(given: Topics, recwarn) -> None:
+    exact = write_batches(path=given.path, topic="exact")
+
+    def write(frame: DataFrame, batch: int) -> None:
+        exact(frame.persist(), batch)
+        frame.write.format("jjq").mode("append").save(given.path, topic="numbered", writerId="w", batchId=batch)
+        frame.write.format("jjq").mode("append").save(given.path, topic="plain")
+        frame.unpersist()
+
+    given.push("orders", [(1, datetime(2026, 1, 1)), (2, datetime(2026, 1, 2))], schema="id long, at timestamp")
+    orders = given.stream("orders").withWatermark("at", "1 hour")
+    unique = orders.dropDuplicatesWithinWatermark(["id"])
+    windows = orders.groupBy(functions.window("at", "1 hour")).count()
+    for _ in range(2):
+        given.run(unique.writeStream.foreachBatch(write), name="job")
+        given.repeat_last_batch("job")
+        given.run(windows, into="windows")
+        given.repeat_last_batch("windows")
+    counts = {topic.name: len(topic.read().read_all()) for topic in given.store.topics()}
+    assert counts == {"flights": 2, "orders": 2, "exact": 2, "numbered": 2, "plain": 4, "windows": 1}
+    assert not [warning for warning in recwarn if "micro-batch" in str(warning.message)]
+
+
+def test_push_takes_what_create_data_frame_takes(spark: SparkSession, given: Topics) -> None:
+    noon = datetime(2026, 1, 1, 12)
+    nested = "at timestamp, local timestamp_ntz, price decimal(5,2), tags map<string,int>, stops array<struct<n:int>>"
+    cases = {
+        "nested": ([(noon, noon, Decimal("1.25"), {"a": 1}, [(1,)]), (None,) * 5], nested),
+        "naive": ([{"at": noon}], "at timestamp"),
+        "struct_type": ([{"id": 1}], spark.range(1).schema),
+        "names": ([(1, "a")], ["id", "name"]),
+        "atomic": ([1, 2], "int"),
+        "inferred": ([Row(id=1, name="a")], None),
+        "pandas": (pd.DataFrame({"id": [1, 2]}), None),
+        "arrow": (pa.table({"id": [1, 2]}), None),
+    }
+    for name, (data, schema) in cases.items():
+        given.push(name, data, schema=schema)
+        expected = spark.createDataFrame(data, schema)
+        assert given.frame(name).dtypes == expected.dtypes
+        assert given.frame(name).collect() == expected.collect()
+
+
+def test_later_pushes_use_the_columns_of_the_topic(spark: SparkSession, given: Topics) -> None:
+    given.push("people", [("a", "b")], schema="first string, last string", key="first")
+    given.push("people", [Row(last="d", first="c")])
+    given.push("people", spark.sql("SELECT 'f' AS last, 'e' AS first"))
+    given.push("people", [("g", "h")])
+    assert given.store.topic("people").table().to_pydict() == {"first": list("aceg"), "last": list("bdfh")}
+
+
+def test_push_takes_keys_and_headers(given: Topics) -> None:
+    given.push("raw", [b"a"], keys=["k"], headers=[{"trace": b"1"}])
+    row = given.frame("raw", includeHeaders=True).select("key", "value", "headers").first()
+    assert row == (b"k", b"a", [("trace", b"1")])
+
+
+USERS_TEST = """
+def test_counts(jjq_topics):
+    t = jjq_topics
+    t.push("flights", [("AA",), ("AA",)], schema="carrier string")
+    counts = t.stream("flights").groupBy("carrier").count()
+    t.run(counts.writeStream.outputMode("update"), into="counts", key="carrier")  # needs the registration
+    assert t.frame("counts", latestByKey=True).collect() == [("AA", 2)]
+"""
+
+
+@pytest.mark.exhaustive
+def test_fixtures_start_a_registered_session(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["pyspark_jjq.testing.fixtures"]')
+    (tmp_path / "test_job.py").write_text(USERS_TEST)
+    command = [sys.executable, "-m", "pytest", "-q", "--basetemp=scratch"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout
+
+
 def test_mismatched_push_writes_nothing_and_creates_no_topic(given: Topics) -> None:
     with pytest.raises(SchemaMismatch, match="'flights'"):
         given.push("flights", [{"carrier": "DL"}], schema="carrier int")
     with pytest.raises(InvalidArgument, match="retention"):
         given.push("flights", [{"carrier": "DL"}], retention="1 day")
-    with pytest.raises(InvalidArgument, match="schema="):
-        given.push("unseen", [{"carrier": "DL"}])
+    for row in ({"carier": "DL"}, {"delay": "long"}, ("DL", 1, 2)):
+        with pytest.raises(SchemaMismatch):
+            given.push("flights", [row])
     assert [each.name for each in given.store.topics()] == ["flights"]
     given.push("flights", [{"carrier": "DL"}], schema=FLIGHTS)
     assert given.frame("flights").count() == 3

@@ -1,0 +1,71 @@
+"""Pushes test data in the forms that `Topic.push_many` or Spark's `createDataFrame` accept."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import pyarrow as pa
+from pyspark.errors import PySparkException
+from pyspark.sql import DataFrame, Row, SparkSession
+from pyspark.sql.types import DataType, StructType
+
+from jjq import InvalidArgument, SchemaMismatch, Topic
+from jjq.integration import DELETED
+from pyspark_jjq.schemas import spark_field, topic_schema
+
+
+def prepare(spark: SparkSession, data: Any, schema: Any, *, is_new: bool) -> tuple[list[Any], pa.Schema | None]:
+    """Return the records, and the columns that the topic must have, if any. A new topic's columns may be inferred."""
+    if isinstance(schema, str):
+        schema = DataType.fromDDL(schema)
+    if isinstance(data, Iterator | Sequence | set):
+        data = list(data)
+        if isinstance(schema, StructType):
+            return data, topic_schema(schema)
+        is_raw = all(record is None or isinstance(record, bytes | bytearray | memoryview | str) for record in data)
+        if schema is None and (is_raw or not is_new):
+            return [_by_name(record) for record in data], None
+    frame = _as_frame(spark, data, schema)
+    if schema is None and not is_new:
+        return _records(frame), None
+    return _records(frame), topic_schema(frame.schema)
+
+
+def push(spark: SparkSession, topic: Topic, records: list[Any], **parts: Any) -> None:
+    """Push records. Spark converts those that jjq refuses, such as tuples and naive times."""
+    try:
+        topic.push_many(records, **parts)
+    except (SchemaMismatch, InvalidArgument) as refusal:
+        if topic.schema is None:
+            raise
+        named = {name for record in records if isinstance(record, Mapping) for name in record}
+        if not named <= set(topic.schema.names):  # Spark would drop the other values
+            raise
+        fields = [field for field in topic.schema if field.name != DELETED or DELETED in named]
+        try:
+            frame = spark.createDataFrame(records, StructType([spark_field(field) for field in fields]))
+        except PySparkException as error:
+            if named:
+                raise refusal from None
+            raise SchemaMismatch(f"the rows do not fit topic {topic.name!r}: {error}", topic=topic.name) from None
+        topic.push_many(_records(frame), **parts)
+
+
+def _by_name(record: Any) -> Any:
+    """Turn a Row with names into a dictionary, since its order may differ from the topic's."""
+    if isinstance(record, Row) and hasattr(record, "__fields__"):
+        return record.asDict(recursive=True)
+    return record
+
+
+def _as_frame(spark: SparkSession, data: Any, schema: Any) -> DataFrame:
+    if isinstance(data, DataFrame):
+        if schema is None:
+            return data
+        data = data.collect()
+    return spark.createDataFrame(data, schema)
+
+
+def _records(frame: DataFrame) -> list[Any]:
+    return list(frame.toArrow().to_pylist())

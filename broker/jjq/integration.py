@@ -6,6 +6,7 @@ The Spark connector imports only `jjq` and this module. It ships with jjq, so th
 from __future__ import annotations
 
 import os
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 from jjq.access.erased_times import erased_times
@@ -25,7 +26,6 @@ from jjq.base.names import is_hidden
 from jjq.base.offset_ranges import behind
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
-from jjq.catalog.rewinding import rewound_writers
 from jjq.client.detached import DetachedTopic
 from jjq.columns import compute
 from jjq.columns.casting import cast, conform, convertible
@@ -302,6 +302,13 @@ def tail(store: Store, *arguments: Any) -> Any:
     from jjq.engine.consume.tail import tail
 
     return tail(store.context, *arguments)
+
+
+def rewound_writers(store: Store, query_id: str, batch: int) -> AbstractContextManager[None]:
+    """Make `batch` the last one of a query's writers during a block, so that a test can repeat it."""
+    from jjq.catalog import rewinding
+
+    return rewinding.rewound_writers(store.context.catalog, query_id, batch)
 
 
 def file_identity(path: str) -> tuple[str, int, int] | None:

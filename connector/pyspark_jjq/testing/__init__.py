@@ -169,9 +169,8 @@ class Topics:
         from jjq.integration import rewound_writers
 
         checkpoint = Checkpoint(self._checkpoints / name)
-        catalog = self.store.context.catalog
         try:
-            with checkpoint.interrupted_in(batch), rewound_writers(catalog, checkpoint.query_id(), batch):
+            with checkpoint.interrupted_in(batch), rewound_writers(self.store, checkpoint.query_id(), batch):
                 writer.trigger(once=True).start().awaitTermination()
         except StreamingQueryException as error:
             if "Spark repeats only the last one" not in str(error):

@@ -109,10 +109,15 @@ def test_overwrite_leaves_a_table_with_column_mapping_readable(store, topic, lak
         assert exported(store, lake, partition_by="text", overwrite=True) == ("rewrite", 2)
 
 
-def test_each_run_is_recorded_in_the_store(store, topic, lake):
+@pytest.mark.parametrize("feature", ["appendOnly", "identityColumns"])
+def test_feature_that_forbids_an_overwrite_is_not_reported_as_a_conflict(store, topic, lake, feature):
     exported(store, lake)
-    (job,) = store.stats()["jobs"]
-    assert str(lake) in job.values()
+    opened(lake).alter.set_table_properties({"delta.appendOnly": str(feature == "appendOnly").lower()})
+    protocol = {"minReaderVersion": 1, "minWriterVersion": 7, "writerFeatures": [feature]}
+    (lake / f"_delta_log/{max(commits(lake)) + 1:020}.json").write_text(json.dumps({"protocol": protocol}))
+    with pytest.raises(jjq.InvalidArgument):
+        store.export_delta("t", lake, overwrite=True)
+    assert_equal(store, lake)
 
 
 @pytest.mark.slow

@@ -85,16 +85,16 @@ def test_paced_rewrites_stay_within_the_budget_and_use_most_of_it(table_bytes):
     assert budget / 2 < peak <= budget
 
 
-@pytest.mark.parametrize(("interval_s", "rewrites", "notes"), [(None, 2, 1), (5, 4, 0)])
-def test_follower_waits_for_space_unless_it_has_an_interval(
-    store, lake, monkeypatch, caplog, interval_s, rewrites, notes
-):
+@pytest.mark.parametrize(
+    ("options", "rewrites", "notes"), [({}, 2, 1), ({"paced": False}, 4, 0), ({"interval_s": 1}, 4, 0)]
+)
+def test_follower_waits_for_space_unless_it_has_an_interval(store, lake, monkeypatch, caplog, options, rewrites, notes):
     clock = Clock()
     monkeypatch.setattr(export, "time", clock)
     monkeypatch.setattr(pacing, "MIN_BUDGET_BYTES", 1)
     topic = store.create_topic("t", schema={"id": int, "n": int}, key="id")
     topic.push({"id": 1})
-    runs = store.follow_delta("t", lake, interval_s=interval_s)
+    runs = store.follow_delta("t", lake, **options)
     next(runs)
     results = []
     for number in range(4):

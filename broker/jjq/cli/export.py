@@ -111,7 +111,8 @@ def export(
             _refuse("needs --follow", "interval")
         options: dict[str, Any] = {"partition_by": partition_by, "overwrite": overwrite, "grace_hours": grace_hours}
         options["metadata"] = selection["metadata"]
-        options |= {} if interval is None else {"interval_s": interval}
+        if interval is not None:
+            options |= {"interval_s": interval, "paced": False}
         export_delta(cli, topic, file, follow=follow, on_data_loss=selection["on_data_loss"], **options)
         return
     _refuse("needs --format delta", "follow", "interval", "partition_by", "grace_hours")

@@ -31,5 +31,5 @@ def rows_in_a_batch(file: Any, batch_bytes: int, columns: list[str] | None = Non
     # Dictionary encoding can make the stored size far smaller than the size in memory.
     sampled_rows = max(1, min(64, batch_bytes // stored_bytes))
     sample = pa.Table.from_batches([next(file.iter_batches(sampled_rows, columns=columns, use_threads=False))])
-    row_bytes = max(stored_bytes, decoded_size(sample) // max(1, len(sample)))
+    row_bytes: int = max(stored_bytes, decoded_size(sample) // max(1, len(sample)))
     return max(1, min(1 << 20, batch_bytes // row_bytes))

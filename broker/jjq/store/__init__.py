@@ -804,7 +804,8 @@ class Store(AsyncClosing, HidesInternals):
         name: str,
         location: str | os.PathLike[str],
         *,
-        interval_s: float | None = None,
+        interval_s: float = 5.0,
+        paced: bool | None = None,
         partition_by: str | None = None,
         metadata: Sequence[str] | None = None,
         overwrite: bool = False,
@@ -814,13 +815,15 @@ class Store(AsyncClosing, HidesInternals):
     ) -> Iterator[DeltaExport]:
         """Repeats `export_delta` every `interval_s` seconds for as long as you iterate, and yields each result.
 
-        Without `interval_s`, it checks every five seconds, and delays updates whose replaced files would take too much space.
+        If `paced`, it delays updates whose replaced files would take too much space. That is the default at five seconds.
         It waits longer after a costly rewrite. After the first run, it outlasts outages and ignores `overwrite`.
         """
         exporter = self._delta_exporter(
             name, location, partition_by, metadata, overwrite, grace_hours, on_data_loss, progress
         )
-        return exporter.follow(None if interval_s is None else between(interval_s, "interval_s", 0, 86_400))
+        return exporter.follow(
+            between(interval_s, "interval_s", 0, 86_400), None if paced is None else flag(paced, "paced")
+        )
 
     def _delta_exporter(self, name: str, *arguments: Any) -> Exporter:
         with late_import():

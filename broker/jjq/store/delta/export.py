@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import logging
 import math
 import time
@@ -31,7 +30,7 @@ from jjq.store.delta.update import Outcome, Update
 
 _log = logging.getLogger("jjq.topic")
 _OVERWRITE = Hint("pass overwrite=True to replace its rows", "add --overwrite to replace its rows")
-_INTERVAL_S = 5.0
+_DEFAULT_INTERVAL_S = 5.0
 _ATTEMPTS = 10  # against competing runs and corrections
 _ROUNDS = 3  # against records that are removed during the export
 _VACUUM_EVERY_S = 300.0  # it lists every file
@@ -84,28 +83,27 @@ class Exporter:
         began = time.monotonic()
         backoff = Backoff(0.05, 2.0, jitter=True)
         outcome = Outcome()
-        for attempt in itertools.count(1):
+        attempt = 0
+        result = None
+        while result is None:
+            attempt += 1
             try:
                 with self._location.errors():
                     result = self._attempt(outcome, began, may_repeat=attempt < _ROUNDS)
-                if result is not None:
-                    break
             except (CommitConflict, TopicDeleted, DataLoss) as error:
                 if attempt >= (_ROUNDS if isinstance(error, DataLoss) else _ATTEMPTS):
                     raise
                 time.sleep(backoff.next())
-        assert result is not None
         done = self._exported.position
         report_export(
             self._jobs, ExportRun(result.location, done.topic_id, done.ends, done.redacted_at, result.version)
         )
         return result
 
-    def follow(self, interval_s: float | None) -> Iterator[DeltaExport]:
+    def follow(self, interval_s: float, is_paced: bool | None) -> Iterator[DeltaExport]:
         """Yield a result for each check. Only the first run fails on an outage, which is then more likely a wrong address."""
-        is_paced = interval_s is None
-        if interval_s is None:
-            interval_s = _INTERVAL_S
+        if is_paced is None:
+            is_paced = interval_s == _DEFAULT_INTERVAL_S
         backoff = Backoff(1.0, 30.0, jitter=True)
         result = self.run()
         due = time.monotonic() + interval_s - result.seconds

@@ -105,6 +105,11 @@ class Location:
             if not isinstance(error, (OSError, DeltaError, pa.ArrowException)) and type(error) is not Exception:
                 raise
             cause = self.describe(error)
+            if "Unsupported table features" in cause or "append-only" in cause:  # no later attempt would succeed
+                raise InvalidArgument(
+                    f"another program has changed the settings of the Delta table {self.name} ({cause}); undo that, "
+                    "or export to an empty location"
+                ) from error
             if isinstance(error, CommitFailedError) or "already exists" in cause:
                 raise CommitConflict(f"another writer committed to {self.name} first ({cause}); run again") from error
             kind = StoreError if self.folder else ObjectStoreUnavailable

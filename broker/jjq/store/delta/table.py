@@ -47,11 +47,12 @@ class Table:
     that this object has removed.
     """
 
+    foreign_change: str | None = None
+
     def __init__(self, location: Location, delta: DeltaTable) -> None:
         self.location = location
         self.delta = delta
         self.saved = SavedState(Position(""), version=-1)
-        self.foreign_change: str | None = None
         self.replaced_bytes = 0
         self._files: list[DataFile] | None = None
         self._read_history()

@@ -2,13 +2,14 @@
 
 import ast
 import contextlib
+import threading
 
 import pyarrow as pa
 import pytest
 
 import jjq
 from jjq.decoding.names import SOURCE
-from jjq.engine.pipes.runner import running
+from jjq.engine.pipes.runner import Runner
 from jjq.engine.swaps import swap
 from jjq.recovery import repair
 from tests.crash.losing import lose_catalog
@@ -158,6 +159,19 @@ def test_two_runners_finish_a_rebuild_at_once(store, location, monkeypatch):
 
     monkeypatch.setattr(swap, "_move", late)
     assert (progress(store), column(store), drafts(store)) == (("running", 0, 1, 0), ["1"], [])
+
+
+@contextlib.contextmanager
+def running(context):
+    """Run all pipes in a thread until the block ends."""
+    runner = Runner(context, lambda _: True)
+    thread = threading.Thread(target=runner.follow)
+    thread.start()
+    try:
+        yield
+    finally:
+        runner.stop()
+        thread.join()
 
 
 @pytest.mark.exhaustive

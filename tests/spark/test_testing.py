@@ -18,9 +18,11 @@ from pyspark.sql import DataFrame, Row, SparkSession, functions
 from jjq.errors import InvalidArgument, SchemaMismatch
 from pyspark_jjq import write_batches
 from pyspark_jjq.testing import Topics, topics
+from tests.support.adapter import needs_limits
 from tests.support.stores import assert_intact
 
 FLIGHTS = "carrier string, delay int"
+NOON = datetime(2026, 1, 1, 12)  # noqa: DTZ001 - as in the tests of Spark's users
 
 
 @pytest.fixture
@@ -60,6 +62,7 @@ def test_repeated_batch_exposes_a_job_that_is_not_exactly_once(given: Topics) ->
         assert given.frame(job.__name__).count() == rows
 
 
+@needs_limits
 def test_query_with_a_watermark_repeats_its_last_records_and_its_closing_batch(given: Topics, recwarn) -> None:
     exact = write_batches(path=given.path, topic="exact")
 
@@ -69,7 +72,7 @@ def test_query_with_a_watermark_repeats_its_last_records_and_its_closing_batch(g
         frame.write.format("jjq").mode("append").save(given.path, topic="plain")
         frame.unpersist()
 
-    given.push("orders", [(1, datetime(2026, 1, 1)), (2, datetime(2026, 1, 2))], schema="id long, at timestamp")
+    given.push("orders", [(1, NOON), (2, NOON.replace(day=2))], schema="id long, at timestamp")
     orders = given.stream("orders").withWatermark("at", "1 hour")
     unique = orders.dropDuplicatesWithinWatermark(["id"])
     windows = orders.groupBy(functions.window("at", "1 hour")).count()
@@ -84,11 +87,10 @@ def test_query_with_a_watermark_repeats_its_last_records_and_its_closing_batch(g
 
 
 def test_push_takes_what_create_data_frame_takes(spark: SparkSession, given: Topics) -> None:
-    noon = datetime(2026, 1, 1, 12)
     nested = "at timestamp, local timestamp_ntz, price decimal(5,2), tags map<string,int>, stops array<struct<n:int>>"
     cases = {
-        "nested": ([(noon, noon, Decimal("1.25"), {"a": 1}, [(1,)]), (None,) * 5], nested),
-        "naive": ([{"at": noon}], "at timestamp"),
+        "nested": ([(NOON, NOON, Decimal("1.25"), {"a": 1}, [(1,)]), (None,) * 5], nested),
+        "naive": ([{"at": NOON}], "at timestamp"),
         "struct_type": ([{"id": 1}], spark.range(1).schema),
         "names": ([(1, "a")], ["id", "name"]),
         "atomic": ([1, 2], "int"),

@@ -54,6 +54,7 @@ class Site:
         """Runs a broker in this process."""
         defaults = {"store": self.location, "auto_create": False, "flight": self.is_remote, "shared_core": False}
         defaults |= {"flight_port": 0, "http_port": 0, "kafka_port": 0}
+        defaults["child_processes"] = 0  # those would not have the settings of `scale_down`
         broker = Broker(load(defaults | settings, {}))
         addresses = broker.start()
         try:

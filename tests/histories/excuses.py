@@ -123,7 +123,7 @@ def old_handle(case):
     return case.has_passed(*NEW_NAME)
 
 
-@excuse("A write fails if a replacement removes its columns", Write, {"schema_mismatch"})
+@excuse("A write fails if a replacement removes its columns", Write, {"schema_mismatch", "staged_file_missing"})
 def replaced_columns(case):
     return case.overlaps(Kind.REPLACE)
 
@@ -231,3 +231,20 @@ def uncommitted_partition(case):
         return False
     earliest, *_ = case.latest_reads(2)
     return case.history.has_run("add_partition", earliest.began, case.call.ended)
+
+
+@excuse("A Kafka reader with epochs takes a topic that was renamed and renamed back for a new one", Read, {"data_loss"})
+def epoch_of_rename(case):
+    return case.call.guarantee == "Kafka, with epochs" and case.has_passed(Kind.RENAME_BACK)
+
+
+@excuse("A Kafka reader with epochs can miss a rollback, rename or recreation that follows another replacement", Read)
+def reused_epoch(case):
+    """An epoch is a time in seconds. A rollback takes it back, and several changes in a second take it ahead."""
+    if case.call.guarantee != "Kafka, with epochs" or not permits({"wrong"}, case.finding):
+        return False
+    for write in case.passed:
+        earlier = case.history.between(0, write.began, {*SWAPS, *NEW_NAME, Kind.ROLL_BACK}, other_than=write)
+        if earlier and write.kind in (Kind.ROLL_BACK, Kind.RENAME, Kind.RECREATE):
+            return True
+    return False

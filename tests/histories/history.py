@@ -106,7 +106,11 @@ class Effect:
         return self.clears or row.id in self.removed_ids or row in self.removed
 
     def apply(self, state: State) -> State:
-        return frozenset(row for row in state if not self.removes(row)) | self.added
+        if self.clears:
+            return self.added
+        if self.removed_ids:
+            state = state.difference([row for row in state if row.id in self.removed_ids])
+        return (state - self.removed) | self.added
 
 
 @dataclass(eq=False, kw_only=True)

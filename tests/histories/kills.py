@@ -32,6 +32,7 @@ def run_and_kill(pipe: Connection, writer: Writer, operation: str, step: int, *,
     if code:
         with writer.turn(is_alone=True):  # a writer that shared its sync may still be writing its record
             writer.calls[-1].end()
+        writer.settle()
     return bool(code)
 
 

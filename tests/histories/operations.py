@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -84,15 +85,16 @@ def send_to_kafka(w: Writer) -> None:
     """Sends batches on three connections at once, so that the broker appends them together."""
     batches = [w.new_rows(2) for _ in range(3)]
     partition = w.random.randrange(w.site.partitions)
-    with w.write(Kind.PUSH, *map(w.adding, batches)) as call, contextlib.ExitStack() as stack:
+    with w.write(Kind.PUSH) as call, contextlib.ExitStack() as stack:
         clients = {stack.enter_context(_kafka_client(w)): rows for rows in batches}
         requests = {}
         for client, rows in clients.items():
             client.epochs()
             requests[client] = client.produce_request(rows, partition)
+        call.effects = list(map(w.adding, batches))
+        call.is_uncertain = True  # if one batch is refused, the others may be written
         for client, request in requests.items():
             client.socket.sendall(request)
-        call.is_uncertain = True  # if one batch is refused, the others may be written
         replies = {client: client.acknowledgement() for client in clients}
         for client, reply in replies.items():
             numbered = enumerate(clients[client], checked(reply).base_offset)
@@ -323,16 +325,19 @@ def trim(w: Writer) -> None:
 
 @operation(OWNER, shapes=(TYPED, RAW), may_die=False)
 def expire(w: Writer, kind: Kind = Kind.TRIM) -> None:
-    """Turns retention on for one pass. It must remove exactly the rows below the new starts, and keep a segment."""
+    """Turns retention on for one pass. It must remove exactly the rows below the new starts, and keep the newest."""
+    push(w)
+    newest = w.calls[-1].added
     with w.write(kind, is_gradual=True) as call:
         records = w.topic().read(metadata=METADATA).read_all().to_pylist()
         w.store.alter_topic(TOPIC, retention_segments=1)
-        report = w.store.maintain()
+        while (report := w.store.maintain()).busy:
+            time.sleep(0.02)
         offsets = w.store.alter_topic(TOPIC, retention_segments=None).offsets()
         expired = [record for record in records if record["_offset"] < offsets[record["_partition"]].start]
         call.effects = [Effect(removed=frozenset(map(row_of, expired)))]
         assert not report.errors, report.errors
-        assert {at.partition for at in offsets if at.start < at.end} == {record["_partition"] for record in records}
+        assert not any(map(call.removes, newest))
 
 
 @operation(OWNER, 0, [KEYED], may_die=False)

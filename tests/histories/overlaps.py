@@ -62,6 +62,18 @@ def _is_step(frame: FrameType) -> bool:
     return not any(caller.f_code.co_name == "retry" for caller, _ in traceback.walk_stack(frame))
 
 
+def before_next(monkeypatch, owner, name, action):
+    """Runs `action` before the next call of a method."""
+    real = getattr(owner, name)
+
+    def late(*arguments, **options):
+        monkeypatch.setattr(owner, name, real)
+        action()
+        return real(*arguments, **options)
+
+    monkeypatch.setattr(owner, name, late)
+
+
 @contextlib.contextmanager
 def two_writers(site: Site, *readers: Reader) -> Iterator[tuple[Writer, Writer]]:
     """Yields the owner and another writer of a topic with some rows, and afterwards checks their history."""

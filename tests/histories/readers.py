@@ -318,6 +318,7 @@ class Subscriber(_Records):
 
 class Channel(_Records):
     guarantee, keeps_offsets = "Channel", True
+    is_ordered = False  # a redelivery may follow later records
 
     def read(self):
         if self.position is None:

@@ -58,6 +58,9 @@ class RecordJudge:
     def check_order(self, read: Read, records: list[Record]) -> Iterator[Finding]:
         if read.view is View.RECORDS and self.history.between(read.began, read.ended, SWAPS):
             return  # it may have gone back, and rule 2 judges such repeats
+        first, *_ = self.history.runs[read.client, read.run]
+        if read.view is View.REPLICA and self.history.between(first.began, read.ended, [Kind.ROLL_BACK]):
+            return  # it may have rows of two topics, and rule 3 judges that
         if self.history.is_keyed or read.view in (View.RECORDS, View.REPLICA):
             records = [record for record in records if not self.was_restored(record.row, read)]
         records = [record for record in records if record.offset is not None]

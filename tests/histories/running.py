@@ -130,6 +130,7 @@ class Mix:
             operations |= {"bookmark", "restore"}
         readers = [name for name, kind in READERS.items() if site.shape in kind.shapes]
         if settings.get("has_kills"):
+            operations.discard("migrate")  # a database may finish a statement after its client has died
             readers.remove("KafkaGroup")  # it could not tell whether an unanswered commit took effect
         consumers = [name for name in readers if "blocks" in allowed(READERS[name].guarantee, Kind.REPLACE, False)]
         others = [name for name in readers if name not in consumers]
@@ -188,11 +189,10 @@ class _Killer:
         if self.taken % self.steps_per_round == 2:
             self.broker.restart()
         name = "maintain" if owner.random.random() < 0.2 else owner.choose()
-        if not OPERATIONS[name].may_die:
+        if OPERATIONS[name].may_die:
+            run_and_kill(self.forks, owner, name, step=round(40 ** owner.random.random()))
+        else:
             owner.run(name)
-        elif run_and_kill(self.forks, owner, name, step=round(40 ** owner.random.random())):
-            with owner.turn(is_alone=True):
-                owner.read_table()  # which settles whether it took effect
 
 
 @dataclass

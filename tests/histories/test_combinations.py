@@ -9,7 +9,7 @@ from jjq.engine.redaction.run import Redaction
 from jjq.engine.swaps.continuation import Handover
 from tests.histories.clients import TOPIC
 from tests.histories.history import Kind
-from tests.histories.overlaps import two_writers
+from tests.histories.overlaps import before_next, two_writers
 from tests.histories.readers import READERS
 from tests.histories.rows import KEYED, RAW, TYPED
 from tests.histories.rules import check
@@ -20,21 +20,12 @@ DAYS = "0 push_atomically 1 push_many 0"
 CONSUMERS = ["Subscriber", "Channel", "Pipe", "KafkaGroup"]
 
 
-def before_next(monkeypatch, owner, name, action):
-    real = getattr(owner, name)
-
-    def late(*arguments, **options):
-        monkeypatch.setattr(owner, name, real)
-        action()
-        return real(*arguments, **options)
-
-    monkeypatch.setattr(owner, name, late)
-
-
 @pytest.mark.parametrize(
     ("reader", "steps"),
     [
         ("SparkSkippingStream", "bookmark delete_day add_column read restore push read"),
+        ("KafkaWithEpochs", "read rename_and_back read"),
+        ("KafkaWithEpochs", f"read back_up swap read swap read roll_back {DAYS} {DAYS} read"),
         ("DeltaExport", f"back_up recreate {DAYS} read roll_back read"),
     ],
 )

@@ -2,7 +2,9 @@
 
 import pytest
 
-from tests.histories.overlaps import Interruption, two_writers
+from jjq.plans.plan import Swap
+from jjq.scans.source import LogAccess
+from tests.histories.overlaps import Interruption, before_next, two_writers
 from tests.histories.rows import KEYED, RAW, TYPED
 from tests.support.tiers import sample
 
@@ -32,6 +34,17 @@ def test_a_revert_keeps_the_rules_beside_appends(sites, is_marked, step, force):
         interruption = Interruption(step, lambda: other.run_now("send_to_kafka" if is_marked else "push_many"))
         owner.run_now("revert", force=force, beside=lambda: interruption)
         assert interruption.has_run, interruption.steps
+
+
+@pytest.mark.parametrize(
+    ("owner_of_step", "step", "racer"),
+    [(LogAccess, "slices", "empty"), (LogAccess, "slices", "push_many trim"), (Swap, "tally", "erase_replaced")],
+)
+def test_a_delete_that_loses_its_records_or_draft_reports_a_conflict(sites, monkeypatch, owner_of_step, step, racer):
+    with two_writers(sites("directory", shape=TYPED, partitions=1)) as (owner, other):
+        before_next(monkeypatch, owner_of_step, step, lambda: owner.run_now(racer))
+        other.run_now("delete_day")
+    assert other.calls[-1].error == "commit_conflict"
 
 
 RACES = [

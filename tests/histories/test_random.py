@@ -70,7 +70,7 @@ def test_a_history_with_kills_keeps_the_rules(processes, sites, pytestconfig, sh
     ("shape", "operation"),
     [
         pytest.param(KEYED, "empty", marks=pytest.mark.core),
-        pytest.param(TYPED, "load_day", marks=pytest.mark.core),
+        pytest.param(TYPED, "load_day"),
         *(pytest.param(KEYED, name, marks=pytest.mark.exhaustive) for name in ("load_day", "revert")),
         *(pytest.param(TYPED, name, marks=pytest.mark.exhaustive) for name in ("overwrite", "trim", "redact")),
     ],
@@ -81,7 +81,6 @@ def test_a_kill_after_each_transaction_keeps_the_rules(processes, sites, shape, 
         for step in itertools.count(1):
             if not run_and_kill(forks, owner, operation, step, only_commits=True):
                 break
-            owner.read_table()
             owner.run("push_atomically")
         assert step > 1
         owner.run_now("maintain verify")

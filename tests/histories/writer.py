@@ -75,8 +75,16 @@ class Writer(Client):
             self.run_now(name)
             return
         is_alone = chosen.role == OWNER and not (self.site.shape in chosen.may_race and self.random.random() < 0.3)
+        earlier = len(self.calls)
         with self.turn(is_alone):
             self.run_now(name)
+        if any(call.is_uncertain and isinstance(call, Write) and call.effects for call in self.calls[earlier:]):
+            self.settle()
+
+    def settle(self) -> None:
+        """Reads the table while the writers pause. Otherwise each uncertain write would multiply the possible states."""
+        with self.turn(is_alone=True):
+            self.read_table()
 
     def run_now(self, names: str, **options: Any) -> None:
         """Runs operations without waiting for a turn, so they can run inside another writer's operation."""

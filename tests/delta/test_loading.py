@@ -121,6 +121,8 @@ def test_legacy_dates_keep_their_written_day(lake):
 def test_calendar_of_a_time_depends_on_the_version_of_spark(lake, capsys, version, is_int96, day):
     rows = pa.table({"at": [datetime(1000, 1, 6, 23, tzinfo=UTC)]}, metadata={"org.apache.spark.version": version})
     table_of(lake, rows.schema, rows, use_deprecated_int96_timestamps=is_int96)
+    if pq.read_table(lake / "a.parquet", coerce_int96_timestamp_unit="us")["at"][0].as_py().year != 1000:
+        pytest.skip("this pyarrow cannot write such an old time as INT96")
     assert load(lake)["at"].to_pylist() == [datetime(1000, 1, day, 23, tzinfo=UTC)]
     assert ("UTC" in capsys.readouterr().out) == (day == 1)
 

@@ -35,6 +35,7 @@ class Meta(enum.Enum):
     NAMESPACE = "namespace {}", STORE, KEEP, KEEP, KEEP
     VIEW = "view {}", STORE, KEEP, DERIVE, KEEP
     DISCARDED_DRAFTS = "discarded drafts", STORE, KEEP, KEEP, KEEP
+    DELETED_NAMES = "deleted names", STORE, KEEP, KEEP, KEEP
     KEEPS_OFFSETS = "keeps offsets {}", TABLE, KEEP, DERIVE, KEEP
     FIRST_TABLE = "first table {}", WRITER, KEEP, KEEP, KEEP
     UNLISTED = "unlisted {}", WRITER, KEEP, KEEP, KEEP

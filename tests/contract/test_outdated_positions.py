@@ -7,6 +7,7 @@ import pytest
 
 import jjq
 from jjq import recovery
+from jjq.catalog import renames
 from jjq.engine import redaction_state
 from jjq.recovery import restore_backup
 
@@ -31,11 +32,33 @@ def warning(caplog, count):
     assert len([record for record in caplog.records if record.name == "jjq.topic"]) == count
 
 
-@pytest.mark.parametrize(("old_rows", "new_rows"), [(1, 3), (5, 1)])
-def test_feed_from_a_version_of_the_names_former_topic_is_refused(store, old_rows, new_rows):
+def free_name(store, name, fate):
+    if fate == "deleted":
+        store.delete_topic(name)
+        return
+    store.rename_topic(name, "former")
+    if fate == "renamed and deleted":
+        store.delete_topic("former")
+    elif fate == "renamed and replaced":
+        store.swap_topic(store.draft_topic("former", mode="overwrite"))
+        store.erase_replaced("former")
+
+
+@pytest.mark.parametrize(
+    ("old_rows", "new_rows", "fate"),
+    [
+        (1, 3, "renamed"),
+        (5, 1, "renamed"),
+        (1, 3, "deleted"),
+        (5, 0, "deleted"),
+        (5, 1, "renamed and deleted"),
+        (5, 1, "renamed and replaced"),
+    ],
+)
+def test_feed_from_a_version_of_the_names_former_topic_is_refused(store, old_rows, new_rows, fate):
     saved = create(store, "users", range(old_rows), key="id").versions(1)[0].version
     create(store, "next", range(100, 100 + new_rows), key="id")
-    store.rename_topic("users", "former")
+    free_name(store, "users", fate)
     topic = store.rename_topic("next", "users")
     for number in range(200, 205):
         topic.push({"id": number})
@@ -49,6 +72,17 @@ def test_feed_from_a_version_of_the_names_former_topic_is_refused(store, old_row
     assert feed(topic, starting_version=saved + 1, on_data_loss="skip") == everything
     assert feed(topic, starting_version=0) == everything
     assert topic.change_feed(metadata=["_commit_version"]).read_all()["id"].to_pylist() == everything
+
+
+@pytest.mark.embedded
+def test_store_forgets_the_oldest_deleted_names(store, monkeypatch):
+    monkeypatch.setattr(renames, "_DELETED_CHARACTERS", 50)
+    for name in ("first", "second"):
+        create(store, name, [1, 2])
+        store.delete_topic(name)
+    for name, version in (("first", 1), ("second", 3)):
+        create(store, "next", [])
+        assert store.rename_topic("next", name).versions(1)[0].version == version
 
 
 def test_feed_passes_a_plain_rename_with_a_warning(store, caplog):
@@ -107,11 +141,32 @@ def test_time_between_a_backup_and_its_restore_is_refused(store, directory, tmp_
         with pytest.raises(jjq.DataLoss):
             feed(topic, start=between)
         with pytest.raises(jjq.DataLoss):
+            feed(topic, end=between)
+        with pytest.raises(jjq.DataLoss):
             restored.restore_topic("users", between)
         assert topic.table(end=before)["id"].to_pylist() == [1]
         assert topic.table(end=after)["id"].to_pylist() == [1, 2]
         assert feed(topic, start=before) == [2, 3]
         assert restored.verify().ok
+
+
+@pytest.mark.embedded
+def test_reverted_marked_topic_still_refuses_a_time_that_a_restore_lost(store, directory, tmp_path):
+    topic = create(store, "users", [1], key="id")
+    topic.keep_offsets()
+    before = datetime.now(UTC)
+    recovery.backup(directory, tmp_path / "backup")
+    topic.push({"id": 2})
+    between = datetime.now(UTC)
+    restore_backup(tmp_path / "backup", tmp_path / "restored")
+
+    with jjq.open(tmp_path / "restored") as restored:
+        restored.swap_topic(restored.draft_topic("users", mode="overwrite"))
+        topic = restored.revert_topic("users")
+        restored.erase_replaced("users")
+        with pytest.raises(jjq.DataLoss):
+            topic.table(end=between)
+        assert topic.table(end=before)["id"].to_pylist() == [1]
 
 
 def positions(topic):

@@ -31,6 +31,13 @@ def with_rollback(topic: TopicRow, added: Rollback) -> TopicRow:
     return replace(topic, config=topic.config | {ROLLBACKS: stored})
 
 
+def inherit_rollbacks(original: TopicRow, copy: TopicRow) -> TopicRow:
+    """Gives a topic's periods to the copy that takes over its past."""
+    if ROLLBACKS not in original.config:
+        return copy
+    return replace(copy, config=copy.config | {ROLLBACKS: original.config[ROLLBACKS]})
+
+
 def loss_at(topic: TopicRow, name: str, time_us: int) -> DataLoss | None:
     """Returns the error for a time between a backup and its restore, or None for any other time."""
     for period in _rollbacks(topic):

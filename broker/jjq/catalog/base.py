@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.catalog import versions
+from jjq.catalog import renames, versions
 from jjq.catalog.channels import ChannelState, channel_row, set_append_only
 from jjq.catalog.continuations import numbered_by
 from jjq.catalog.groups import GroupCatalog
@@ -356,7 +356,10 @@ class Catalog:
     def drop_topic(self, topic_id: str, garbage: Sequence[str], due_at: int) -> None:
         with self.driver.write(durable=True) as tx:
             for row in tx.rows("topic_by_id", id=topic_id):
-                check_committable(tx, topic_row(row), None, self.driver.now_us())
+                topic = topic_row(row)
+                now = self.driver.now_us()
+                check_committable(tx, topic, None, now)
+                renames.record_deletion(tx, topic, now)
             tx.run("retire_topic_uploads", topic_id=topic_id, now=self.driver.now_us())
             drop_snapshots(tx, topic_id, None, self.driver.now_us())
             for name in (

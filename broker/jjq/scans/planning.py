@@ -134,7 +134,9 @@ def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
     """Raises DataLoss if earlier values have expired, or rows were removed without deletes since a time in the scan."""
     history.check_feed_start(scan.topic, scan.start, [each.partition for each in tables])
     topic, now = scan.topic, scan.topic._source.now_us()
-    history.check_replaced(topic, parse_for(scan.end, topic.partitions, "end", now).values())
+    ends = parse_for(scan.end, topic.partitions, "end", now).values()
+    history.check_replaced(topic, ends)
+    history.check_rollbacks(topic, ends)
     if not topic.key:
         return
     starts = parse_for(scan.start, topic.partitions, "start", now)

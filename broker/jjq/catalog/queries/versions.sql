@@ -39,6 +39,11 @@ WHERE origin = :origin AND topic_id = :topic_id AND operation = 'load' AND recor
 -- name: version_origins
 SELECT DISTINCT origin FROM versions
 
+-- name: add_deleted_names
+-- Puts the new lines first, and cuts off the oldest.
+INSERT INTO meta (key, value) VALUES (:key, :lines)
+ON CONFLICT (key) DO UPDATE SET value = substr(excluded.value || meta.value, 1, CAST(:characters AS INTEGER))
+
 -- name: drop_versions
 DELETE FROM versions WHERE origin = :origin
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from jjq.access.rollbacks import inherit_rollbacks
 from jjq.catalog.pipes import Progress, copy_positions
 from jjq.catalog.rows import Statements
 from jjq.catalog.versions import closed_offsets
@@ -35,4 +36,5 @@ def take_over(tx: Statements, original: TopicRow, copy: TopicRow, offsets: Seque
     if tx.row("has_route_from", topic_id=original.id):
         own = own._replace(piped_floors=[bounds.end for bounds in before])
     record = inherited_past.inherit(tx, original, before, copy, offsets)
+    copy = inherit_rollbacks(original, copy)
     return replace(copy, config=copy.config | {SWAP: record._replace(continues=own._asdict()).stored()})

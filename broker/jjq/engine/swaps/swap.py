@@ -451,6 +451,7 @@ def _take_name(
     if (old := found.get(new.name)) is not None:
         new = inherited_retention.after_swap(tx, original or old, new, given, was_draft)
         new = with_former_ends(tx, old, inherit_redaction_time(old, _noting_changed_settings(old, new)))
+        new = renames.inherit_names(old, new)
         is_undo = not was_draft or bool(given and given.operation in _UNDOING)
         new = _counting_on(tx, old, new, handover.added if handover else (0, 0) if is_undo else None)
     new, ends = handover.commit(tx, old, new) if handover and old else (new, offsets(new.id))

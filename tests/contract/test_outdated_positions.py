@@ -85,6 +85,22 @@ def test_store_forgets_the_oldest_deleted_names(store, monkeypatch):
         assert store.rename_topic("next", name).versions(1)[0].version == version
 
 
+@pytest.mark.embedded
+@pytest.mark.parametrize("taken", ["users", "away"])
+def test_only_the_present_names_past_stops_a_feed(store, taken):
+    create(store, taken, range(5))
+    store.delete_topic(taken)
+    create(store, "next", [1, 2])
+    store.rename_topic("next", "users")
+    store.rename_topic("users", "away")
+    topic = store.rename_topic("away", "users")
+    if taken == "users":
+        with pytest.raises(jjq.DataLoss):
+            feed(topic, starting_version=2)
+    else:
+        assert feed(topic, starting_version=2) == [2]
+
+
 def test_feed_passes_a_plain_rename_with_a_warning(store, caplog):
     create(store, "users", [1, 2], key="id")
     store.rename_topic("users", "people")

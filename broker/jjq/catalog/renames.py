@@ -25,6 +25,7 @@ class _FormerName(NamedTuple):
     until: int
     version: int  # that of the rename or deletion
     name: str
+    taken_at: int = 0  # when the topic took that name from another, if it did
 
 
 def _former_names(topic: TopicRow) -> list[_FormerName]:
@@ -59,17 +60,20 @@ def inherit_names(old: TopicRow, new: TopicRow) -> TopicRow:
 def record(tx: Statements, old: TopicRow, new: TopicRow, before: versions.State, after: versions.State) -> TopicRow:
     """Records the version of a rename, and returns the topic to save."""
     own_names = _former_names(old)
-    had_name_until = max((former.until for former in own_names if former.name == new.name), default=0)
+    never_used = _FormerName(0, 0, new.name)
+    last_use = max((former for former in own_names if former.name == new.name), default=never_used)
     freed = []
     for topic in map(topic_row, tx.rows("topics")):
         if topic.origin != new.origin:
             freed += _former_names(topic)
     freed += _deleted_names(tx)  # last, in case one of those topics has just been deleted
-    others = [former for former in freed if former.name == new.name and former.until > had_name_until]
+    others = [former for former in freed if former.name == new.name and former.until > last_use.until]
     lowest = max((former.version for former in others), default=0)
     number = versions.record_rename(tx, new, before, after, lowest)
-    own_names.append(_FormerName(new.named_at, number, old.name))
+    own_names.append(_FormerName(new.named_at, number, old.name, old.config.get(TOOK_NAME_AT, 0)))
     config = new.config | {FORMER_NAMES: [list(former) for former in own_names[-_KEPT_NAMES:]]}
     if others:
         config[TOOK_NAME_AT] = new.named_at
+    elif TOOK_NAME_AT in config:
+        config[TOOK_NAME_AT] = last_use.taken_at
     return replace(new, config=config)

@@ -18,7 +18,7 @@ from pyspark.sql import DataFrame, Row, SparkSession, functions
 from jjq.errors import InvalidArgument, SchemaMismatch
 from pyspark_jjq import write_batches
 from pyspark_jjq.testing import Topics, topics
-from tests.support.adapter import needs_limits
+from tests.support.adapter import needs_full_available_now
 from tests.support.stores import assert_intact
 
 FLIGHTS = "carrier string, delay int"
@@ -62,7 +62,7 @@ def test_repeated_batch_exposes_a_job_that_is_not_exactly_once(given: Topics) ->
         assert given.frame(job.__name__).count() == rows
 
 
-@needs_limits
+@needs_full_available_now
 def test_query_with_a_watermark_repeats_its_last_records_and_its_closing_batch(given: Topics, recwarn) -> None:
     exact = write_batches(path=given.path, topic="exact")
 

@@ -10,7 +10,10 @@ from pyspark_jjq.read.offsets import Position
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.stores import open_store
 
-START_OVER = "run the query with a new checkpoint and startingOffsets=earliest into a new or emptied target"
+START_OVER = (
+    "run the query with a new checkpoint and startingOffsets=earliest into a new or emptied target, and with a new name "
+    "for any writerId and resumeWriter"
+)
 
 
 def current_name(path: str, topic_id: str) -> str | None:

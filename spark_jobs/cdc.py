@@ -15,7 +15,7 @@ import argparse
 import sys
 from collections.abc import Sequence
 
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import SparkSession
 from pyspark.sql.streaming.readwriter import DataStreamWriter
 
 import jjq
@@ -27,13 +27,7 @@ def pipeline(spark: SparkSession, replica: Replica, options: argparse.Namespace)
     # A change can depend on the rows before it, so the driver applies each micro-batch in order. It must fit in memory.
     reader = spark.readStream.format("jjq").options(**jobs.source_options(options), maxBytesPerTrigger=64 << 20)
     events = reader.load().select("partition", "offset", "key", "value")
-
-    def apply(batch: DataFrame, batch_id: int) -> None:
-        query_id = spark.sparkContext.getLocalProperty("sql.streaming.queryId")
-        assert query_id is not None
-        replica.apply(batch.toArrow(), query_id, batch_id)
-
-    return events.writeStream.foreachBatch(apply)
+    return events.writeStream.foreachBatch(replica.apply_frame)
 
 
 def parser() -> jobs.Parser:

@@ -8,6 +8,8 @@ import itertools
 import uuid
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
@@ -20,9 +22,14 @@ from jjq.debezium.history import headers_of
 from jjq.debezium.placeholder import DEFAULT
 from jjq.debezium.positions import Position, precedes
 from jjq.debezium.type_changes import TypeChanges, Types
-from jjq.integration import DELETED, RunId
+from jjq.integration import DELETED, QueryInfo, QueryRecord, RunId
 from pyspark_jjq.debezium.notes import Notes
 from pyspark_jjq.debezium.saved_types import SavedTypes
+from pyspark_jjq.write.identity import QUERY_ID
+from pyspark_jjq.write.query_records import query_in_session, written_topic
+
+if TYPE_CHECKING:
+    from pyspark.sql import DataFrame
 
 _HEADERS = pa.list_(pa.struct([("key", pa.string()), ("value", pa.binary())]))
 
@@ -63,15 +70,23 @@ class Replica:
         if events.partitions > 1:  # raises KeyMoved if a key is in two partitions, where its order is unknown
             events.read(columns=[], latest_by_key=True, on_data_loss="skip").close()
 
-    def apply(self, records: pa.Table, query_id: str, batch_id: int) -> None:
+    def apply_frame(self, frame: DataFrame, batch_id: int) -> None:
+        """Apply a micro-batch in `foreachBatch`, and record the query's progress for the list of jobs."""
+        session = frame.sparkSession
+        query_id = session.sparkContext.getLocalProperty(QUERY_ID)
+        assert query_id is not None
+        query = query_in_session(session, query_id, batch_id)
+        self.apply(frame.toArrow(), query_id, batch_id, query)
+
+    def apply(self, records: pa.Table, query_id: str, batch_id: int, query: QueryInfo | None = None) -> None:
         """Commit a micro-batch with the columns partition, offset, key and value, unless it is already committed.
 
         Batches are numbered from 0 without gaps. Raises JjqError, and writes nothing, if an event cannot be applied.
         """
         topic = self._find_output()
         source = "" if self._skip_lost else _digest(records)  # a repeat may lack records that have expired since
-        run_id = str(RunId(uuid.uuid4().hex, is_micro_batch=True, source=source))
-        if self._is_committed(topic, query_id, batch_id, run_id):
+        run = RunId(uuid.uuid4().hex, is_micro_batch=True, source=source)
+        if self._is_committed(topic, query_id, batch_id, _run_id(run, query, topic)):
             return
         notes = Notes(self._store, self._output)
         stored = None if topic is None else topic.schema
@@ -102,7 +117,7 @@ class Replica:
             types = self._check_types(topic, stored, described, notes)  # a type that does not fit has another remedy
             self._save_types(stage, topic, types)
             notes.stage(stage, topic)
-            self._store.commit(stage.finish(), _writer(topic, query_id), batch_id, run_id=run_id)
+            self._store.commit(stage.finish(), _writer(topic, query_id), batch_id, run_id=_run_id(run, query, topic))
         self._tables = None if topic is None else alterations.tables
         self._types = types
         notes.warn()
@@ -230,6 +245,14 @@ def _digest(records: pa.Table) -> str:
     ends = records.group_by("partition", use_threads=False).aggregate([("offset", "max")])
     pairs = sorted(zip(ends["partition"].to_pylist(), ends["offset_max"].to_pylist(), strict=True))
     return hashlib.sha256(repr(pairs).encode()).hexdigest()[:16]
+
+
+def _run_id(run: RunId, query: QueryInfo | None, topic: jjq.Topic | None) -> str:
+    """Add the query's description to a run. The writer of the batches before the topic exists is not listed as a job."""
+    if query is None or topic is None:
+        return str(run)
+    info = replace(query, targets=(written_topic(topic),))
+    return str(run._replace(query=QueryRecord(info)))
 
 
 def _writer(topic: jjq.Topic | None, query_id: str) -> str:

@@ -8,24 +8,39 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from pyspark import TaskContext
+from pyspark.sql import SparkSession
 
 from jjq import InvalidArgument, StagedFile, StoreNotFound, Topic
 from jjq.integration import QueryInfo, QueryRecord, WrittenTopic
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.resume_marks import ResumeMark, mark_in, position_in
 from pyspark_jjq.stores import open_store
-from pyspark_jjq.write.checkpoints import LoggedBatch
+from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
 
 log = logging.getLogger("jjq.spark")
 
 
 def names_in_task(task: TaskContext, query_id: str) -> QueryInfo:
-    """Return the names of a task's query and application. Spark begins a job's description with the query's name."""
-    description = task.getLocalProperty("spark.job.description") or ""
-    name, separator, _ = description.partition(f"\nid = {query_id}")
+    """Return the names of a task's query and application."""
+    name = _query_name(task.getLocalProperty("spark.job.description"), query_id)
+    return QueryInfo(name, task.getLocalProperty("spark.app.name"), task.getLocalProperty("spark.app.id"))
+
+
+def query_in_session(session: SparkSession, query_id: str, batch: int) -> QueryInfo:
+    """Return the names and source offsets of the query that has called this thread's foreachBatch function."""
+    context = session.sparkContext
+    name = _query_name(context.getLocalProperty("spark.job.description"), query_id)
+    logged = read_in_session(session, query_id, batch)
+    offsets = tuple(position_in(line) for line in logged.offsets)
+    return QueryInfo(name, context.appName, context.applicationId, offsets)
+
+
+def _query_name(description: str | None, query_id: str) -> str | None:
+    """Return the query's name, with which Spark begins a job's description."""
+    name, separator, _ = (description or "").partition(f"\nid = {query_id}")
     if not separator:  # the user has set another description
-        name = ""
-    return QueryInfo(name or None, task.getLocalProperty("spark.app.name"), task.getLocalProperty("spark.app.id"))
+        return None
+    return name or None
 
 
 def written_topic(topic: Topic) -> WrittenTopic:

@@ -52,7 +52,7 @@ def position_in(logged: str) -> str:
     if topics_in(logged) is None:
         return logged
     offsets = json.loads(logged)
-    position = {key: offsets[key] for key in ("v", "topics", "backlog") if key in offsets}
+    position = {key: offsets[key] for key in ("v", "topics", "backlog", "unselected") if key in offsets}
     # A change feed must still know of which topics it has read nothing.
     unread = {name: start for name, start in offsets.get("since", {}).items() if offsets["topics"].get(name) == start}
     if unread:

@@ -111,6 +111,14 @@ def topics_in(source_offsets: str) -> list[ReadTopic] | None:
         return None
 
 
+def unselected_in(source_offsets: str) -> tuple[str, ...]:
+    """Return the names of the topics whose positions a source keeps, although it no longer reads them."""
+    try:
+        return _texts(json.loads(source_offsets)["unselected"])
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return ()
+
+
 def _read_topic(name: str, values: Mapping[str, Any]) -> ReadTopic:
     offsets = {}
     for key, place in values.items():

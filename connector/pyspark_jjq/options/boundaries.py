@@ -106,7 +106,7 @@ def parse_offsets(text: str, option: str, selection: Selection) -> Edge | ByTopi
                 f"{option} cannot be earliest: nothing would be read; leave it out to read to the end"
             )
         return edge
-    text, reported = _from_report(text, option)
+    text, reported = _from_report(text, option, selection)
     example = '{"flights":{"0":23,"1":-1}}'
     by_topic: dict[str, Edge | Mapping[int, int]] = {}
     for topic, inside in json_object(text, option, f"earliest, latest or JSON such as {example}").items():
@@ -124,13 +124,16 @@ def parse_offsets(text: str, option: str, selection: Selection) -> Edge | ByTopi
     return ByTopic(by_topic, reported)
 
 
-def _from_report(text: str, option: str) -> tuple[str, Mapping[str, Any] | None]:
+def _from_report(text: str, option: str, selection: Selection) -> tuple[str, Mapping[str, Any] | None]:
     """Convert the offsets of a progress report to Kafka's form, and also return them whole. Other text stays as it is."""
     try:
         report = (
             ast.literal_eval(text) if text.startswith("{'") else json.loads(text)
         )  # PySpark 4.0 gives a dict's repr
         topics = {name: inside for name, inside in report["topics"].items() if not inside.get("gone")}
+        for name in report.get("unselected", ()):
+            if not selection.wants(name):
+                topics.pop(name, None)
         plain = {name: {p: at[0] for p, at in inside.items() if p.isdigit()} for name, inside in topics.items()}
         converted = json.dumps(plain)
     except (ValueError, TypeError, LookupError, AttributeError, SyntaxError, RecursionError, MemoryError):

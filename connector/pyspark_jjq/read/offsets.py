@@ -17,6 +17,7 @@ The stream has then read all records before `topics`, and those before `until` w
 If any topics had been redacted when the backlog was fixed, its `"redacted"` has their last redaction times by topic ID.
 
 The end of a large micro-batch also has its `"tasks"`; see `stream_tasks`.
+An end that keeps the positions of topics which the source no longer reads has their names in `"unselected"`.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from jjq import InvalidArgument, JjqError
 from jjq.integration import RunId, topics_in
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read.offsets import INITIAL
+from pyspark_jjq.read.offsets import INITIAL, Offsets
 from pyspark_jjq.read.stream import NO_OFFSETS, BaseStreamReader
 from pyspark_jjq.resume_marks import ResumeMark
 from pyspark_jjq.stores import open_store, snapshot, with_retries
@@ -59,8 +59,25 @@ class ResumingStreamReader(BaseStreamReader):
             self._mark = with_retries(lambda: _last_position(self.options, writer))
         return self._mark
 
+    def _is_query_start(self, at: Offsets) -> bool:
+        if self._mark is None or self._given_start is None:
+            return super()._is_query_start(at)
+        return at == Offsets.from_json(self._given_start)
+
     def _next_end(self, start: Json, *, limited: bool) -> Json:
-        return self._marked(start, super()._next_end(start, limited=limited))
+        end = super()._next_end(start, limited=limited)
+        if end != start:
+            end = self._with_unselected(end)
+        return self._marked(start, end)
+
+    def _with_unselected(self, end: Json) -> Json:
+        """Name the topics that are only kept for their positions, so that the writer's lag does not count them."""
+        topics = end["topics"]
+        assert isinstance(topics, dict)
+        unselected = [name for name in topics if not self.options.selection.wants(name)]
+        if not unselected:
+            return end
+        return {**end, "unselected": unselected}
 
     def _marked(self, start: Json, end: Json) -> Json:
         """Add the mark to the end of a micro-batch that begins at the query's start."""

@@ -448,6 +448,8 @@ class KafkaRows(Destination):
                     "a row has a null topic: fill the column topic for every row, filter such rows out, "
                     'or name one topic for all with .option("topic", "flights")'
                 )
+            if name == self.options.dead_letter:
+                raise InvalidArgument(f"a row names the topic {name!r}, which is only for dead letters")
             if name not in staging.topics:
                 staging.topics[name] = self._topic(staging.store, name)
             self._write_topic(staging.topics[name], staging.stage, part, task)

@@ -134,7 +134,8 @@ def _store_with_topic(target: Destination, batch: int) -> Store:
             f"micro-batch, and {which}, so the earlier output is lost, unless it went to another topic. If the topic "
             "was renamed, restart the query with its new name. To continue "
             "without that output, create the topic with its columns and partitions (`jjq topic create`) and restart the query; "
-            "to write all rows that the source still has, use a new checkpoint and startingOffsets=earliest"
+            "to write all rows that the source still has, use a new checkpoint and startingOffsets=earliest, and a new "
+            "name for any writerId and resumeWriter"
         ) from None
 
 

@@ -9,7 +9,7 @@ from jjq.access.read_point import last_emptied, last_redacted
 from jjq.api.jobs import Job, kafka_topics_in
 from jjq.catalog.job_list import ExportRecord
 from jjq.engine.jobs.tables import Tables
-from jjq.history.queries import QueryInfo, ReadTopic, topics_in
+from jjq.history.queries import QueryInfo, ReadTopic, topics_in, unselected_in
 from jjq.model import WriterInfo
 
 ACTIVE_S = 600  # how long a job counts as active after a commit
@@ -93,7 +93,8 @@ def _sources(tables: Tables, offsets: str) -> list[_Source]:
     """Describes each topic in the offsets of one Spark source."""
     topics = topics_in(offsets)
     if topics is not None:
-        return [_topic_source(tables, topic) for topic in topics]
+        unselected = unselected_in(offsets)
+        return [_topic_source(tables, topic) for topic in topics if topic.name not in unselected]
     return [_Source("kafka", name) for name in kafka_topics_in(offsets)] or [_Source("other")]
 
 

@@ -38,6 +38,12 @@ def resolve(context: Context, request: CommitRequest) -> CommitRequest:
     if run.query.is_sink and (is_known_copy or _is_copy(request, run, records.get(writer))):
         writer = copy_writer
     last = records.get(writer)
+    if run.query.resumed_at and copy_writer in records and last is not None and not is_same_target(request, last):
+        raise _conflict(
+            request,
+            "writes to another topic, and this one was written from a copy of its checkpoint",
+            f"to resume the copy, use a new checkpoint, and {copy_writer!r} as both writerId and resumeWriter",
+        )
 
     first_batch = _first_batch(request, run.query, last)
     batch = first_batch + micro_batch

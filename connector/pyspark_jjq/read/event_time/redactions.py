@@ -12,6 +12,7 @@ from jjq.integration import erased_times
 from pyspark_jjq.read.event_time.blocks import TopicTimes
 from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column
 from pyspark_jjq.read.ranges import LossPolicy
+from pyspark_jjq.read.stream_losses import START_OVER
 
 
 def report_erased_times(
@@ -27,7 +28,7 @@ def report_erased_times(
                 policy.lost(
                     f"a redaction erased {times.column!r} in topic {topic.name!r} while eventTimeOrder was reading its "
                     f"backlog, so any redacted records that were unread are skipped. To get each record once, {finish}"
-                    "run the query with a new checkpoint and startingOffsets=earliest into a new or emptied target",
+                    f"{START_OVER}",
                     topic=topic.name,
                     redacted_at=entry.finished_at,
                 )

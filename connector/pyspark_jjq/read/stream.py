@@ -102,6 +102,10 @@ class BaseStreamReader(DataSourceStreamReader):
             self._initial = replace(found, since=found.topics)
         return self._initial.to_json()
 
+    def _is_query_start(self, at: Offsets) -> bool:
+        """Return whether these are the offsets that `initialOffset` gave."""
+        return at == self._initial
+
     def _begin_query(self, start: Offsets) -> None:
         if self._may_skip:
             self._may_skip = False
@@ -140,7 +144,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._checkpoint.started(at)
         self._report_progress()
         end = with_retries(lambda: self._advance(at, limited))
-        self._checkpoint.planned(at, end, new_query=at == self._initial)
+        self._checkpoint.planned(at, end, new_query=self._is_query_start(at))
         if end == at:
             self._idle.schedule(time.monotonic() - began, wake_on_write=self._seen == at)
             return start

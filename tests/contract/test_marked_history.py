@@ -9,6 +9,7 @@ import pytest
 
 import jjq
 from jjq import recovery
+from jjq.base.checks import counted
 from jjq.engine.swaps import swap as swapping
 from tests.support.continued_topics import create, numbers, rows, stored
 
@@ -145,13 +146,44 @@ def test_rows_that_are_written_back_stay_in_their_range_of_time(store):
 
 
 @pytest.mark.parametrize("new", [{21: 2, 22: 2}, {21: 4}], ids=["more rows", "later rows"])
-def test_earlier_rows_without_room_are_refused(store, new):
+def test_earlier_rows_without_room_go_last_with_a_warning(store, caplog, new):
     create_days(store, {10: 1, 20: 2, 30: 3, 50: 5})
-    with pytest.raises(jjq.InvalidArgument):
-        store.overwrite_topic("t", dated(new), "n BETWEEN 20 AND 29")
-    assert numbers(store) == [10, 20, 30, 50]
-    store.overwrite_topic("t", rows(*new), "n BETWEEN 20 AND 29")
+    topic = store.overwrite_topic("t", dated(new), "n BETWEEN 20 AND 29")
     assert numbers(store) == [10, 30, 50, *new]
+    assert read(topic, 4) == list(new)
+    assert ("t", counted(len(new), "new row")) in [record.args for record in caplog.records]
+
+
+@pytest.mark.embedded
+def test_all_new_rows_go_last_if_one_partition_lacks_room(store):
+    def spread(days):
+        return [row | {"_partition": row["n"] % 2} for row in dated(days)]
+
+    store.create_topic("t", schema={"n": int}, partitions=2, sync="none")
+    store.overwrite_topic("t", spread({20: 2, 21: 2, 30: 3, 31: 3})).keep_offsets()
+    topic = store.overwrite_topic("t", spread({22: 2, 23: 2, 25: 2}), "n < 30")
+    assert sorted(read(topic)) == [22, 23, 25, 30, 31]
+    assert sorted(read(topic, {0: 2, 1: 2})) == [22, 23, 25]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize(("where", "new_day"), [("n = 21", 2), ("n = 21", 1), ("n <= 21", 2)])
+def test_a_repeated_load_moves_no_unread_row_behind_a_reader(store, where, new_day):
+    create_days(store, {10: 1, 30: 3, 40: 4})
+    position = store.topic("t").offsets()[0].end
+    store.overwrite_topic("t", dated({21: 2}), "n = 21")
+    topic = store.overwrite_topic("t", dated({21: new_day}), where)
+    assert read(topic, position).count(21) == 1
+
+
+@pytest.mark.embedded
+def test_a_filter_finds_late_rows_and_a_sorted_overwrite_puts_them_in_order(store):
+    create_days(store, {10: 1, 30: 3})
+    topic = store.overwrite_topic("t", dated({21: 2}), "n = 21")
+    assert read(topic, where="_timestamp = '2020-01-02T00:00:00Z'") == [21]
+    table = topic.read(metadata=["_key", "_headers", "_partition", "_timestamp"]).read_all()
+    topic = store.overwrite_topic("t", table.sort_by("_timestamp"))
+    assert [read(topic, day(number), day(number + 1)) for number in (1, 2, 3)] == [[10], [21], [30]]
 
 
 @pytest.mark.parametrize("has_consumer", [False, True])

@@ -23,9 +23,9 @@ from jjq.plans.keeping import Offsets, copy_records
 from jjq.plans.losses import is_compacted, missing_record_keys
 from jjq.plans.tally import Tally
 from jjq.plans.target import WriteStore
-from jjq.plans.vacated_offsets import EarlyRows, choose_offsets, find_early_rows
+from jjq.plans.vacated_offsets import EarlyRows, choose_offsets, find_early_rows, find_removed
 from jjq.reports import no_progress
-from jjq.scans.latest import numbers_of, partition_runs
+from jjq.scans.latest import partition_runs
 
 KEPT, REMOVED, _NEW = range(3)  # what a correction does with a record
 Marked = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
@@ -111,8 +111,10 @@ def _take_early_rows(
     taken = _early_rows(records, where, dated)
     if not taken:
         return {}
-    # Consumers must get all new rows. So must every reader if the overwrite replaces nothing.
-    if not tally.is_only_marked or not records.has_match(where):
+    places = None
+    if tally.is_only_marked:  # consumers must get all new rows
+        places = _choose_places(records, where, taken)
+    if places is None:
         _log.warning(
             "topic %r has readers that would miss %s among its older records, so those go last despite their "
             "_timestamp. A start or end time can then select other rows; use a filter on _timestamp instead",
@@ -120,17 +122,25 @@ def _take_early_rows(
             counted(sum(len(early.times) for early in taken.values()), "new row"),
         )
         return {}
-    removed: dict[int, list[int]] = {}
-    for partition, offsets in _offsets(records.matching(where, ["_offset"])):
-        removed.setdefault(partition, []).extend(numbers_of(offsets))
     placed: dict[int | None, pa.Table] = {}
-    for partition, early in taken.items():
-        chosen = choose_offsets(records.topic.name, partition, early, removed.get(partition, []))
+    for partition, chosen in places.items():
         previous = pa.array([offset - 1 for offset in chosen], pa.int64())
         rows = dated[partition]
         placed[partition] = rows[: len(chosen)].append_column("_offset", previous)
         dated[partition] = rows[len(chosen) :]
     return placed
+
+
+def _choose_places(records: Records, where: Filter, early: dict[int, EarlyRows]) -> dict[int, list[int]] | None:
+    """Return the offsets for each partition's rows, or None if any lacks room, so that readers then get all rows."""
+    removed = find_removed(records, where)
+    places = {}
+    for partition, rows in early.items():
+        chosen = choose_offsets(rows, removed.get(partition))
+        if chosen is None:
+            return None
+        places[partition] = chosen
+    return places
 
 
 def _early_rows(records: Records, where: Filter, dated: dict[int | None, pa.Table]) -> dict[int, EarlyRows]:

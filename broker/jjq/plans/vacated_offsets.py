@@ -5,25 +5,24 @@ reader could skip it. Each row therefore needs a removed record at its position 
 
     before    a1  x2  y2  b2  c3      the digits are timestamps; `x` and `y` are removed
     after         a1  n2  b2  c3      `n` takes the offset of `y`, and `a` moves up
+
+Nor may a row go before a remaining record that precedes the row that it replaces.
 """
 
 from __future__ import annotations
 
 import bisect
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 import pyarrow as pa
 
 from jjq.base.checks import MAX_INT
-from jjq.base.clock import iso
 from jjq.columns import compute as pc
-from jjq.errors import Hint, InvalidArgument
 from jjq.filters.pruning import Filter
 from jjq.plans.copies import Records, matches
 from jjq.scans.dividing import Divided
-from jjq.scans.latest import numbers_of
+from jjq.scans.latest import numbers_of, partition_runs
 
 
 class EarlyRows(NamedTuple):
@@ -32,6 +31,20 @@ class EarlyRows(NamedTuple):
     times: list[int]
     first_offsets: list[int]  # of the first record that is at least as late
     later_offsets: list[int]  # of the first record that is later
+
+
+class RemovedRecords(NamedTuple):
+    """The records that an overwrite removes from a partition."""
+
+    offsets: list[int]
+    last_by_time: dict[int, int]  # the highest of those offsets for each timestamp
+
+    def covers(self, start: int, end: int) -> bool:
+        """Returns whether all offsets in `range(start, end)` are removed."""
+        if end <= start:
+            return True
+        count = bisect.bisect_left(self.offsets, end) - bisect.bisect_left(self.offsets, start)
+        return count == end - start
 
 
 def find_early_rows(records: Records, part: Divided, where: Filter, new: pa.Table) -> EarlyRows:
@@ -63,29 +76,31 @@ def find_early_rows(records: Records, part: Divided, where: Filter, new: pa.Tabl
     return EarlyRows(times[:count], first_offsets[:count], later_offsets[:count])
 
 
-def choose_offsets(topic: str, partition: int, rows: EarlyRows, removed: Sequence[int]) -> list[int]:
-    """Returns the offset before which each row goes, given the removed offsets. Raises InvalidArgument without room."""
-    spare = len(removed) - len(rows.times)
-    if spare < 0:
-        raise _no_room(topic, partition, rows.times[0])
+def find_removed(records: Records, where: Filter) -> dict[int, RemovedRecords]:
+    """Returns the matching records of each partition that has any."""
+    found: dict[int, RemovedRecords] = {}
+    for batch in records.matching(where, ["_offset", "_timestamp"]):
+        for partition, rows in partition_runs(batch):
+            offsets = numbers_of(rows["_offset"])
+            times = numbers_of(rows["_timestamp"].cast(pa.int64()))
+            removed = found.setdefault(partition, RemovedRecords([], {}))
+            removed.offsets.extend(offsets)
+            removed.last_by_time.update(zip(times, offsets, strict=True))
+    return found
+
+
+def choose_offsets(rows: EarlyRows, removed: RemovedRecords | None) -> list[int] | None:
+    """Returns the offset before which each row goes, or None unless all of them have a place."""
+    if removed is None or len(removed.offsets) < len(rows.times):
+        return None
+    spare = len(removed.offsets) - len(rows.times)
     chosen = []
-    for index, (time, first, later) in enumerate(zip(*rows, strict=True), spare):
-        vacated = removed[index]
-        removed_between = bisect.bisect_left(removed, first, index) - index
-        if first - vacated > removed_between:  # a remaining record after that offset is older than the row
-            raise _no_room(topic, partition, time)
+    for index, (time, first, later) in enumerate(zip(*rows, strict=True)):
+        vacated = removed.offsets[spare + index]
+        if not removed.covers(vacated, first):  # an older record would have to move down
+            return None
+        replaced = max(removed.offsets[index], removed.last_by_time.get(time, 0))
+        if not removed.covers(later, replaced):  # a reader between those would get neither the old row nor the new one
+            return None
         chosen.append(min(vacated, later))
     return chosen
-
-
-def _no_room(topic: str, partition: int, time: int) -> InvalidArgument:
-    return InvalidArgument(
-        f"topic {topic!r} keeps its offsets for its readers, and the overwrite removes too few rows of partition "
-        f"{partition} to make room for the new ones from the _timestamp {iso(time)} on, so nothing was written",
-        hint=Hint(
-            "write rows back with their _partition, leave _timestamp out to append them as new records, or overwrite "
-            "all rows"
-        ),
-        topic=topic,
-        partition=partition,
-    )

@@ -2,6 +2,7 @@
 
 Kafka Connect numbers fields by position. If version 1 has `fax = 2`, version 2 has no such number, and version 3 has
 `email = 2`, then `email` begins a second *generation* of that number. Only the names of one generation share a column.
+A generation also ends when its field moves to another number.
 """
 
 from __future__ import annotations
@@ -19,18 +20,21 @@ class FieldHistory:
     prefixes: set[bytes] = field(default_factory=set)  # of the schemas that have been considered
     changes: list[str] = field(default_factory=list)  # the warnings about renamed and renumbered fields
     _generations: dict[tuple[str, int], dict[str, int]] = field(default_factory=dict)  # by type, number and name
-    _latest: dict[str, dict[int, int]] = field(default_factory=dict)  # by type, each number's in its last version
+    _latest: dict[str, dict[int, str]] = field(default_factory=dict)  # by type and number, the last version's names
 
     def add_version(self, messages: Iterable[Any]) -> None:
         """Record the message types of the subject's next version."""
         for message in messages:
             previous = self._latest.get(message.full_name, {})
-            current = {}
             for member in message.fields:
                 by_name = self._generations.setdefault((message.full_name, member.number), {})
-                unused = max(by_name.values(), default=-1) + 1
-                current[member.number] = by_name.setdefault(member.name, previous.get(member.number, unused))
-            self._latest[message.full_name] = current
+                earlier = previous.get(member.number)
+                if earlier is None or earlier in message.fields_by_name:
+                    generation = max(by_name.values(), default=-1) + 1
+                else:
+                    generation = by_name[earlier]
+                by_name.setdefault(member.name, generation)
+            self._latest[message.full_name] = {member.number: member.name for member in message.fields}
 
     def generation(self, member: Any) -> int:
         """Return how many unrelated fields are known to have had a field's number before it."""

@@ -73,6 +73,12 @@ def test_field_that_moves_up_keeps_its_column(registry, asked, expected):
     assert DecodedStream(registry, {asked: pa.string()}).read(values) == {asked: expected}
 
 
+@pytest.mark.filterwarnings("ignore:Order:UserWarning")
+def test_new_field_gets_no_values_of_the_one_that_moved_up(registry):
+    values = by_position(registry, "id fax email", "id email phone")
+    assert DecodedStream(registry, {"phone": pa.string()}).read(values) == {"phone": [None, "phone"]}
+
+
 def test_running_stream_learns_of_a_dropped_field(registry):
     values = by_position(registry, "id fax")
     stream = DecodedStream(registry, {"fax": pa.string()})

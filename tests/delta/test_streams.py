@@ -52,7 +52,7 @@ def test_rows_around_a_change_reach_a_stream(store, lake, change, partition_by):
 
 
 @pytest.mark.parametrize(("timestamps", "keeps_offsets"), [("broker", False), ("producer", True)])
-def test_delete_on_both_sides_of_the_position_repeats_nothing(store, lake, timestamps, keeps_offsets):
+def test_delete_on_both_sides_of_the_position_repeats_nothing(store, lake, timestamps, keeps_offsets, caplog):
     topic = store.create_topic("t", schema={"id": int, "at": "timestamp"}, timestamps=timestamps)
     if keeps_offsets:
         topic.keep_offsets()
@@ -64,6 +64,95 @@ def test_delete_on_both_sides_of_the_position_repeats_nothing(store, lake, times
     store.delete_rows("t", "id IN (1, 2, 7, 8)")
     exported(store, lake)
     assert streamed(lake) == [0, 1, 2, 3, 4, 5, 6, 9]
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("repeated", [0, 4])
+def test_new_row_that_equals_a_copied_one_reaches_a_stream(store, lake, repeated):
+    topic = store.create_topic("t", schema={"id": int, "at": "timestamp"}, timestamps="producer")
+    records = pa.table({"id": [0, 1, 2, 3, 4, repeated, 6, 7, 8, 9], "at": [MOMENT] * 10})
+    topic.push_table(records[:5], timestamp="at")
+    exported(store, lake)
+    topic.push_table(records[5:], timestamp="at")
+    store.delete_rows("t", "id IN (1, 2, 7, 8)")
+    exported(store, lake)
+    assert streamed(lake) == sorted([0, 1, 2, 3, 4, repeated, 6, 9])
+
+
+@pytest.mark.parametrize("removal", ["trim", "delete"])
+def test_new_row_that_equals_a_removed_one_is_warned_of(store, lake, removal, caplog):
+    topic = store.create_topic("t", schema={"id": int, "at": "timestamp"}, timestamps="producer")
+    records = pa.table({"id": [0, 1, 2, 3, 4, 0, 6, 7, 8, 9], "at": [MOMENT] * 10})
+    topic.push_table(records[:5], timestamp="at")
+    exported(store, lake)
+    topic.push_table(records[5:], timestamp="at")
+    if removal == "trim":
+        topic.trim(1)
+    store.delete_rows("t", "_offset IN (0, 2, 7, 8)")
+    exported(store, lake)
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+@pytest.mark.parametrize(("undo", "partition_by"), [("restore", "day"), ("revert", "day"), ("restore", None)])
+def test_rows_that_return_do_not_reach_a_stream_again(store, lake, undo, partition_by):
+    topic = store.create_topic("t", schema=SCHEMA, sync="none")
+    push(store, 1, 2)
+    version = topic.versions()[0].version
+    exported(store, lake, partition_by=partition_by)
+    store.delete_rows("t", "day = 1")
+    exported(store, lake)
+    if undo == "restore":
+        store.restore_topic("t", version=version)
+    else:
+        store.revert_topic("t")
+    push(store, 3)
+    exported(store, lake)
+    assert streamed(lake) == [1, 2, 3]
+
+
+def test_restored_row_that_no_export_saw_is_warned_of(store, topic, lake, caplog):
+    exported(store, lake)
+    topic.push({"id": 3})
+    store.delete_rows("t", "id = 3")
+    exported(store, lake)
+    assert not caplog.records
+    store.revert_topic("t")
+    exported(store, lake)
+    exported(store, lake)
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+def test_position_before_the_history_is_warned_of(store, topic, lake, caplog, monkeypatch):
+    exported(store, lake)
+    store.overwrite_topic("t", [{"id": 3, "text": "new"}])
+    monkeypatch.setattr("jjq.store.delta.appended._swaps_since", lambda *_: [])
+    exported(store, lake)
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+def test_run_that_ends_before_rows_return_leaves_no_empty_file(store, topic, lake, monkeypatch):
+    exported(store, lake, partition_by="text")
+    store.delete_rows("t", "id = 1")
+    exported(store, lake)
+    store.revert_topic("t")
+    with monkeypatch.context() as patch:
+        patch.setattr(Table, "replace", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            store.export_delta("t", lake)
+    assert copied(lake)["id"].to_pylist() == [2]
+    age(lake, 2)  # the files of a failed run stay for an hour
+    store.delete_rows("t", "id = 1")
+    exported(store, lake, grace_hours=0)
+    assert files_with(lake, "secret") == []
+
+
+def test_overwrite_of_a_new_day_reaches_a_stream(store, lake):
+    store.create_topic("t", schema=SCHEMA, sync="none")
+    push(store, 1)
+    exported(store, lake, partition_by="day")
+    store.overwrite_topic("t", [{"id": 2, "day": 2, "device": {"os": "a"}}], "day = 2")
+    exported(store, lake)
+    assert streamed(lake) == [1, 2]
 
 
 def test_run_that_ends_between_its_commits_shows_the_whole_correction(store, lake, monkeypatch):

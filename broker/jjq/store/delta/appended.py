@@ -18,22 +18,17 @@ import logging
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import pyarrow as pa
-
 from jjq.access.kept_offsets import translate
-from jjq.columns import compute as pc
-from jjq.columns.row_bytes import row_hashes
-from jjq.errors import Forbidden, TopicDeleted
+from jjq.errors import CommitConflict, DataLoss, Forbidden, InvalidArgument, TopicDeleted
 from jjq.history.continuation import Moved
 from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import TopicRow
-from jjq.store.delta.file_writer import chunks
+from jjq.store.delta.copied_rows import CopiedRows
 from jjq.store.delta.position import Position
 from jjq.store.delta.source import Ranges, Source
 from jjq.store.delta.table import Table
 
 _log = logging.getLogger("jjq.topic")
-_HASH_BYTES = 32 << 20  # compared at a time
 
 
 class _Point(NamedTuple):
@@ -60,6 +55,29 @@ def replaced_with_new_records(saved: Position, source: Source) -> list[str]:
         for stretch in _stretches(saved, source)
         if stretch.has_records and not _is_continued(source, stretch.end.topic_id)
     ]
+
+
+def may_have_returned_rows(saved: Position, source: Source) -> bool:
+    """Return whether a topic without a key may have regained rows that streams got before they left the copy."""
+    if not _is_streamed(saved, source):
+        return False
+    swaps = _swaps_since(saved, source)
+    return not swaps or _undoes_writes(swaps)
+
+
+def warn_of_missed_rows(table: Table, source: Source) -> None:
+    """Warn if the next rewrite may hold appended rows that the copy has never had."""
+    saved = table.position
+    if not _is_streamed(saved, source):
+        return
+    swaps = _swaps_since(saved, source)
+    if _undoes_writes(swaps):
+        missed = "the rows that a restore or revert brought back, even any that were deleted before an export saw them"
+    elif not swaps and not _is_continued(source, saved.topic_id):
+        missed = "the rows that were appended since the last export, which is older than the topic's history"
+    else:
+        return
+    _log.warning("%s gets the right rows, but a stream that reads it skips %s", table.location.name, missed)
 
 
 def appended_ranges(table: Table, source: Source) -> Ranges:
@@ -90,9 +108,18 @@ def appended_ranges(table: Table, source: Source) -> Ranges:
     return {partition: sorted(own, key=lambda span: span.start) for partition, own in ranges.items()}
 
 
+def _is_streamed(saved: Position, source: Source) -> bool:
+    """Return whether a stream can continue from the saved position with the source's records."""
+    return not source.key and bool(saved.topic_id) and saved.origin == source.position.origin
+
+
+def _undoes_writes(swaps: Sequence[tuple[Version, Version]]) -> bool:
+    return any(after.operation in ("restore", "revert") for _, after in swaps)
+
+
 def _stretches(saved: Position, source: Source) -> list[_Stretch]:
     now = source.position
-    if source.key or not saved.topic_id or saved.origin != now.origin:
+    if not _is_streamed(saved, source):
         return []
     start = _Point(saved.topic_id, saved.ends)
     end = _Point(now.topic_id, now.ends)
@@ -162,7 +189,15 @@ def _located(table: Table, source: Source, translated: list[Moved]) -> list[Move
         if span:
             uncertain[partition] = [span]
     if uncertain:
-        groups = _rows_not_copied(table, source, uncertain).group_by("_partition", use_threads=False)
+        copied = CopiedRows(table, source, uncertain)
+        if copied.may_repeat and _may_hide_new_rows(copied, saved, source):
+            _log.warning(
+                "after a correction, new rows of topic %r cannot be told from earlier ones with the same values and "
+                "timestamp; %s has the right rows, but a stream that reads it may miss such a duplicate",
+                now.name,
+                table.location.name,
+            )
+        groups = copied.missing.group_by("_partition", use_threads=False)
         for group in groups.aggregate([("_offset", "min"), ("_offset", "count")]).to_pylist():
             moved = located[group["_partition"]]
             all_later_are_new = group["_offset_min"] + group["_offset_count"] == moved.offset
@@ -170,22 +205,17 @@ def _located(table: Table, source: Source, translated: list[Moved]) -> list[Move
     return located
 
 
-def _rows_not_copied(table: Table, source: Source, ranges: Ranges) -> pa.Table:
-    """Return the partition and offset of the records in `ranges` that the copy lacks.
-
-    A broker's timestamp identifies a push, even after an update. A producer's may repeat, so then all columns count.
-    """
-    names = ["_partition", "_timestamp"]
-    if source.topic.config.timestamps == "producer":
-        names = [name for name in source.schema.names if name in table.schema.names and name != "_offset"]
-    compared = source.layout.select(names)
-    hashed = [
-        rows.select(["_partition", "_offset"]).append_column("hash", row_hashes(rows.select(names)))
-        for rows in source.rows_within(compared.append(pa.field("_offset", pa.int64())), ranges)
-    ]
-    columns = pa.schema({"_partition": pa.int32(), "_offset": pa.int64(), "hash": pa.int64()})
-    missing = pa.Table.from_batches(hashed, columns)
-    copied = (pa.record_batch({"hash": row_hashes(rows).unique()}) for rows in table.rows(compared, table.files()))
-    for chunk in chunks(copied, _HASH_BYTES):
-        missing = missing.filter(pc.invert(pc.is_in(missing["hash"], chunk["hash"])))
-    return missing
+def _may_hide_new_rows(copied: CopiedRows, saved: Position, source: Source) -> bool:
+    """Return whether a new record may count as copied, because an equal one has left the topic."""
+    swaps = _swaps_since(saved, source)
+    starts = saved.ends
+    for before, after in swaps:
+        bounds = enumerate(itertools.zip_longest(starts, _Point.of(before).ends, fillvalue=0))
+        appended = {partition: [range(start, end)] for partition, (start, end) in bounds if start < end}
+        try:
+            if appended and copied.equal_any(source.of_replaced(before.topic_id), appended):
+                return True
+        except (TopicDeleted, DataLoss, Forbidden, InvalidArgument, CommitConflict):  # also for other columns
+            return True
+        starts = _Point.of(after).ends
+    return not swaps

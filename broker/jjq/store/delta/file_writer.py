@@ -93,6 +93,12 @@ class FileWriter:
             files.append(file)
         return files
 
+    def write_empty(self, partition: dict[str, str | None], schema: pa.Schema) -> NewFile:
+        """Write a file without rows."""
+        content = pa.BufferOutputStream()
+        _parquet_writer(content, pa.schema(field for field in schema if field.name not in partition)).close()
+        return self._store(partition, content.getvalue(), 0, {})
+
     def _write_group(self, column: str, chunk: pa.Table, numbers: pa.ListScalar) -> list[NewFile]:
         rows = chunk.take(numbers.values)
         return self.write_partition({column: as_text(rows[column][0])}, rows.to_batches())
@@ -113,12 +119,16 @@ class FileWriter:
                 if content.tell() >= self.file_bytes:
                     break
                 group = next(groups, None)
-        data = content.getvalue()
+        return self._store(partition, content.getvalue(), rows, bounds.for_log())
+
+    def _store(
+        self, partition: dict[str, str | None], data: pa.Buffer, rows: int, bounds: dict[str, dict[str, Any]]
+    ) -> NewFile:
         folders = [folder_of(column, value) for column, value in partition.items()]
         path = "/".join([*folders, f"part-00000-{uuid.uuid4()}-c000.zstd.parquet"])
         self._location.write(path, data)
         self._written_bytes += len(data)
-        return NewFile(path, len(data), rows, partition, int(time.time() * 1000), bounds.for_log())
+        return NewFile(path, len(data), rows, partition, int(time.time() * 1000), bounds)
 
 
 def _parquet_writer(content: pa.NativeFile, schema: pa.Schema) -> Any:

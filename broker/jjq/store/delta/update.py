@@ -23,7 +23,7 @@ from jjq.columns import compute as pc
 from jjq.loading.delta_files import DataFile
 from jjq.loading.delta_folder import read_ahead
 from jjq.reports import Progress
-from jjq.store.delta.appended import appended_ranges
+from jjq.store.delta.appended import appended_ranges, may_have_returned_rows, warn_of_missed_rows
 from jjq.store.delta.changed_keys import ChangedKeys
 from jjq.store.delta.digests import differing_values
 from jjq.store.delta.file_writer import FileWriter, NewFile
@@ -63,6 +63,7 @@ class Update:
         self._now = source.position
         self._column = source.layout.partition.name if source.layout.partition else None
         self.writer = FileWriter(table.location, self._column, table.size(), is_keyed=bool(source.key))
+        warn_of_missed_rows(table, source)
         self._appended = appended_ranges(table, source)
         # If the run ends before the append, the next one must find the same records again.
         self._after_rewrite = self._saved.outdated() if self._appended else self._now
@@ -101,6 +102,8 @@ class Update:
 
     def _rewrite_all(self) -> None:
         files = self._write(self._source.rows(self._source.schema, self._appended), self._now.records)
+        if files and not self._table.files():
+            self._hide_returned_rows(files)
         self._table.overwrite(self._after_rewrite, files, self._source.layout)
         self._outcome.count_rewrite(files)
 
@@ -115,9 +118,23 @@ class Update:
         copied = self._reported(self._table.rows(compared, old_files), self._saved.records, "reading the copy")
         current = self._reported(self._source.rows(compared, self._appended), self._now.records, "comparing")
         values = differing_values(column, copied, current)
+        values.update(file.partition[column].as_py() for file in old_files if file.rows == 0)  # of a killed run
         files = self._write(self._source.rows_with(values, self._appended), self._now.records)
-        self._table.replace(position, files, [file for file in old_files if file.partition[column].as_py() in values])
+        removed = [file for file in old_files if file.partition[column].as_py() in values]
+        if files and not removed:
+            removed = self._hide_returned_rows(files)
+        self._table.replace(position, files, removed)
         self._outcome.count_rewrite(files)
+
+    def _hide_returned_rows(self, added: Sequence[NewFile]) -> list[DataFile]:
+        """Commit and return an empty file, if rows may have returned. Streams skip the rewrite that removes it."""
+        if self._table.foreign_change or self._table.partition != self._source.layout.partition:
+            return []
+        if not may_have_returned_rows(self._saved, self._source):
+            return []
+        empty = self.writer.write_empty(added[0].partition, self._table.schema)
+        self._table.append(self._saved.outdated(), [empty])
+        return [file for file in self._table.files() if file.path == empty.path]
 
     def _expire(self) -> None:
         position = self._saved._replace(starts=self._now.starts[: len(self._saved.starts)])

@@ -1,0 +1,69 @@
+"""Tells by their content which records of a topic without a key are in its copy.
+
+A broker's timestamp identifies a push, even after an update. A producer's may repeat, so then all columns count. Even
+whole rows may repeat: if the copy has two equal rows, they stand for the topic's first two.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.columns.row_bytes import row_hashes
+from jjq.store.delta.file_writer import chunks
+from jjq.store.delta.source import Ranges, Source
+from jjq.store.delta.table import Table
+
+_HASH_BYTES = 8 << 20  # compared at a time
+_HASHED = pa.schema({"_partition": pa.int32(), "_offset": pa.int64(), "hash": pa.int64()})
+
+
+class CopiedRows:
+    """Compares one range of each partition. `missing` has the partition and offset of the records that the copy lacks."""
+
+    def __init__(self, table: Table, source: Source, ranges: Ranges) -> None:
+        self.may_repeat = source.topic.config.timestamps == "producer"
+        names = ["_partition", "_timestamp"]
+        if self.may_repeat:
+            names = [name for name in source.schema.names if name in table.schema.names and name != "_offset"]
+        self._compared = source.layout.select(names)
+        records = self._hashed(source, ranges).sort_by([("hash", "ascending"), ("_offset", "ascending")])
+        hashes = records["hash"].combine_chunks()
+        copies = _occurrences(hashes, table.rows(self._compared, table.files()))
+        if self.may_repeat:
+            copies = pc.subtract(copies, self._earlier_equals(source, ranges, hashes))
+        is_copied = pc.greater(copies, 0)
+        self._copied_hashes = hashes.filter(is_copied)
+        self.missing = records.filter(pc.invert(is_copied))
+
+    def equal_any(self, source: Source, ranges: Ranges) -> bool:
+        """Return whether a record that counts as copied equals one of these records."""
+        counts = _occurrences(self._copied_hashes, source.rows_within(self._compared, ranges))
+        return bool(pc.sum(counts).as_py())
+
+    def _hashed(self, source: Source, ranges: Ranges) -> pa.Table:
+        batches = []
+        for rows in source.rows_within(self._compared.append(_HASHED.field("_offset")), ranges):
+            hashes = row_hashes(rows.select(self._compared.names))
+            batches.append(pa.record_batch([rows["_partition"], rows["_offset"], hashes], schema=_HASHED))
+        return pa.Table.from_batches(batches, _HASHED)
+
+    def _earlier_equals(self, source: Source, ranges: Ranges, sorted_hashes: pa.Array) -> pa.Array:
+        """Return for each record in the ranges how many equal ones precede it in its partition."""
+        within = pc.subtract(pc.arange(0, len(sorted_hashes)), pc.index_in(sorted_hashes, sorted_hashes))
+        before = {partition: [range(span.start)] for partition, (span,) in ranges.items() if span.start}
+        if not before:
+            return within
+        return pc.add(within, _occurrences(sorted_hashes, source.rows_within(self._compared, before)))
+
+
+def _occurrences(hashes: pa.Array, batches: Iterable[pa.RecordBatch]) -> pa.Array:
+    """Return for each hash how many of the rows have it."""
+    totals = pa.repeat(0, len(hashes))
+    hashed = (pa.record_batch({"hash": row_hashes(rows)}) for rows in batches)
+    for chunk in chunks(hashed, _HASH_BYTES):
+        values, counts = chunk["hash"].value_counts().flatten()
+        totals = pc.add(totals, counts.take(pc.index_in(hashes, values)).fill_null(0))
+    return totals

@@ -204,7 +204,14 @@ def test_every_relative_link_resolves(path: Path) -> None:
 
 @pytest.mark.parametrize(
     "name",
-    ["README.md", "docs/quickstart.md", "docs/reference/types.md", *(f"docs/guides/{name}.md" for name in GUIDES)],
+    [
+        "README.md",
+        "docs/quickstart.md",
+        "docs/reference/types.md",
+        ERRORS,
+        "docs/reference/exactly-once.md",
+        *(f"docs/guides/{name}.md" for name in GUIDES),
+    ],
 )
 @pytest.mark.sampled(fast=1)
 def test_examples_run_in_order(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

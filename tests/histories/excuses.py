@@ -238,13 +238,13 @@ def epoch_of_rename(case):
     return case.call.guarantee == "Kafka, with epochs" and case.has_passed(Kind.RENAME_BACK)
 
 
-@excuse("A Kafka reader with epochs can miss a rollback, rename or recreation that follows another replacement", Read)
+@excuse("A Kafka reader with epochs can miss a rename, recreation or rollback within seconds of other changes", Read)
 def reused_epoch(case):
-    """An epoch is a time in seconds. A rollback takes it back, and several changes in a second take it ahead."""
+    """An epoch is a time in seconds. After a recovery, quick changes take it ahead of the clock."""
     if case.call.guarantee != "Kafka, with epochs" or not permits({"wrong"}, case.finding):
         return False
     for write in case.passed:
-        earlier = case.history.between(0, write.began, {*SWAPS, *NEW_NAME, Kind.ROLL_BACK}, other_than=write)
-        if earlier and write.kind in (Kind.ROLL_BACK, Kind.RENAME, Kind.RECREATE):
+        recent = case.history.between(write.began - 10, write.began, {*SWAPS, *NEW_NAME, Kind.ROLL_BACK}, write)
+        if recent and write.kind in (Kind.ROLL_BACK, Kind.RENAME, Kind.RECREATE):
             return True
     return False

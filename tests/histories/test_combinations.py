@@ -25,7 +25,7 @@ CONSUMERS = ["Subscriber", "Channel", "Pipe", "KafkaGroup"]
     [
         ("SparkSkippingStream", "bookmark delete_day add_column read restore push read"),
         ("KafkaWithEpochs", "read rename_and_back read"),
-        ("KafkaWithEpochs", f"read back_up swap read swap read roll_back {DAYS} {DAYS} read"),
+        ("KafkaWithEpochs", f"back_up roll_back {'swap ' * 6} read recreate {'push_atomically ' * 8} read"),
         ("DeltaExport", f"back_up recreate {DAYS} read roll_back read"),
     ],
 )

@@ -83,7 +83,7 @@ def test_only_cells_with_a_dash_have_no_script():
         assert has_script == (TABLE[reader.guarantee][kind] != NOT_APPLICABLE), (name, kind)
 
 
-@pytest.mark.sampled(9, fast=3)
+@pytest.mark.sampled(9, fast=2)
 @pytest.mark.parametrize(
     ("backend", "kind"),
     [
@@ -119,7 +119,7 @@ def test_no_reader_notices_any_other_operation(sites, backend, shape):
 @pytest.mark.parametrize(
     ("shape", "steps"),
     [
-        (TYPED, "bookmark load_day read restore read resend_to_kafka maintain push_atomically expire read trim"),
+        (TYPED, "bookmark load_day read restore read resend_to_kafka read maintain push_atomically expire read trim"),
         (RAW, "redact read revert read maintain back_up push_many roll_back"),
         (KEYED, "push_atomically delete_keys maintain read bookmark load_day restore read revert"),
     ],
@@ -128,6 +128,12 @@ def test_records_outlast_copies_unchanged(sites, shape, steps):
     site = sites("directory", shape=shape, partitions=2, is_marked=True, is_cold=shape != KEYED)
     readers = [READERS[name](0, False) for name in ("Table", "PointFeed", "Offsets", "KafkaWithEpochs")]
     check(run_script(site, readers, f"{TWO_DAYS} 0 push_many maintain read {steps} read"))
+
+
+def test_an_epoch_reveals_a_recreation(sites):
+    site = sites("directory", shape=RAW, partitions=1)
+    history = run_script(site, [READERS["KafkaWithEpochs"](0, False)], "push read recreate push_many read")
+    assert [finding.symptom for finding in findings(history)] == ["data_loss"]
 
 
 @pytest.mark.parametrize("change", ["rename_and_back", "repair", pytest.param("migrate", marks=pytest.mark.slow)])

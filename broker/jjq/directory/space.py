@@ -16,7 +16,7 @@ from pathlib import Path
 from jjq.base.blocking import before_blocking
 from jjq.directory import layout, reserve
 from jjq.errors import StoreError
-from jjq.storage.space import Reclaim
+from jjq.storage.space import IS_DRAINING, Reclaim
 from jjq.system import files
 
 _UNCHECKED_BYTES = 16 << 20  # that a process writes to a disk with ample space before it measures again
@@ -116,14 +116,17 @@ class Disk:
             self._unchecked_to = self._written + _UNCHECKED_BYTES
             self._unchecked_until = time.monotonic() + reserve.RECHECK_S
             return
+        kept = room.margin
+        if IS_DRAINING.get():
+            kept //= 2
 
         def has_room() -> bool:
-            return size <= reserve.measure(directory).for_records
+            return size <= reserve.measure(directory).free - kept
 
         if not has_room():
             self._space.wait_for_room(has_room)
             if not has_room():
-                raise _refusal(directory, room.margin)
+                raise _refusal(directory, kept)
 
 
 def admit_rewrite(directory: Path, size: int) -> None:

@@ -2,14 +2,31 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from typing import NamedTuple, Protocol
 
 from jjq.catalog.rows import Driver
 
 # Frees space until the given test passes, nothing more can be freed, or the event is set.
 Reclaim = Callable[[Callable[[], bool], threading.Event], None]
+
+IS_DRAINING = ContextVar("is_draining", default=False)
+
+
+@contextlib.contextmanager
+def draining() -> Iterator[None]:
+    """Let this thread's writes use some of the space that producers leave free.
+
+    It is for a consumer that must write to advance. If its backlog has filled the disk, nothing else can free that.
+    """
+    token = IS_DRAINING.set(True)
+    try:
+        yield
+    finally:
+        IS_DRAINING.reset(token)
 
 
 class Space(Protocol):

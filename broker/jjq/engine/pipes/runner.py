@@ -26,6 +26,7 @@ from jjq.errors import InvalidArgument, JjqError, TopicDeleted, TopicInUse
 from jjq.model import Place
 from jjq.storage.context import Context
 from jjq.storage.following.follower import Wait
+from jjq.storage.space import draining
 
 log = logging.getLogger("jjq.pipes")
 
@@ -158,7 +159,7 @@ class Runner:
             own = list(itertools.islice(parts, len(each.partitions)))
             if (each.worker.pipe.rebuild or any(part.has_news() for part in own)) and not self._stopping.is_set():
                 try:
-                    with self.measured(each.worker.pipe):
+                    with self.measured(each.worker.pipe), draining():
                         self._advance(each, own)
                 except Overtaken:
                     self._refresh_at, self._is_stale = 0.0, True

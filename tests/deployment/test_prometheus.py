@@ -96,6 +96,7 @@ def test_each_fault_raises_its_alert(prometheus):
         ("JjqPipeStopped", "current"),
         ("JjqPipeDelayed", "decoded"),
         ("JjqMaintenanceFailing",),
+        ("JjqMaintenanceNeverSucceeds",),  # every run fails without the cold store
         ("JjqBucketUnhealthy",),
     }
     eventually(subjects, expected)

@@ -11,7 +11,7 @@ import confluent_kafka
 import duckdb
 import pytest
 
-from tests.support.brokers import environment
+from tests.support.brokers import NO_CHILDREN, environment
 from tests.support.cluster import QUICK_EXPIRY, wait_until
 from tests.support.kafka_tools import QUICK_START, TOOLS, java_command, running
 from tests.support.ports import free_port
@@ -51,7 +51,7 @@ class Node:
 
     def start(self):
         flags = ["--store", self.location, "--no-flight", "--no-http", "--kafka-port", self.port, "--json"]
-        arguments = [QUICK_EXPIRY + PROGRAM, [*self.moments, "never"][0], "serve", *flags]
+        arguments = [QUICK_EXPIRY + PROGRAM, [*self.moments, "never"][0], "serve", NO_CHILDREN, *flags]
         with self.log.open("ab") as log:
             command = [sys.executable, "-c", *map(str, arguments)]
             self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, env=environment())

@@ -36,6 +36,8 @@ INHERITED_VARIABLES = (
     "OPENBLAS_NUM_THREADS",
 )
 PRELOADED = ("jjq.server.run", *(protocol.server.partition(":")[0] for protocol in PROTOCOLS))
+# A child would start whenever the machine is slow. It lacks the broker's patches, and outlives a kill for a moment.
+NO_CHILDREN = "--child-processes=0"
 
 _forked_environment: dict[str, str] = {}  # brokers with exactly these variables are forked
 _idle_forks: list[Forks] = []
@@ -119,7 +121,11 @@ def serving(
     """Start a broker and wait until it is ready. `options` override the defaults; `through` is a launcher command.
 
     With `fresh`, `through` or `variables`, the broker is a new interpreter and a child of this process.
+    In a test, it has no child processes unless `options` ask for them.
     """
+    may_be_released = "PYTHONPATH" in variables  # an old release would refuse the flag
+    if "PYTEST_CURRENT_TEST" in os.environ and not may_be_released:
+        options = (NO_CHILDREN, *options)
     log_path = store.with_name(f"{store.name}-broker-{os.urandom(4).hex()}.log")
     log_path.parent.mkdir(parents=True, exist_ok=True)
     given = ["--store", store, "--flight-port", free_port(), "--http-port", free_port(), "--json", *options]

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import jjq
-from tests.support.brokers import environment
+from tests.support.brokers import NO_CHILDREN, environment
 from tests.support.proxy import proxy
 from tests.support.services import Bucket, Database
 
@@ -51,6 +51,8 @@ class Node(contextlib.ExitStack):
                 database.through(self.back.port),
                 (*options, f"--advertise-flight-port={self.front.port}"),
             )
+        if prelude:
+            options = (NO_CHILDREN, *options)
         program = f"{SKEWED_CLOCK}{prelude}\nimport runpy\nrunpy.run_module('jjq', run_name='__main__')"
         flags = ["--store", f"{database.url}?retry_s=3", "--flight-port=0", "--http-port=0", "--json", *options]
         self._command = [sys.executable, "-c", program, "serve", *flags]

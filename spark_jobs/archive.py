@@ -44,9 +44,11 @@ def pipeline(spark: SparkSession, topic: jjq.Topic, options: argparse.Namespace)
     reader = spark.readStream.format("jjq").options(**jobs.source_options(options))
     reader = reader.options(failOnNewColumns=True, skipChangeCommits=options.ignore_corrections)
     if topic.schema is None:
-        records, time = reader.option("includeHeaders", True).load(), "timestamp"
+        records = reader.option("includeHeaders", True).load()
+        time = "timestamp"
     else:
-        records, time = reader.option("metadata", "_partition,_offset,_timestamp").load(), options.time or "_timestamp"
+        records = reader.option("metadata", "_partition,_offset,_timestamp").load()
+        time = options.time or "_timestamp"
     if options.date.lower() in map(str.lower, records.columns):  # withColumn ignores case
         raise jobs.Refused(f"--date: the topic already has a column {options.date!r}; choose another name")
     require_same_date(spark, options)
@@ -69,7 +71,8 @@ def quoted(name: str) -> str:
 
 def enable_delta_features(spark: SparkSession, schema: T.StructType, options: argparse.Namespace) -> None:
     """Enable only the table features that the columns need, because each one excludes some older readers."""
-    leaves, table = list(leaf_types(schema)), f"delta.{quoted(options.output)}"
+    leaves = list(leaf_types(schema))
+    table = f"delta.{quoted(options.output)}"
     for name, kind in leaves:
         if isinstance(kind, T.DayTimeIntervalType):
             raise jobs.Refused(f"--format: Delta has no type for the duration column {name!r}; use --format parquet")
@@ -162,7 +165,8 @@ def require_delta(spark: SparkSession) -> None:
 
 def require_matching_checkpoint(spark: SparkSession, options: argparse.Namespace) -> None:
     """Reject an archive that is ahead of the checkpoint, because the sink would skip the batch numbers that it has."""
-    output, checkpoint = options.output, options.checkpoint
+    output = options.output
+    checkpoint = options.checkpoint
     try:
         planned = last_batch(spark, f"{checkpoint}/offsets")
         if options.format == "delta":
@@ -186,7 +190,8 @@ def require_matching_checkpoint(spark: SparkSession, options: argparse.Namespace
 
 def last_delta_batch(spark: SparkSession, options: argparse.Namespace, is_new: bool) -> int:
     """Return the last batch that the checkpoint's query wrote to the table, or -1. Reject a second copy of the topic."""
-    output, checkpoint = options.output, options.checkpoint
+    output = options.output
+    checkpoint = options.checkpoint
     if last_batch(spark, f"{output}/_delta_log", ".json") < 0:
         return -1
     history = spark.sql(f"DESCRIBE HISTORY delta.{quoted(output)}")
@@ -254,7 +259,9 @@ class RedactionWatch:
     """Warns of each redaction after the archive's start. Empty files in the checkpoint name those already seen."""
 
     def __init__(self, spark: SparkSession, options: argparse.Namespace) -> None:
-        self._spark, self._options, self._due_at = spark, options, 0.0
+        self._spark = spark
+        self._options = options
+        self._due_at = 0.0
         self._directory = f"{options.checkpoint}/jjq-redactions"
         self._seen = last_batch(spark, self._directory)
         is_new = last_batch(spark, f"{options.checkpoint}/offsets") < 0
@@ -267,7 +274,8 @@ class RedactionWatch:
     def poll(self) -> None:
         if monotonic() < self._due_at:
             return
-        self._due_at, at = monotonic() + REDACTION_CHECK_S, 0
+        self._due_at = monotonic() + REDACTION_CHECK_S
+        at = 0
         with contextlib.suppress(jjq.JjqError):  # the query handles an outage or a deleted topic
             at = self._redacted_at()
         if at > max(self._seen, 0):

@@ -97,7 +97,8 @@ def require_same(actual: pa.Table, wanted: pa.Table, what: str) -> None:
     if actual.schema.equals(wanted.schema) and actual.equals(wanted):
         return
     have, want = (Counter(zip(*(c.to_pylist() for c in t.columns), strict=True)) for t in (actual, wanted))
-    surplus, missing = have - want, want - have
+    surplus = have - want
+    missing = want - have
     lines = [f"{what}: {counted(actual.num_rows, 'row')}, {wanted.num_rows:,} expected"]
     if actual.schema != wanted.schema:
         lines += [f"columns {actual.schema.to_string()}", f"instead of {wanted.schema.to_string()}"]
@@ -115,7 +116,8 @@ def require_intact(workspace: Workspace) -> str:
     if not report.ok:
         raise Different(str(report))
     by_topic = ", ".join(f"{number:,} in {name}" for name, number in rows.items())
-    records, segments = counted(report.records, "record"), counted(report.segments, "segment")
+    records = counted(report.records, "record")
+    segments = counted(report.segments, "segment")
     return f"{records} ({by_topic}) in {segments}, all checksums valid"
 
 

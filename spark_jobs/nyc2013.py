@@ -98,7 +98,8 @@ def _by_month(path: Path) -> Iterator[tuple[str, list[str]]]:
     """Yield each month in order, as a name such as 2013-01 and its lines with the header."""
     header, *lines = _csv_bytes(path).decode().splitlines(keepends=True)
     names = next(text_csv.reader([header]))
-    year, month = names.index("year"), names.index("month")
+    year = names.index("year")
+    month = names.index("month")
     months: dict[str, list[str]] = {}
     for line in lines:
         values = line.split(",")  # the columns up to the month contain no commas

@@ -11,7 +11,9 @@ from matplotlib.figure import Figure  # unlike pyplot, this needs no display
 
 WIND_MPH = [0.0, 5, 10, 15, 20, 25, 30, 100]
 VISIBILITY_MILES = [0.0, 0.5, 1, 2, 4, 6, 9, 10.1]  # stations report at most 10
-DELAY, CANCELLED, GREY = "#b5341f", "#5b7c99", "#555555"
+DELAY = "#b5341f"
+CANCELLED = "#5b7c99"
+GREY = "#555555"
 
 
 def draw(delays: pd.DataFrame, path: Path) -> None:

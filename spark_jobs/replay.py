@@ -96,11 +96,14 @@ def part_of_table(changes: DataFrame, copied: DataFrame, condition: str, source:
     if source.key:
         kept = {*source.key, source.config.sequence_by, "_partition", "_offset"}
         values = {name: F.when(matches, F.col(quoted(name))) for name in changes.columns if name not in kept}
-        order, marked = ["_partition", "_offset"], values | {"_deleted": F.col("_deleted") | ~matches}
+        order = ["_partition", "_offset"]
+        marked = values | {"_deleted": F.col("_deleted") | ~matches}
     else:
-        order, marked = ["partition", "offset"], {"value": F.when(matches, F.col("value"))}
+        order = ["partition", "offset"]
+        marked = {"value": F.when(matches, F.col("value"))}
         changes = changes.where(F.col("key").isNotNull() | matches)
-    own, other = changes.withColumns(marked).alias("own"), matched.alias("other")
+    own = changes.withColumns(marked).alias("own")
+    other = matched.alias("other")
     same_key = [F.col(f"own.{name}").eqNullSafe(F.col(f"other.{name}")) for name in key]
     rows = own.join(other, same_key, "left_semi").repartition(order[0]).sortWithinPartitions(*order)
     return rows.drop("_partition", "_offset")

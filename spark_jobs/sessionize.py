@@ -24,7 +24,8 @@ from pyspark_jjq import jobs
 
 
 def pipeline(spark: SparkSession, options: argparse.Namespace) -> DataStreamWriter:
-    time, key = options.time, options.key
+    time = options.time
+    key = options.key
     columns = ",".join(dict.fromkeys([time, key, *options.sums]))
     reader = spark.readStream.format("jjq").options(**jobs.source_options(options), columns=columns)
     records = reader.load(**jobs.time_order(options, time))

@@ -192,7 +192,8 @@ def spark_home() -> Path:
     spec = importlib.util.find_spec("pyspark")
     if spec is None or spec.origin is None:
         raise JobError("pyspark is not installed: in a jjq checkout, run pip install '.[spark]' or ./run setup")
-    installed, home = Path(spec.origin).parent, Path(sys.prefix) / ".spark"
+    installed = Path(spec.origin).parent
+    home = Path(sys.prefix) / ".spark"
     if sys.prefix == sys.base_prefix or not (installed / "python").exists():
         return installed
     try:

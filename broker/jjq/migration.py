@@ -69,7 +69,8 @@ def migrate(
     """
     if is_database_url(path) or not is_database_url(url):
         raise InvalidArgument("migrate takes a store's directory, followed by a URL such as postgresql://host/database")
-    root, bucket = directory.directory_of(path), check_url(data)
+    root = directory.directory_of(path)
+    bucket = check_url(data)
     try:
         from jjq.postgres.importing import Import
     except ImportError as error:
@@ -157,7 +158,8 @@ def _files(source: Context) -> Iterator[_File]:
 
 
 def _copy_files(source: Context, target: Import, report: MigrationReport, progress: Progress | None) -> None:
-    wanted, done = list(_files(source)), target.uploaded()
+    wanted = list(_files(source))
+    done = target.uploaded()
     missing = [each for each in wanted if each.subject not in done]
     report.skipped = len(wanted) - len(missing)
     meter = ProgressMeter(progress, total=sum(each.length for each in missing))

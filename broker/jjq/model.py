@@ -299,7 +299,8 @@ class TableSnapshot:
     @property
     def file(self) -> Segment:
         """The file as a sealed segment of row numbers. A negative schema version stands for a snapshot's columns."""
-        checks, times = (self.length, self.crc, self.meta_crc), (self.max_ts, self.max_ts, self.max_ts, self.created_at)
+        checks = (self.length, self.crc, self.meta_crc)
+        times = (self.max_ts, self.max_ts, self.max_ts, self.created_at)
         return Segment(self.uuid, "arrow", 0, self.rows, *checks, -self.schema_version, *times, 0, self.key)
 
 
@@ -516,7 +517,8 @@ class TopicRow:
 
     def continues(self, old: TopicRow | str) -> bool:
         """Whether only corrections lie between an earlier topic, or the one with that ID, and this one."""
-        old_id, found = old if isinstance(old, str) else old.id, self.swap.continuation
+        old_id = old if isinstance(old, str) else old.id
+        found = self.swap.continuation
         if found is None or old_id == self.id:
             return False
         if found.distance(old_id) is not None:

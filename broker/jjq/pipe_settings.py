@@ -12,12 +12,14 @@ from jjq.base.suggestions import did_you_mean
 from jjq.errors import InvalidArgument
 from jjq.model import EPHEMERAL, check_name
 
-DEBEZIUM, PROTOBUF = "debezium", "protobuf"
+DEBEZIUM = "debezium"
+PROTOBUF = "protobuf"
 FORMATS = ("json", "avro", PROTOBUF, DEBEZIUM)
 EPOCH_UNITS = ("s", "ms", "us", "ns")
 DECIMALS = ("base64", "string")
 ON_ERROR = ("dead_letter", "stop", "rescue")
-REGISTRY_USER_INFO, REGISTRY_TOKEN = "JJQ_REGISTRY_USER_INFO", "JJQ_REGISTRY_TOKEN"
+REGISTRY_USER_INFO = "JJQ_REGISTRY_USER_INFO"
+REGISTRY_TOKEN = "JJQ_REGISTRY_TOKEN"
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -78,7 +78,8 @@ def check_order(start: object, end: object, partitions: int, chosen: Iterable[in
 
     A reversal in only some partitions is valid: a reader may have passed an earlier snapshot of the ends there.
     """
-    starts, ends = parse_for(start, partitions), parse_for(end, partitions, "end")
+    starts = parse_for(start, partitions)
+    ends = parse_for(end, partitions, "end")
     ranges = [(starts.get(partition), ends.get(partition)) for partition in chosen]
     if ranges and all(_is_reversed(*each) for each in ranges):
         first, last = ranges[0]

@@ -27,7 +27,10 @@ from jjq.model import ChannelRow, Record, Slice
 PROTOCOL = 1
 PORT = 4750
 TOKEN_HEADER = "authorization"  # noqa: S105 - as in HTTP: `Bearer <token>`
-KEYS, HEADERS, TIMESTAMPS = "_jjq_keys", "_jjq_headers", "_jjq_timestamps"  # extra columns of a staged write
+# extra columns of a staged write
+KEYS = "_jjq_keys"
+HEADERS = "_jjq_headers"
+TIMESTAMPS = "_jjq_timestamps"
 MAX_ROWS_BYTES = 4 << 20  # of a message that appends rows, which take far more memory as Python values
 MORE_PARTITIONS = "more_partitions"  # not a JjqError: the client must choose the partition again
 
@@ -35,10 +38,15 @@ STREAM_HEADER = "jjq-stream"  # marks a DoExchange as a consumer's stream
 STREAMED = frozenset({"poll", "commit_polled", "pop", "peek", "follow", "receive", "settle", "get_message"})
 CREDIT = "credit"  # the request for live delivery, which exists only on such a stream
 # The first byte of a reply on it.
-RESULT, FAILED, CRASHED, STOPPING, NOT_LIVE = b"=", b"!", b"?", b".", b"~"
+RESULT = b"="
+FAILED = b"!"
+CRASHED = b"?"
+STOPPING = b"."
+NOT_LIVE = b"~"
 
 # The first byte of a `OneValue` or its reply. JSON never starts with these.
-_ONE, _ONE_KEYED = 1, 2
+_ONE = 1
+_ONE_KEYED = 2
 _ONE_VALUE = struct.Struct("<BIIqq")
 _KEY_LENGTH = struct.Struct("<I")
 _ONE_ANSWER = struct.Struct("<Bqq")
@@ -159,7 +167,9 @@ class OneValue(NamedTuple):
         """Returns None for other kinds of message. Raises InvalidArgument for a malformed one."""
         if not data or data[0] not in {_ONE, _ONE_KEYED}:
             return None
-        begin, key_end, keyed = _ONE_VALUE.size, _ONE_VALUE.size, data[0] == _ONE_KEYED
+        begin = _ONE_VALUE.size
+        key_end = _ONE_VALUE.size
+        keyed = data[0] == _ONE_KEYED
         try:
             _, partition, among, number, done = _ONE_VALUE.unpack_from(data)
             if keyed:
@@ -232,7 +242,8 @@ def pack_live(records: Sequence[Record]) -> bytes:
 
 
 def unpack_live(data: bytes) -> list[Record]:
-    rows, end = [], 0
+    rows = []
+    end = 0
     while end < len(data):
         start = end + 4
         end = start + int.from_bytes(data[end:start], "little")
@@ -310,7 +321,8 @@ def pack_error(error: JjqError, store: str) -> dict[str, Any]:
 
 def _fit_trailers(message: str) -> str:
     """The message as valid Unicode, cut to `_MESSAGE_BYTES` in the longer of its two encodings."""
-    text, size = message[: _MESSAGE_BYTES + 1].encode(errors="backslashreplace").decode(), 0
+    text = message[: _MESSAGE_BYTES + 1].encode(errors="backslashreplace").decode()
+    size = 0
     for i, char in enumerate(text):
         percent_encoded = 1 if " " <= char <= "~" and char != "%" else 3 * len(char.encode())
         size += max(percent_encoded, len(json.dumps(char)) - 2)
@@ -386,8 +398,10 @@ class Ticket:
         found = decode(data)
         try:
             ranges = tuple(Range(*(_number(n) for n in each)) for each in found["ranges"])
-            schema, target = unpack_schema(found["schema"]), _number(found["target_bytes"])
-            topic_id, metadata = found["topic_id"], tuple(found["metadata"])
+            schema = unpack_schema(found["schema"])
+            target = _number(found["target_bytes"])
+            topic_id = found["topic_id"]
+            metadata = tuple(found["metadata"])
             if schema is None or not isinstance(topic_id, str) or not all(isinstance(m, str) for m in metadata):
                 raise TypeError("a part is missing")
         except (KeyError, TypeError, ValueError) as error:

@@ -154,7 +154,9 @@ def _columns(frame: DataFrame, call: _Call, declared: pa.Schema, rules: Rules) -
 
     from jjq import InvalidArgument
 
-    decoding, subject, reader = call.decoding, call.subject, _decoder(call, infers=True)
+    decoding = call.decoding
+    subject = call.subject
+    reader = _decoder(call, infers=True)
     # Protobuf's versions show which fields were renamed, so they matter even if the columns are declared.
     has_versions = decoding.format == "protobuf" and decoding.registry is not None
     if subject is not None and not has_versions and (call.has_schema or decoding.format != "avro"):
@@ -175,7 +177,8 @@ def _columns(frame: DataFrame, call: _Call, declared: pa.Schema, rules: Rules) -
         raise InvalidArgument("a stream's columns are fixed when it starts; pass schema, or a subject in the registry")
     elif decoding.format != "json":
         topic = (functions.col("_topic") if "_topic" in frame.columns else functions.lit(None)).cast("string")
-        headers, filled = {"_headers"} & set(frame.columns), frame.where("value is not null")
+        headers = {"_headers"} & set(frame.columns)
+        filled = frame.where("value is not null")
         if headers or has_versions:
             prefixes = filled.select("value", topic.alias("topic"), *headers)
             prefixes = prefixes.mapInArrow(functools.partial(_prefixes, call), "prefix binary, topic string")
@@ -218,7 +221,8 @@ def _prefixes(call: _Call, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.Rec
 def _infer(call: _Call, rules: Rules, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     import pyarrow as pa
 
-    reader, schema = _decoder(call, infers=True), pa.schema([])
+    reader = _decoder(call, infers=True)
+    schema = pa.schema([])
     for batch in batches:
         schema = reader.infer(batch["value"].cast(pa.binary()), schema, rules)
     yield pa.record_batch({"schema": [schema.serialize().to_pybytes()]})
@@ -237,7 +241,9 @@ def _decode_batches(
     from jjq import SchemaMismatch
     from jjq.integration import DELETED, compute
 
-    reader, key, keep_errors = _decoder(call, infers=False), rules.key, call.on_error == "keep"
+    reader = _decoder(call, infers=False)
+    key = rules.key
+    keep_errors = call.on_error == "keep"
     for batch in batches:
         with message_first():
             values, keys = batch["value"].cast(pa.binary()), batch["_key"].cast(pa.binary()) if key else None

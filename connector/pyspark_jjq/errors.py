@@ -33,5 +33,6 @@ def _reword(error: BaseException) -> bool:
     from jjq import JjqError  # deferred: Spark imports this module on every data source lookup
 
     if isinstance(error, JjqError) and (message := error.message_for("spark")) != error.message:
-        error.message, error.args = message, (message,)
+        error.message = message
+        error.args = (message,)
     return isinstance(error, JjqError)

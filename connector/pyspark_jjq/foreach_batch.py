@@ -59,7 +59,8 @@ class BatchFunction:
 
         if number is not None and (type(number) is not int or number < 1):
             raise InvalidArgument(f"number must be an integer from 1, not {number!r}")
-        run, topic = self._run(frame), str(self._options.get("topic", "")).strip()
+        run = self._run(frame)
+        topic = str(self._options.get("topic", "")).strip()
         batch = run.run_id, batch_id
         if run.query_id not in _written or _written[run.query_id][0] != batch:
             _written[run.query_id] = batch, Counter()
@@ -70,7 +71,8 @@ class BatchFunction:
         is_first = _first_batches[run.query_id] == batch
         run_id = str(RunId(run.run_id, is_micro_batch=True, source=logged.digest, is_first=is_first))
         if number is None:
-            number, run_id = counts[topic] + 1, run_with_call(run_id, name_of_call(frame))
+            number = counts[topic] + 1
+            run_id = run_with_call(run_id, name_of_call(frame))
         writer = _writer_id(run.query_id, topic, number)
         options = self._options | {"writerId": writer, "batchId": batch_id, RUN_OPTION: f"{run.query_id} {run_id}"}
         options[SOURCE_OPTION] = logged.to_option()

@@ -26,7 +26,8 @@ CATALOG_CLASS = "jjq.spark.Catalog"
 _ADAPTER_SETTING = "spark.jjq.formatAdapter"
 # Spark copies the settings that begin with "spark" into each job, and so into its event log. Options that can hold
 # credentials have another prefix, whose word "secret" makes Spark redact them everywhere else.
-_SECRET_PREFIX, _SECRET_OPTIONS = "jjq.secret", ("token", "url", "data")
+_SECRET_PREFIX = "jjq.secret"
+_SECRET_OPTIONS = ("token", "url", "data")
 _INTERPRETER_SETTING = "jjq.interpreter"  # see Interpreter.java
 _CREDENTIAL_VARIABLES = ("JJQ_TOKEN", "JJQ_TLS_CA", "JJQ_CLIENT_CERT", "JJQ_CLIENT_KEY")  # of BROKER_OPTIONS
 _MUTABLE_LOADER = "org.apache.spark.util.MutableURLClassLoader"
@@ -148,7 +149,8 @@ def _task_python(spark: SparkSession) -> str:
 
     Spark's default may lack jjq, so use the driver's in local mode, or if only the driver's was configured.
     """
-    context, driver = spark.sparkContext, shutil.which(os.environ.get("PYSPARK_DRIVER_PYTHON", ""))
+    context = spark.sparkContext
+    driver = shutil.which(os.environ.get("PYSPARK_DRIVER_PYTHON", ""))
     if context.pythonExec == "python3" and context._jsc.isLocal():
         return sys.executable
     if "PYSPARK_PYTHON" not in os.environ and driver == sys.executable:
@@ -182,7 +184,8 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
     remote = _is_remote(spark)
     if given.get("path") and not remote:
         given["path"] = os.path.abspath(local(given["path"]))
-    public, secret = f"{setting}.", f"{_SECRET_PREFIX}.{name}."
+    public = f"{setting}."
+    secret = f"{_SECRET_PREFIX}.{name}."
     settings = {(secret if key in _SECRET_OPTIONS else public) + key: value for key, value in given.items()}
     earlier = {key: spark.conf.get(key) for key in spark.conf.getAll if key.startswith((public, secret))}
     if remote and known and {key.removeprefix(public).removeprefix(secret): earlier[key] for key in earlier} != given:
@@ -230,7 +233,8 @@ def _add_jar(spark: SparkSession) -> bool:
     from pyspark_jjq.adapter.jar import CATALOG_ENTRY, cached_jar, outdated_jar
 
     jvm: Any = spark._jvm
-    loader, outermost = jvm.java.lang.Thread.currentThread().getContextClassLoader(), None
+    loader = jvm.java.lang.Thread.currentThread().getContextClassLoader()
+    outermost = None
     if loader.getResource(CATALOG_ENTRY) and not loader.getResource("jjq/spark/Host.class"):
         from jjq import InvalidArgument
 

@@ -85,7 +85,8 @@ def _details(field: pa.Field) -> dict[str, Any]:
 
 
 def _spark_field(field: pa.Field) -> StructField:
-    details, arrow = _details(field), field.type
+    details = _details(field)
+    arrow = field.type
     kind: DataType
     if "udt" in details and (udt := _user_defined_type(field.name, details["udt"])) is not None:
         kind = udt

@@ -135,7 +135,8 @@ def to_write(options: Mapping[str, str], schema: StructType) -> Mapping[str, str
     if any(name.lower() in ("path", "broker", "url", "topic") or name.lower().startswith("kafka.") for name in options):
         return options  # parse_sink reports anything that is still missing
     saved = _saved_options(schema)
-    path, topic = _quoted(saved.get("path", "/data/jjq")), _quoted(saved.get("topic", "flights"))
+    path = _quoted(saved.get("path", "/data/jjq"))
+    topic = _quoted(saved.get("topic", "flights"))
     raise InvalidArgument(
         "no store specified, and Spark does not pass a table's options to a write. In SQL, use INSERT INTO … "
         f'WITH (path {path}, topic {topic}) …; with a DataFrame, use .format("jjq").option("topic", {topic}) and .mode("append").save({path}) or .start({path}), or set .option("path", {path})'

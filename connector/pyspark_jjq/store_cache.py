@@ -77,7 +77,8 @@ def holding() -> Iterator[None]:
 
 def close_unused() -> None:
     with _lock:
-        held, oldest = set().union(*_held.values()), time.monotonic() - UNUSED_S
+        held = set().union(*_held.values())
+        oldest = time.monotonic() - UNUSED_S
         keys = sorted((key for key in _entries if _entries[key] not in held), key=lambda key: -_entries[key].used_at)
         due = [_entries.pop(key) for n, key in enumerate(keys) if n >= MAX_UNUSED or _entries[key].used_at < oldest]
     for entry in due:

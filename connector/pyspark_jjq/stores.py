@@ -68,7 +68,9 @@ def open_store(path: str, *, create: bool = False) -> Store:
         return _connect(path)
     if isinstance(path, SharedUrl):
         return _open_shared(path, create)
-    key, identity = os.path.abspath(path), store_identity(path)  # a recreated directory is a different store
+    # a recreated directory is a different store
+    key = os.path.abspath(path)
+    identity = store_identity(path)
     known = store_cache.find(key)
     if known is not None and known.identity == identity and identity is not None:
         return known.store
@@ -333,7 +335,8 @@ def _offsets(path: str, selection: Selection) -> tuple[Store, dict[str, TopicOff
         store = open_store(path)
         return store, read(store)
     # A shared store that still has the topics of the last poll cannot have been replaced.
-    polled, key = polled_store(path), (selection.names, selection.pattern)
+    polled = polled_store(path)
+    key = (selection.names, selection.pattern)
     polled_ids = known.polled_ids if (known := store_cache.find(path.full)) else {}
     try:
         offsets = read(polled)

@@ -396,7 +396,9 @@ def single_request(
     topic: TopicState, value: Any, key: bytes | None, headers: list[Any] | None, timestamp: Timestamp
 ) -> Append:
     """`request` for one record, with less fixed cost. `headers` has at most one entry."""
-    row_format, checked, size = None, value, None
+    row_format = None
+    checked = value
+    size = None
     if topic._row_format is not None:
         row_format, checked, size = topic._check_row(value)
         if row_format.key is not None:
@@ -516,7 +518,8 @@ def _columns_request(
     headers: pa.Array | None,
     stamps: list[int] | None,
 ) -> Append:
-    rows, limit = len(columns[0]), topic.config.max_record_bytes
+    rows = len(columns[0])
+    limit = topic.config.max_record_bytes
     size = sum([each.get_total_buffer_size() for each in columns])  # a fast upper bound of `nbytes`
     if size > (most := _most_bytes(topic)):
         topic.check_size(sum([each.nbytes for each in columns]), most, "the batch")
@@ -545,7 +548,8 @@ def array_request(topic: TopicState, values: pa.Array, keys: pa.Array, headers: 
         columns = parse_objects(values, row_format.schema)
         return None if columns is None else _columns_request(topic, row_format, columns, keys, headers, None)
     batch = pa.RecordBatch.from_arrays([keys, headers, values], schema=PLAIN)
-    size, limit = batch.get_total_buffer_size(), topic.config.max_record_bytes
+    size = batch.get_total_buffer_size()
+    limit = topic.config.max_record_bytes
     if size > _most_bytes(topic):
         return None
     if size > limit and (longest(keys) + longest(values) > limit or headers.get_total_buffer_size() > limit):

@@ -78,7 +78,8 @@ def plan_before_loss(topic: Plannable, partition: int, start: int, end: int) -> 
     try:
         return topic._plan(partition, start, end), None
     except DataLoss as error:
-        first, resume = error.details["asked"], error.details["earliest"]
+        first = error.details["asked"]
+        resume = error.details["earliest"]
         how = ["read from 'earliest'", "use --start earliest", "use start=earliest"]
         if topic.resolve("earliest", partitions=[partition])[partition] < resume:  # records remain before the gap
             how = [f"read up to {first} or from {resume} on"] * 3

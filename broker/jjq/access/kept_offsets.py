@@ -18,7 +18,8 @@ def translate(row: TopicRow, old: TopicRow | str | None, partition: int, offset:
 
     None stands for any topic whose offsets `row` keeps, including itself.
     """
-    old_id, found = old.id if isinstance(old, TopicRow) else old, row.swap.continuation
+    old_id = old.id if isinstance(old, TopicRow) else old
+    found = row.swap.continuation
     if found is None or old_id == row.id:
         return Moved(offset, True, True, offset)
     return found.translate(old_id, partition, offset, old.swap.continuation if isinstance(old, TopicRow) else "unknown")

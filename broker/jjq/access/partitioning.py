@@ -36,7 +36,8 @@ def prepare(
     A topic without a schema takes the column `value` and, optionally, `key`, `headers` and `timestamp`. `schema`
     replaces the topic's own in a write that changes it. A copy may bring `timestamps` to a topic that assigns its own.
     """
-    table, keeps_times = to_table(data), is_copy and timestamps is not None
+    table = to_table(data)
+    keeps_times = is_copy and timestamps is not None
     if topic.schema is None:
         extra = [name for name in table.schema.names if name not in ("key", "value", "headers", "timestamp")]
         if extra or "value" not in table.schema.names:
@@ -127,7 +128,9 @@ def split(topic: TopicState, table: pa.Table, partition: int | None, default: in
     found: list[tuple[int, pa.RecordBatch]] = []
     for batch in table.to_batches():
         chosen = partition_of_each(batch.column(1), topic.partitions, default)
-        order, at = pc.sort_indices(chosen), 0  # a stable counting sort
+        # a stable counting sort
+        order = pc.sort_indices(chosen)
+        at = 0
         counts = chosen.value_counts()
         for index, count in sorted(zip(*(each.to_pylist() for each in counts.flatten()), strict=True)):
             # A copy, because a writer that buffers a slice would keep the rows of all partitions in memory.

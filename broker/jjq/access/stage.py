@@ -86,7 +86,9 @@ class Stage(metaclass=_BackendDispatch):
         if isinstance(topic, TopicState):
             if is_pandas(data):
                 topic.refresh_before_rounding()
-            switch, topic_id, schema = functools.partial(topic._switch, topic._source), topic.id, topic.schema
+            switch = functools.partial(topic._switch, topic._source)
+            topic_id = topic.id
+            schema = topic.schema
         else:
             topic_id, schema = self._find_topic(check_topic(topic))
         default = self._default if default_partition is None else check_int(default_partition, "default_partition")

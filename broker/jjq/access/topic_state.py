@@ -49,7 +49,8 @@ class TopicState:
     _switches: Literal["never", "to write", "to consume"] = "to write"  # see `_switch`
 
     def __init__(self, source: TopicSource, row: TopicRow) -> None:
-        self._source, self._row = source, row
+        self._source = source
+        self._row = row
         self._next_partition = itertools.count()
         self._row_format: RowFormat | None = None
         self._settings: Mapping[str, Any] | None = None
@@ -72,7 +73,8 @@ class TopicState:
 
     def refresh(self) -> None:
         """Reloads the settings and schema. Raises TopicDeleted."""
-        source, row = self._source, self._row
+        source = self._source
+        row = self._row
         try:
             current = source.row()
             if current.name != row.name and not self._is_pinned:
@@ -129,7 +131,8 @@ class TopicState:
         Without `new_columns`, it does so only if the type of a known column has changed.
         """
         if any(each.segment is not None and each.segment.schema_version > self.schema_version for each in slices):
-            row, known = self._source.row(), list(self.schema or ())
+            row = self._source.row()
+            known = list(self.schema or ())
             if new_columns or list(row.schema or ())[: len(known)] != known:
                 self._set_row(replace(row, name=self.name))  # a planned read finishes after a swap
 

@@ -25,7 +25,8 @@ def check_request(name: object, where: object, columns: object) -> tuple[str, st
 
 def run_steps(steps: Iterable[RedactionStep], progress: Progress | None) -> RedactionStep:
     """Runs all steps, and returns the last one with `records` set to their total."""
-    records, step = 0, RedactionStep()
+    records = 0
+    step = RedactionStep()
     for step in steps:
         records += step.records
         if progress is not None:

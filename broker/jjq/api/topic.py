@@ -130,7 +130,8 @@ class Topic(HidesInternals, TableSource):
         Raises InvalidArgument, SchemaMismatch, RecordTooLarge, TopicDeleted or StoreError. Nothing was appended unless
         the error's `outcome` says otherwise.
         """
-        size, key_bytes = 0, None
+        size = 0
+        key_bytes = None
         if key is not None:
             key_bytes = key_to_bytes(key)
             size = len(key_bytes)
@@ -324,7 +325,8 @@ class Topic(HidesInternals, TableSource):
         A time after the last record means the end. Partitions missing from a mapping start at their earliest offset or
         end at their latest. `closed` ignores the active file, for callers that cannot read it. Raises OffsetOutOfRange.
         """
-        end, closed = flag(end, "end"), flag(closed, "closed")
+        end = flag(end, "end")
+        closed = flag(closed, "closed")
         return self._on_one_topic(lambda: self._log.resolve(self, position, end, partitions, closed))
 
     def plan(
@@ -371,14 +373,20 @@ class Topic(HidesInternals, TableSource):
         `version` is a number from `versions`, in place of `end`. It raises DataLoss unless all its records remain.
         """
         columns, metadata, partitions, where = check_selection(columns, metadata, partitions, where)
-        current, skip = flag(latest_by_key, "latest_by_key"), skips_loss(on_data_loss)
+        current = flag(latest_by_key, "latest_by_key")
+        skip = skips_loss(on_data_loss)
         scan = Scan(self, start, end, columns, metadata, partitions, where, current, skip=skip, version=version)
         is_whole = isinstance(start, str) and isinstance(end, str) and (start, end) == ("earliest", "latest")
         return self._on_one_topic(lambda: self._read(scan, on_data_loss), may_switch=is_whole, or_with_offsets=True)
 
     def _read(self, scan: Scan, on_data_loss: str) -> pa.RecordBatchReader:
-        start, end, columns, metadata, partitions = scan.start, scan.end, scan.columns, scan.metadata, scan.partitions
-        current, skip = scan.current, scan.skip
+        start = scan.start
+        end = scan.end
+        columns = scan.columns
+        metadata = scan.metadata
+        partitions = scan.partitions
+        current = scan.current
+        skip = scan.skip
         self._check_offsets(end, partitions=partitions)
         self._check_start(start, partitions)
         self._check_ranges(start, end, partitions)
@@ -452,7 +460,8 @@ class Topic(HidesInternals, TableSource):
         by when they became visible. A start at a version, point or time raises DataLoss if the topic has been emptied
         or replaced since. Correcting a topic without a key replaces it.
         """
-        chosen, skip = check_selection(columns, metadata, partitions, where), skips_loss(on_data_loss)
+        chosen = check_selection(columns, metadata, partitions, where)
+        skip = skips_loss(on_data_loss)
         self._check_offsets(start, end, partitions=chosen[2])
         scan = Scan(self, start, end, *chosen, with_base=True, skip=skip, changes=True)
         return self._with_all_partitions(lambda: open_feed(scan, starting_version, ending_version))
@@ -525,7 +534,8 @@ class Topic(HidesInternals, TableSource):
         if partitions is not None:
             chosen = self.check_partitions(partitions)
         check_order(start, end, self.partitions, chosen)
-        first, last = resolve(start, partitions=chosen), resolve(end, end=True, partitions=chosen)
+        first = resolve(start, partitions=chosen)
+        last = resolve(end, end=True, partitions=chosen)
         if is_whole or (partitions is None and not self.key and end == "latest"):
             # After its first check, a read finishes despite a swap.
             with contextlib.nullcontext() if is_whole else contextlib.suppress(TopicDeleted):
@@ -642,6 +652,7 @@ class Topic(HidesInternals, TableSource):
 
     def _ending_at(self, scan: Scan, last: Any, times: Mapping[int, int]) -> Scan:
         """Ends a scan at the offsets `last`, and at any producer times."""
-        offsets, lasts = self.offsets(), self.resolve(last, end=True)
+        offsets = self.offsets()
+        lasts = self.resolve(last, end=True)
         ends = {each.partition: (lasts[each.partition], each.lineage) for each in offsets}
         return replace(scan, end={p: iso(us) for p, us in times.items()} or scan.end, ends=ends)

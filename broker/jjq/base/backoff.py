@@ -20,7 +20,8 @@ retry_limit = _RetryLimit()
 @contextlib.contextmanager
 def retrying_until(deadline: Callable[[], float]) -> Iterator[None]:
     """Within the block, this thread's requests to a broker are not retried after `deadline()`, a monotonic time."""
-    before, retry_limit.deadline = retry_limit.deadline, deadline
+    before = retry_limit.deadline
+    retry_limit.deadline = deadline
     try:
         yield
     finally:
@@ -34,12 +35,16 @@ class Backoff:
     """
 
     def __init__(self, first_s: float, longest_s: float, factor: float = 2.0, jitter: bool = False) -> None:
-        self._first_s, self._longest_s, self._factor, self._jitter = first_s, longest_s, factor, jitter
+        self._first_s = first_s
+        self._longest_s = longest_s
+        self._factor = factor
+        self._jitter = jitter
         self.delay = first_s
 
     def next(self) -> float:
         """Returns the seconds to wait now, and lengthens the following delay."""
-        delay, self.delay = self.delay, min(self.delay * self._factor, self._longest_s)
+        delay = self.delay
+        self.delay = min(self.delay * self._factor, self._longest_s)
         return delay * random.uniform(0.5, 1.0) if self._jitter else delay  # noqa: S311 - not a secret
 
     def reset(self) -> None:

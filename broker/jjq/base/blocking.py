@@ -30,7 +30,8 @@ def before_blocking() -> None:
 
 
 def without_blocking(call: Callable[Arguments, Result], *given: Arguments.args, **named: Arguments.kwargs) -> Result:
-    before, thread.may_block = thread.may_block, False
+    before = thread.may_block
+    thread.may_block = False
     try:
         return call(*given, **named)
     finally:

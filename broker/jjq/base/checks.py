@@ -127,7 +127,8 @@ def reject_tilde(path: str) -> str:
 
 def size(text: str, name: str = "") -> int:
     """Parse `4096`, `64KB` or `1.5 GiB` to bytes, in powers of 1024. `name` identifies the setting in errors."""
-    match, label = _SIZE.fullmatch(text.strip()), f"{name and name + ': '}{short_repr(text)}"
+    match = _SIZE.fullmatch(text.strip())
+    label = f"{name and name + ': '}{short_repr(text)}"
     if match is None:
         raise InvalidArgument(f"{label} is not a size; write 4096, 64KB or 1.5GB")
     found = float(match.group(1)) * _SIZES[match.group(2).lower()]

@@ -7,7 +7,9 @@ import re
 from jjq.base.urls import hide_passwords
 from jjq.errors import Hint, InvalidName, TopicDeleted
 
-DRAFT, _REPLACED = "#new:", "#replaced"  # how the names of hidden topics begin
+# how the names of hidden topics begin
+DRAFT = "#new:"
+_REPLACED = "#replaced"
 _HIDDEN = re.compile(r"\A#(new:[0-9a-f]{32}|replaced(-[0-9a-f]{32})?):")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,248}", re.ASCII)
 _TOPIC_NAME = re.compile(r"(?!:|\.\.?\Z)[A-Za-z0-9._:-]+(#ephemeral)?")  # URLs cannot address `.` and `..`

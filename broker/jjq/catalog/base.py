@@ -65,7 +65,8 @@ class Catalog:
     def __init__(self, driver: Driver, has_lost_lock: Callable[[Statements, str], bool] | None = None) -> None:
         """Where locks can expire, `has_lost_lock` tells whether this process lost the one of a scope."""
         self.driver = self._driver = driver
-        self.retry, self._has_lost_lock = driver.retry, has_lost_lock
+        self.retry = driver.retry
+        self._has_lost_lock = has_lost_lock
         self.objects = ObjectCatalog(driver)
         self.history = HistoryCatalog(driver)
         self.snapshots = SnapshotCatalog(driver)
@@ -343,7 +344,8 @@ class Catalog:
                 raise self.deleted(after.id)
             if also is not None:
                 also(tx)
-            row, schemas = rows[0], [after.schema, *(schema_of_bytes(each[6]) for each in rows)]
+            row = rows[0]
+            schemas = [after.schema, *(schema_of_bytes(each[6]) for each in rows)]
             if after.schema_version != row[4]:
                 insert_schema(tx, after.id, after.schema_version, after.schema)
             if after.partitions > row[2]:

@@ -111,7 +111,8 @@ class ChannelRequests:
                     _wait_for(previous)
                 self._running = own
                 self._close(own)
-                taken, own.requests = [each for each in own.requests if not each.is_served], []
+                taken = [each for each in own.requests if not each.is_served]
+                own.requests = []
                 self._commit(taken, may_wait and len(taken) == len(requests))
                 self._running = None if self._running is own else self._running
                 return

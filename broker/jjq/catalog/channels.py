@@ -52,7 +52,8 @@ class ChannelState:
     def __init__(self, driver: Driver, row: ChannelRow) -> None:
         self.scope = f"channel {row.id}"  # of its writes; see `Driver.scoped`
         self._driver = driver.scoped(self.scope)
-        self.id, self._topic_id = row.id, row.topic_id
+        self.id = row.id
+        self._topic_id = row.topic_id
         self._names = (row.name, row.topic)
 
     def gone(self, reads: Statements | Driver) -> ChannelNotFound | TopicDeleted:
@@ -285,14 +286,17 @@ class ChannelState:
 
         Returned records always get a new lease, because the old ID with one attempt less may name an earlier delivery.
         """
-        keep, is_returned = count is None, count == "returned"
+        keep = count is None
+        is_returned = count == "returned"
         if lease is None or (keep and lease.consumer is None):
             return
         bits = mark.within(lease)
         shift = lease.start - mark.base
         consumer = lease.consumer if keep else None
         if bits and bits == lease.undone and not is_returned:
-            lease.consumer, lease.due, lease.reason = consumer, due, reason
+            lease.consumer = consumer
+            lease.due = due
+            lease.reason = reason
             changes.save(lease)
             yield part_of(mark, bits, shift), lease
             return

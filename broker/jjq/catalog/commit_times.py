@@ -40,7 +40,8 @@ def add_commit(tx: Statements, segments: Mapping[tuple[str, int], Sequence[Segme
     for (topic_id, partition), own in segments.items():
         if sealed := [each for each in own if each.kind == "arrow"]:
             staged.setdefault(topic_id, {})[partition] = sealed
-    rows, at = [], now
+    rows = []
+    at = now
     for topic_id, partitions in staged.items():
         [(config, last)] = tx.rows("commit_time_basis", topic_id=topic_id)
         if has_commit_times(json.loads(config)):

@@ -13,7 +13,8 @@ def partition_problems(
     catalog: Catalog, row: PartitionRow, segments: Sequence[Segment]
 ) -> Iterator[tuple[str, str, int | None, int | None]]:
     """Yields (problem code, message, start offset, end offset) for each inconsistency."""
-    at, prefix = row.start_offset, None
+    at = row.start_offset
+    prefix = None
     for segment in segments:
         if segment.base >= segment.end or segment.kind not in ("arrow", "arrows", "lost"):
             yield "row", f"segment {segment.uuid} has an invalid kind or range", segment.base, segment.end
@@ -24,7 +25,8 @@ def partition_problems(
         # A higher value is valid: the record that set it may have expired or been lost.
         if segment.prefix_max_ts < max(segment.max_ts, segment.max_ts if prefix is None else prefix):
             yield "row", f"segment {segment.uuid} has an incorrect maximum timestamp", segment.base, segment.end
-        at, prefix = segment.end, segment.prefix_max_ts
+        at = segment.end
+        prefix = segment.prefix_max_ts
     if at != row.end_offset:
         low, high = sorted((at, row.end_offset))
         yield "gap", f"the segments end at offset {at}, but the partition ends at {row.end_offset}", low, high

@@ -48,14 +48,18 @@ def last_where(reads: Driver, topic: TopicRow, holds: Callable[[Row], bool]) -> 
     found = next(filter(holds, reversed(newest)), None)
     if found is not None or len(newest) < _NEWEST:
         return found
-    low, high, step = -1, newest[0].number, _NEWEST  # the answer is `found`, or lies between `low` and `high`
+    # the answer is `found`, or lies between `low` and `high`
+    low = -1
+    high = newest[0].number
+    step = _NEWEST
     while high - low > 1:
         step *= 4
         middle = max((low + high) // 2, high - step)
         if (rows := up_to(reads, topic, middle)) and not holds(rows[0]):
             high = rows[0].number
         else:
-            low, found = middle, rows[0] if rows else None
+            low = middle
+            found = rows[0] if rows else None
     return found
 
 

@@ -90,7 +90,8 @@ class GroupCatalog:
 
         Without a `generation` it starts one, creating the group if needed. Earlier ones can then no longer commit.
         """
-        now, new = self._driver.now_us(), uuid.uuid4().hex
+        now = self._driver.now_us()
+        new = uuid.uuid4().hex
         with self._writer(name).write(durable=True) as tx:
             if (tx.row("group_state", name=name, now=now) or [""])[0] != revision:
                 return None
@@ -116,7 +117,8 @@ class GroupCatalog:
         self, name: str, generation: int | None, offsets: Sequence[GroupOffset], has_epochs: bool = False
     ) -> bool:
         """Returns False, without changes, unless `generation` is current or None. Ignores deleted topics."""
-        now, latest = self._driver.now_us(), {(each.topic_id, each.partition): each for each in offsets}
+        now = self._driver.now_us()
+        latest = {(each.topic_id, each.partition): each for each in offsets}
         with self._writer(name).write(durable=True) as tx:
             # Kafka's tools reset a group with a commit that has no generation.
             held = tx.row("group_has_held_offsets", name=name) if generation is None else None

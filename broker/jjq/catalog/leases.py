@@ -40,7 +40,8 @@ class ByteBudget:
     """
 
     def __init__(self, max_bytes: int, sizes: Mapping[Address, int]) -> None:
-        self.left, self._sizes = max_bytes, sizes
+        self.left = max_bytes
+        self._sizes = sizes
         self.full = self._used = False
         self.unmeasured: list[Address] = []
 
@@ -175,13 +176,18 @@ class Leasing:
         budget: ByteBudget | None,
         suspect_beside: int | None = None,
     ) -> None:
-        self._tx, self._changes = tx, LeaseChanges(tx, channel_id)
-        self._channel_id, self._consumer = channel_id, consumer
+        self._tx = tx
+        self._changes = LeaseChanges(tx, channel_id)
+        self._channel_id = channel_id
+        self._consumer = consumer
         self.room = room
-        self._now, self._deadline = now, deadline
-        self._max_attempts, self._ordered = grant.state.max_attempts, grant.state.ordered
+        self._now = now
+        self._deadline = deadline
+        self._max_attempts = grant.state.max_attempts
+        self._ordered = grant.state.ordered
         self._grant = grant
-        self._budget, self._suspect_beside = budget, suspect_beside
+        self._budget = budget
+        self._suspect_beside = suspect_beside
         self._keys: set[int] = set()  # keys leased by this request
         self._busy: dict[int, bool] = {}  # by key: whether an earlier record has it, as far as looked up
         self._first_of_key: dict[int, Lease | None] = {}  # by key: the next waiting record, or None if it is held
@@ -208,14 +214,17 @@ class Leasing:
                 continue
             if lease.consumer is not None:
                 self._changes.count(lease.partition, "timed_out", lease.pending)
-                lease.consumer, lease.due, lease.reason = None, self._now, "timed out"
+                lease.consumer = None
+                lease.due = self._now
+                lease.reason = "timed out"
                 self._changes.save(lease)
             if self._max_attempts is not None and lease.attempts >= self._max_attempts:
                 self._grant.dead.append(lease)
             elif self._is_full():
                 break
             elif self._is_suspect(lease) and self._grant.state.in_flight > (self._suspect_beside or 0):
-                self._grant.must_drain, self.room = True, 0
+                self._grant.must_drain = True
+                self.room = 0
                 break
             elif lease.key is None:
                 if count := self._admit(lease):
@@ -263,7 +272,8 @@ class Leasing:
     def _find_first_of_keys(self, keys: Iterable[int]) -> None:
         """A request changes these answers only by taking a key, so they can all be read first."""
         asked = self._about(keys)
-        holders, firsts = self._tx.row_each("key_is_held", asked), self._tx.row_each("first_of_key", asked)
+        holders = self._tx.row_each("key_is_held", asked)
+        firsts = self._tx.row_each("first_of_key", asked)
         for values, holder, first in zip(asked, holders, firsts, strict=True):
             if holder or first:
                 self._first_of_key[values["key_hash"]] = lease_of(first) if first and not holder else None
@@ -278,7 +288,9 @@ class Leasing:
             lease = self._split(lease, count)
         lease.is_suspect = is_suspect
         lease.attempts += 1
-        lease.consumer, lease.due, lease.reason = self._consumer, self._deadline, None
+        lease.consumer = self._consumer
+        lease.due = self._deadline
+        lease.reason = None
         if lease.id:
             self._changes.save(lease)
         else:
@@ -421,7 +433,8 @@ class LeaseChanges:
     """Collects a transaction's changes to leases and counters, so that each kind of change costs one round trip."""
 
     def __init__(self, tx: Statements, channel_id: int) -> None:
-        self._tx, self._channel_id = tx, channel_id
+        self._tx = tx
+        self._channel_id = channel_id
         self._added: list[Lease] = []
         self._changed: dict[int, Lease] = {}
         self._woken: list[dict[str, int]] = []
@@ -502,7 +515,9 @@ def flush_all(tx: Statements, channels: Iterable[LeaseChanges], *, counters: boo
             else:
                 writes["drop_lease"].append({"id": lease.id})
         writes["wake_key"] += changes._woken
-        changes._added, changes._changed, changes._woken = [], {}, []
+        changes._added = []
+        changes._changed = {}
+        changes._woken = []
         if counters:
             writes["count_channel"] += changes._partitions.values()
             changes._partitions = {}

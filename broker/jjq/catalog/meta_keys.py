@@ -74,7 +74,11 @@ class Meta(enum.Enum):
     OWNERSHIP = "ownership", STORE, DERIVE, DROP, KEEP
 
     def __init__(self, form: str, owner: Owner, migration: Fate, repair: Fate, correction: Fate) -> None:
-        self.form, self.owner, self.migration, self.repair, self.correction = form, owner, migration, repair, correction
+        self.form = form
+        self.owner = owner
+        self.migration = migration
+        self.repair = repair
+        self.correction = correction
 
     def key(self, *ids: object) -> Key:
         return Key(self.form.format(*ids))
@@ -98,7 +102,8 @@ def statements() -> dict[str, str]:
     copied = " OR ".join(is_kind[kind] for kind in Meta if kind.correction is KEEP and kind.owner is TOPIC)
     of_topic = " OR ".join(_owned(kind, in_topic[kind.owner]) for kind in Meta if kind.owner in in_topic)
     lost = " OR ".join(f"{is_kind[kind]} AND NOT {_owned(kind, ids[kind.owner])}" for kind in Meta if kind.owner in ids)
-    select, delete = "SELECT key, value FROM meta WHERE ", "DELETE FROM meta WHERE "
+    select = "SELECT key, value FROM meta WHERE "
+    delete = "DELETE FROM meta WHERE "
     copy = "INSERT INTO meta (key, value) SELECT replace(key, :old, :new), value FROM meta WHERE "
     return {
         "migrated_meta": select + migrated,

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 from jjq.catalog.rows import Driver, Statements, check_current, transaction
 from jjq.pipe_settings import PROTOBUF, PipeSettings
 
-BLOCKED, MAY_SKIP = 1, 2
+BLOCKED = 1
+MAY_SKIP = 2
 REBUILD = "#rebuild:"  # the hidden pipe that rebuilds NAME is called `#rebuild:NAME`
 # Stored instead of `running`, so that version 0.4.0 runs no hidden pipe, 0.5.0 no Debezium pipe, and 0.11.0 no
 # Protobuf pipe.
@@ -242,7 +243,8 @@ def take_over(
     assert hidden.rebuild is not None
     if tx.row("pipe_revision", id=hidden.id) != (hidden.revision, hidden.target_id) or _progress(tx, hidden.id) != seen:
         raise Overtaken
-    pipe_id, settings = hidden.rebuild.pipe_id, _stored(hidden.settings, hidden.notes | {"rebuilt": report}, None)
+    pipe_id = hidden.rebuild.pipe_id
+    settings = _stored(hidden.settings, hidden.notes | {"rebuilt": report}, None)
     ids = {"id": pipe_id, "source_id": hidden.source_id, "target_id": target_id}
     _leave_positions(tx, pipe_id)  # in case the replaced table is brought back
     if not tx.run("take_over_pipe", **ids, settings=settings, created_at=hidden.created_at):

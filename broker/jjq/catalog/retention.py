@@ -50,7 +50,8 @@ def floors(reads: Statements | Driver, waits: Mapping[str, Waits], pipes: bool =
         rows += reads.rows("first_unpiped", topic_id=next(iter(waits)) if len(waits) == 1 else "")
     found: dict[tuple[str, int], Floor] = {}
     for topic_id, partition, kind, name, position, leased in rows:
-        names, offset = waits.get(topic_id), position if leased is None else min(position, leased)
+        names = waits.get(topic_id)
+        offset = position if leased is None else min(position, leased)
         if names is True or (names and name in names) or (kind == "pipe" and topic_id in waits):
             slowest = found.get((topic_id, partition))
             if slowest is None or offset < slowest.offset:

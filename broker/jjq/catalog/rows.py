@@ -224,7 +224,8 @@ def check_current(
 def deleted(topic_id: str, name: str | None) -> TopicDeleted:
     if name is None:
         return TopicDeleted(f"a topic (id {topic_id}) was deleted", topic_id=topic_id)
-    is_draft, name = name.startswith(DRAFT), visible_name(name)
+    is_draft = name.startswith(DRAFT)
+    name = visible_name(name)
     if is_draft:
         message = f"this draft of topic {name!r} was discarded or has expired"
         hint = Hint("a redaction, erasure, rename or deletion of a topic discards its drafts; repeat the write")

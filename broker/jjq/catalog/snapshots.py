@@ -73,7 +73,8 @@ class SnapshotCatalog:
         needs those segments, or `is_due` fails. `references` says which references to large objects the bases keep.
         The replaced snapshots' files stay until `due_at`, and those of the segments until `records_due_at`.
         """
-        topic_id, ends = bases[0].topic_id, {each.partition: each.end for each in bases}
+        topic_id = bases[0].topic_id
+        ends = {each.partition: each.end for each in bases}
         with contextlib.suppress(_Overtaken), self._write(topic_id) as tx:
             if not is_due(tx):
                 return None

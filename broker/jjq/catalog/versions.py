@@ -33,7 +33,8 @@ class State(NamedTuple):
 
     @classmethod
     def of(cls, topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> State:
-        starts, ends = sum(bounds.start for bounds in offsets), [bounds.end for bounds in offsets]
+        starts = sum(bounds.start for bounds in offsets)
+        ends = [bounds.end for bounds in offsets]
         return cls(topic.id, topic.schema_version, starts, ends, [bounds.lineage for bounds in offsets])
 
     @property
@@ -114,7 +115,8 @@ def record_swap(
     writer: str | None,
 ) -> None:
     """Unless the change has a count, it removed all rows of the old topic."""
-    (topic, after), before = new, old and old[1]
+    (topic, after) = new
+    before = old and old[1]
     summary = Summary(change.operation if old else "create", after.records, None if old else 0, writer)
     if old and before and _counts_rows(old[0]):
         removed = before.records if change.removed is None else min(change.removed, before.records)
@@ -164,10 +166,13 @@ def save_alteration(tx: Statements, old: TopicRow, new: TopicRow, update: dict[s
         tx.run("update_topic", **update)
         return
     rows = tx.rows("offsets_and_last_version", topic_id=new.id, origin=new.origin)
-    offsets, last = [PartitionOffsets(*row[:4]) for row in rows], _version_row(rows[0][5:]) if rows[0][4] else None
-    before, summary = State.of(old, offsets[: old.partitions]), Summary("alter")
+    offsets = [PartitionOffsets(*row[:4]) for row in rows]
+    last = _version_row(rows[0][5:]) if rows[0][4] else None
+    before = State.of(old, offsets[: old.partitions])
+    summary = Summary("alter")
     if is_emptied:  # the starts have moved already
-        before, now = before._replace(starts=new.config[EMPTIED]["removed_before"]), new.config[EMPTIED]["at"]
+        before = before._replace(starts=new.config[EMPTIED]["removed_before"])
+        now = new.config[EMPTIED]["at"]
         summary = Summary("empty", 0, before.records if _counts_rows(new) else None)
     _add(tx, new, last, before, State.of(new, offsets), summary, now, update)
 

@@ -56,7 +56,8 @@ class ViewCatalog:
 
     @transaction
     def rename(self, name: str, new_name: str) -> bool:
-        old, new = _key(name), _key(new_name)
+        old = _key(name)
+        new = _key(new_name)
         with self._driver.write(durable=True) as tx:
             if (row := tx.row("meta", key=old)) is None:
                 raise TopicNotFound(f"there is no view {name!r}")

@@ -16,7 +16,8 @@ def aliased_type(kind: Any) -> Any:
     alias = getattr(kind, "__origin__", kind)
     if type(alias).__name__ != "TypeAliasType" or hasattr(kind, "__metadata__"):  # typing_extensions has its own class
         return None
-    value, arguments = alias.__value__, dict(zip(alias.__type_params__, typing.get_args(kind), strict=False))
+    value = alias.__value__
+    arguments = dict(zip(alias.__type_params__, typing.get_args(kind), strict=False))
     if arguments and (parameters := getattr(value, "__parameters__", ())):
         return value[tuple(arguments.get(parameter, Any) for parameter in parameters)]
     return arguments.get(value, Any) if isinstance(value, typing.TypeVar) else value

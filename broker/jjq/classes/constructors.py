@@ -197,7 +197,8 @@ def _unvalidated(kind: Any, values: Values) -> Any:
 
 def _serialize_fields(kind: Any, values: Values, modes: Mapping[str, str]) -> Values:
     """Replaces fields with the output of their serializers, unless those fail or exclude them."""
-    found, is_root = {}, getattr(kind, "__pydantic_root_model__", False)
+    found = {}
+    is_root = getattr(kind, "__pydantic_root_model__", False)
     for name, mode in modes.items():
         with contextlib.suppress(*REFUSALS):
             options = {"mode": mode, "include": None if is_root else {name}, "by_alias": False, **_ROUND_TRIP}
@@ -233,11 +234,13 @@ def _call(kind: Any, values: Values) -> Any:
 
 
 def _validate(kind: Any, values: Values) -> Any:
-    has_init, validator = getattr(kind, "__pydantic_custom_init__", False), kind.__pydantic_validator__
+    has_init = getattr(kind, "__pydantic_custom_init__", False)
+    validator = kind.__pydantic_validator__
     if not has_init and tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) >= (2, 11):
         return validator.validate_python(values, by_alias=False, by_name=True)
     # An __init__ starts a validation of its own, without by_name.
-    fields, parameters = pydantic_fields(kind), inspect.signature(kind.__init__).parameters if has_init else {}
+    fields = pydantic_fields(kind)
+    parameters = inspect.signature(kind.__init__).parameters if has_init else {}
     aliased = fields.keys() - parameters if pydantic_config(kind).get("validate_by_alias", True) else set()
     inputs: dict[Any, Any] = {}
     for name, value in values.items():

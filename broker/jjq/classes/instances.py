@@ -125,7 +125,8 @@ def _convert(kind: Any, value: Any, exact: bool = False) -> Any:
         # Arrow gives tuples only for the entries of a map.
         is_map = isinstance(value, dict) or (isinstance(value, list) and value and isinstance(value[0], tuple))
         kind = dict if is_map else type(value)
-    origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
+    origin = typing.get_origin(kind) or kind
+    arguments = typing.get_args(kind)
     if origin is Annotated:
         return _convert(_tagged_member(arguments[0], arguments[1:], value), value, exact)
     if (aliased := aliased_type(kind)) is not None:
@@ -172,7 +173,8 @@ def _tagged_member(kind: Any, metadata: Sequence[Any], value: Any) -> Any:
 def _union(members: Sequence[Any], value: Any, exact: bool) -> Any:
     errors: list[Exception] = []
     for is_exact in [True] if exact else [True, False]:
-        found, errors = [], []
+        found = []
+        errors = []
         for member in members:
             try:
                 found.append(_convert(member, value, is_exact))
@@ -233,7 +235,9 @@ def _allows_none(kind: Any) -> bool:
 def _field_values(kind: Any, fields: Mapping[str, _Field], row: Values, exact: bool) -> Values:
     """The arguments for a class, by field name."""
     extra = {name: value for name, value in row.items() if name not in fields}
-    folded, given, validates = {name.lower(): name for name in extra}, {}, hasattr(kind, "__pydantic_validator__")
+    folded = {name.lower(): name for name in extra}
+    given = {}
+    validates = hasattr(kind, "__pydantic_validator__")
     for name, field in fields.items():
         found: list[Any] = []
         for first, *rest in ([name], *field.aliases):

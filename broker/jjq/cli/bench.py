@@ -107,7 +107,8 @@ def _publish(
     figures = _compare(lambda: single.push(value), lambda: bare.append(value), 1, seconds)
     yield Figure("publish, each synced", "/s", *figures, peer)
 
-    values, data = [value] * _BATCH, value * _BATCH
+    values = [value] * _BATCH
+    data = value * _BATCH
     many = topic(sync="always")
     figures = _compare(lambda: many.push_many(values), lambda: bare.append(data), _BATCH, seconds)
     yield Figure(f"publish, {_BATCH:,} at once, synced", "/s", *figures, peer)

@@ -186,7 +186,8 @@ def receive(
     layout: str | None,
 ) -> int:
     """Print records from a channel, then acknowledge them."""
-    print_records, remaining = record_printer(cli, layout), count
+    print_records = record_printer(cli, layout)
+    remaining = count
     batch_size, limit = (_RECEIVE_BATCH, {}) if max_bytes is None else (count, {"max_bytes": max_bytes})
     with cli.open(wait_s=timeout) as store, store.channel(topic, name, max_in_flight=count) as channel:
         if channel.paused:
@@ -276,7 +277,8 @@ def _summarize(cli: Invocation, channel: jjq.Channel, outcome: str, **extra: int
 
 def _document(channel: jjq.Channel) -> dict[str, Any]:
     info = output.with_instants(channel.describe(), "created_at")
-    counts, consumers = info.pop("counts"), info.pop("consumers")
+    counts = info.pop("counts")
+    consumers = info.pop("consumers")
     return {**info, **counts, "consumers": [output.with_instants(each, "started_at") for each in consumers]}
 
 

@@ -63,7 +63,8 @@ def delete_rows(cli: Invocation, topic: str, where: str, yes: bool) -> None:
     A keyed topic gets deletes. Any other topic continues as a copy of its remaining records.
     """
     with _correcting(cli, topic) as correction:
-        chosen, handle = correction.parse(where), correction.topic
+        chosen = correction.parse(where)
+        handle = correction.topic
         if not yes and (rows := _count(cli, correction, chosen)):
             _ask(f"This deletes {output.count(rows, 'row')} of topic {topic}.", replaces=not handle.key)
         with progress_bar(f"delete-rows {topic}", quiet=cli.json, in_bytes=False) as report:
@@ -146,7 +147,8 @@ def restore(cli: Invocation, topic: str, time: Any, version: int | None, yes: bo
     if (time is None) == (version is None):
         raise UsageError("give either TIME or --version")
     with _correcting(cli, topic) as correction:
-        plan, handle = Restore(correction, time, version), correction.topic
+        plan = Restore(correction, time, version)
+        handle = correction.topic
         if not (yes or plan.changes_nothing):
             later = output.count(sum(correction.point.ends.values()) - sum(plan.ends.values()), "record")
             undone = f"the last {later}" if plan.source is handle else "every later write and replacement"

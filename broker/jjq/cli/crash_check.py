@@ -151,7 +151,8 @@ def _run(
         for producer in pushing:
             producer.stop()
         ends = {bounds.partition: bounds.end for bounds in topic.offsets()}
-        seen, deadline = None, 0.0
+        seen = None
+        deadline = 0.0
         while any(each.has_lag(ends) for each in reading) and not any(each.failed for each in workers):
             positions = [dict(each.offsets.next) for each in reading]
             if positions != seen:
@@ -309,7 +310,8 @@ def work() -> None:
 
 def _push(store: Store, task: Mapping[str, Any]) -> Iterator[int | None]:
     """Push forever, yielding the number of acknowledged records."""
-    topic, partition = store.topic(task["topic"]), task["partition"]
+    topic = store.topic(task["topic"])
+    partition = task["partition"]
     if partition % 2:
         number = task["acknowledged"]
         while True:

@@ -22,12 +22,15 @@ class _Progress:
     """Shows a bar on a terminal, and otherwise prints notes during a long run. The first rows of a run start it."""
 
     def __init__(self, title: str, as_json: bool) -> None:
-        self._title, self._as_json, self._stack = title, as_json, contextlib.ExitStack()
+        self._title = title
+        self._as_json = as_json
+        self._stack = contextlib.ExitStack()
         self._bar: Report | None = None
         self._noted_at = 0.0
 
     def __call__(self, done: int, total: int, step: str) -> None:
-        now, detail = time.monotonic(), f"{step}, {output.count(done, 'row')}"
+        now = time.monotonic()
+        detail = f"{step}, {output.count(done, 'row')}"
         if self._bar is None:
             self._bar = self._stack.enter_context(progress_bar(self._title, quiet=self._as_json, in_bytes=False))
             self._noted_at = now

@@ -148,14 +148,17 @@ class Export:
             )
         if file is not None and file.is_file() and not overwrite:
             raise UsageError(f"{file} already exists; add --overwrite to replace it")
-        self._file, self._format = file, file_format
+        self._file = file
+        self._format = file_format
         self._encoder = _CsvEncoder("\t" if suffix == ".tsv" else ",", raw=raw)
 
     def write(
         self, cli: Invocation, reader: pa.RecordBatchReader, integers: Sequence[str] = (), **reported: str
     ) -> None:
         """Write the rows and print the result, with `reported`. JSON has numbers for the decimal columns `integers`."""
-        file, file_format, encoder = self._file, self._format, self._encoder
+        file = self._file
+        file_format = self._format
+        encoder = self._encoder
         with reader, _destination(file) as stream:
             if file_format == "parquet":
                 records = _write_parquet(reader, stream)
@@ -188,7 +191,8 @@ def _destination(path: Path | None) -> Iterator[IO[bytes]]:
         with path.open("wb") as device:
             yield device
     else:
-        codec, path = _CODECS.get(path.suffix.lower()), path.resolve()
+        codec = _CODECS.get(path.suffix.lower())
+        path = path.resolve()
         if not path.parent.is_dir():
             raise UsageError(f"cannot write {path}: directory {path.parent} does not exist")
         with tempfile.TemporaryDirectory(dir=path.parent, prefix=".jjq-export-") as directory:
@@ -207,14 +211,18 @@ def _write_parquet(reader: pa.RecordBatchReader, stream: IO[bytes]) -> int:
 
     if stream.isatty():
         raise UsageError("Parquet cannot be written to a terminal; name a file or redirect the output")
-    records, size, group = 0, 0, []
+    records = 0
+    size = 0
+    group = []
     with parquet.ParquetWriter(stream, reader.schema, compression="zstd") as writer:
         for batch in reader:
             group.append(batch)
-            records, size = records + len(batch), size + batch.nbytes
+            records = records + len(batch)
+            size = size + batch.nbytes
             if size >= _ROW_GROUP_BYTES:
                 writer.write_table(pa.Table.from_batches(group))
-                size, group = 0, []
+                size = 0
+                group = []
         if group:
             writer.write_table(pa.Table.from_batches(group))
     return records
@@ -247,7 +255,8 @@ class _CsvEncoder:
     """Writes text in quotes and null as an empty field. `escaped` counts the cells that looked like formulas."""
 
     def __init__(self, delimiter: str, *, raw: bool) -> None:
-        self._delimiter, self._raw = delimiter, raw
+        self._delimiter = delimiter
+        self._raw = raw
         self.escaped = 0
         self.emptied = 0  # nulls that were written as empty text
 

@@ -97,7 +97,8 @@ def warnings_to(notify: Notify) -> Iterator[None]:
         def emit(self, record: logging.LogRecord) -> None:
             notify(record.getMessage())
 
-    logger, handler = logging.getLogger("jjq.topic"), Handler(logging.WARNING)
+    logger = logging.getLogger("jjq.topic")
+    handler = Handler(logging.WARNING)
     logger.addHandler(handler)
     try:
         yield

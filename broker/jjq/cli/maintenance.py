@@ -143,10 +143,12 @@ def maintain(cli: Invocation, grace: int | None, follow: bool, metrics_port: int
 
 def _maintain_fully(store: Store, progress: Progress | None, grace_us: int) -> MaintenanceReport:
     """Repeats a run that leaves work to another process, which would not apply this grace period."""
-    report, until = store.maintain(progress, grace_us=grace_us), time.monotonic() + _BUSY_WAIT_S
+    report = store.maintain(progress, grace_us=grace_us)
+    until = time.monotonic() + _BUSY_WAIT_S
     while report.busy and not report.errors and time.monotonic() < until:
         time.sleep(0.5)
-        earlier, report = report, store.maintain(progress, grace_us=grace_us)
+        earlier = report
+        report = store.maintain(progress, grace_us=grace_us)
         for name, value in earlier.to_dict().items():
             if type(value) is int:
                 setattr(report, name, getattr(report, name) + value)

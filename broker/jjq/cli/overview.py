@@ -62,7 +62,9 @@ def with_rates(now: Stats, before: Stats | None) -> dict[str, Any]:
 
 def blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Block]:
     """Lay out a snapshot. `busiest_first` sorts topics by push rate and consumers by backlog."""
-    topics, subscribers, channels = stats["topics"], stats["subscribers"], stats["channels"]
+    topics = stats["topics"]
+    subscribers = stats["subscribers"]
+    channels = stats["channels"]
     groups = stats.get("groups", [])  # older brokers have none
     if busiest_first:
         groups = sorted(groups, key=lambda each: -each["records"])

@@ -146,7 +146,8 @@ def push(
 
 
 def _summary(result: dict[str, Any]) -> str:
-    records, seconds = result["records"], result["seconds"]
+    records = result["records"]
+    seconds = result["seconds"]
     rate = f"{records / max(seconds, 0.001):,.0f}/s, " if records >= _MIN_RECORDS_FOR_RATE else ""
     dropped = f", which is full and dropped {result['dropped']:,}," if result["dropped"] else ""
     return (
@@ -286,7 +287,8 @@ class Load:
 
     def _columns(self, source: Source) -> pa.Schema | None:
         """The columns that an input can fill. Lines and fields without a header have no name, so never `_deleted`."""
-        schema, key = self.topic.schema, self.topic.key
+        schema = self.topic.schema
+        key = self.topic.key
         if not key:
             return schema
         if (
@@ -349,7 +351,8 @@ class Load:
 
     def commit(self, store: jjq.Store, writer: str | None, batch: int | None) -> dict[str, Any]:
         """Stage all tables and commit them atomically."""
-        outcome, staged = "nothing written", None
+        outcome = "nothing written"
+        staged = None
         try:
             with store.stage(owner=None if writer is None or batch is None else (writer, batch)) as stage:
                 for table, key in self.tables():

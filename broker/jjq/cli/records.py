@@ -82,7 +82,8 @@ class _TablePrinter:
             self._flush()  # records already popped must be printed even if the next pop fails
 
     def _flush(self) -> None:
-        rows, self._rows = self._rows, []
+        rows = self._rows
+        self._rows = []
         self._widths = self._widths or [max(map(len, column)) for column in zip(*rows, strict=False)]
         for row in rows:
             # A row is longer than the heading if a column was added to the topic meanwhile.

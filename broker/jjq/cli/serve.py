@@ -33,8 +33,10 @@ def shown_default(default: Any) -> str:
 
 def _setting(name: str) -> tuple[str, str, Any, str]:
     """Describe a broker setting as an option. Its value stays text, which `load` parses."""
-    declared, flag = FIELDS[name], name.replace("_", "-")
-    kind, about = str(declared.type).removesuffix(" | None"), declared.metadata["about"]
+    declared = FIELDS[name]
+    flag = name.replace("_", "-")
+    kind = str(declared.type).removesuffix(" | None")
+    about = declared.metadata["about"]
     metavar = "SIZE" if is_size(name) else _METAVARS.get(kind, "LIST")
     return (
         f"--{flag}/--no-{flag}" if kind == "bool" else f"--{flag} {metavar}",

@@ -56,7 +56,8 @@ def sql(
     """
     from jjq.store.sql.query import quoted, require_duckdb
 
-    duckdb, export = require_duckdb(), Export(file, file_format, raw=raw, overwrite=overwrite)
+    duckdb = require_duckdb()
+    export = Export(file, file_format, raw=raw, overwrite=overwrite)
     with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:
         relation = store.sql(query, on_data_loss=on_data_loss)
         names = relation.columns

@@ -33,7 +33,8 @@ _subscriber = click.argument("subscriber")
 @output_option
 def pop(cli: Invocation, subscriber: str, count: int, timeout: float | None, layout: str | None) -> int:
     """Take a subscriber's next records and advance its cursor."""
-    print_records, code = record_printer(cli, layout), NOTHING
+    print_records = record_printer(cli, layout)
+    code = NOTHING
     with cli.open(wait_s=timeout) as store, store.subscriber(subscriber) as handle:
         records = itertools.islice(iter(lambda: handle.pop(timeout=timeout), None), min(count, sys.maxsize))
         for record in records:

@@ -71,7 +71,8 @@ def tail(cli: Invocation, topic: str, layout: str | None, **options: Any) -> Non
     if query.count == 0 and (not query.follow or query.start is not None):
         raise UsageError("-n 0 is for --follow without --start, where it prints only new records")
     limit = None if query.start is None else query.count
-    print_records, seen = record_printer(cli, layout), 0
+    print_records = record_printer(cli, layout)
+    seen = 0
     with warnings_to(notifier(as_json=cli.json)), cli.open(maintenance=query.follow) as store:
         for records in _chunks(query, store, store.topic(topic)):
             print_records(records if limit is None else records[: limit - seen])

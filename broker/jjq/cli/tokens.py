@@ -56,7 +56,8 @@ def create(cli: Invocation, name: str, tokens: str | None, config: Path | None, 
 def list_tokens(cli: Invocation, **location: Any) -> None:
     """List tokens with their permissions and expiry times."""
     file = _token_file(cli, **location)
-    tokens, now = file.tokens(), file.now_us()
+    tokens = file.tokens()
+    now = file.now_us()
     rows = [
         {
             "TOKEN": each.name,

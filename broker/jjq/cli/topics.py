@@ -457,7 +457,8 @@ def _retention(config: dict[str, Any]) -> str:
 
 
 def _local_retention(config: dict[str, Any]) -> dict[str, str]:
-    age, most = config.get("local_retention_us"), config.get("local_retention_bytes")
+    age = config.get("local_retention_us")
+    most = config.get("local_retention_bytes")
     limits = [] if age is None else [output.span(age / 1_000_000)]
     limits += [] if most is None else [f"{output.size(most)} per partition"]
     return {"local retention": " or ".join(limits)} if limits else {}

@@ -121,7 +121,9 @@ def probe_tls(error: Exception, address: Address) -> str:
     if address.tls or "refused" in str(error):
         return ""
     asking = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    asking.check_hostname, asking.verify_mode = False, ssl.CERT_NONE  # no data is sent
+    # no data is sent
+    asking.check_hostname = False
+    asking.verify_mode = ssl.CERT_NONE
     asking.set_alpn_protocols(["h2"])
     try:
         where = address.host.strip("[]"), address.port

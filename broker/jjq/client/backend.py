@@ -167,7 +167,8 @@ class Client(Backend):
     def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
         """Runs the steps on the broker. If the broker restarts, the redaction starts again and still finishes."""
         require(self.features().redacts, "redact")
-        handle, step = next(self._session.handle_numbers), RedactionStep()
+        handle = next(self._session.handle_numbers)
+        step = RedactionStep()
         given: dict[str, Any] = {"name": name, "where": where, "columns": columns, "only_count": only_count}
         try:
             while step.copies is None:

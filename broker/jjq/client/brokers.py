@@ -30,7 +30,9 @@ class Link(flight.FlightClient):  # type: ignore[misc] # pyarrow has no types
 
     def __init__(self, address: Address, options: dict[str, Any]) -> None:
         super().__init__(f"grpc{'+tls' if address.tls else ''}://{address.host}:{address.port}", **options)
-        self.address, self._options, self.session = address, options, ""
+        self.address = address
+        self._options = options
+        self.session = ""
         self.consumer_calls: weakref.WeakSet[object] = weakref.WeakSet()
         self.push_calls: weakref.WeakSet[object] = weakref.WeakSet()
         self._spares: list[Link] = []
@@ -89,7 +91,8 @@ class Brokers:
     """Chooses brokers. Thread-safe, except that only one thread at a time may call `connect`."""
 
     def __init__(self, seeds: list[Address], options: dict[str, Any]) -> None:
-        self._seeds, self._options = seeds, options
+        self._seeds = seeds
+        self._options = options
         self._current = seeds[0] if len(seeds) == 1 else None
         self._store: str | None = None
         self._announced: dict[str, Address] = {}  # by advertised URL

@@ -65,10 +65,12 @@ class RemoteChannel(RemoteHandle, Channel):
 
     async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
         """Records that a blocked loop does not collect are released before they time out, and the call asks again."""
-        misses, waits = 0, self._session.connection.waits(seconds, in_thread=True)
+        misses = 0
+        waits = self._session.connection.waits(seconds, in_thread=True)
         wait = next(waits, None)
         while wait is not None:
-            reclaims, collections = self._reclaims, self._collections.count
+            reclaims = self._reclaims
+            collections = self._collections.count
             if found := await self._await_fetch(most, wait, most_bytes, keeps=misses >= _MOST_MISSES):
                 self._collections.count += 1
                 return found
@@ -78,7 +80,8 @@ class RemoteChannel(RemoteHandle, Channel):
         return []
 
     async def _await_fetch(self, most: int, wait: float, most_bytes: int, *, keeps: bool) -> list[Delivery]:
-        fetch, collected = functools.partial(self._fetch, most, most_bytes=most_bytes), threading.Event()
+        fetch = functools.partial(self._fetch, most, most_bytes=most_bytes)
+        collected = threading.Event()
         deadline = time.monotonic() + wait
         while wait and sum(request.is_set() for request in self._requests.copy()) >= _MOST_CANCELLED:
             await asyncio.sleep(min(wait, 0.02))
@@ -166,7 +169,8 @@ class RemoteChannel(RemoteHandle, Channel):
 
     def _end_receives(self) -> None:
         """Releases the deliveries that are still on their way, because the broker's `close` would count an attempt."""
-        deadline, pause = time.monotonic() + _CLOSING_S, 0.002
+        deadline = time.monotonic() + _CLOSING_S
+        pause = 0.002
         self._session.check_open()
         while self._busy - {threading.get_ident()} and time.monotonic() < deadline:
             self._interrupt()  # again, since it can overtake the receive

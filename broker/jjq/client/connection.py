@@ -275,7 +275,8 @@ class Connection:
         In a cluster, a `repeatable` request is also retried while its broker cannot reach the database or the bucket.
         """
         deadline: float | None = None
-        backoff, repeated = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, jitter=True), False
+        backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, jitter=True)
+        repeated = False
         while True:
             self._check_open_after(sent=repeated and not safe)
             client = None
@@ -316,7 +317,8 @@ class Connection:
                 deadline = now + self.retry_s
                 hint = hint or ("" if self.broker else probe_tls(failure, self.address))
                 now = time.monotonic()
-            pause, may_have_run = backoff.next(), repeated and not safe
+            pause = backoff.next()
+            may_have_run = repeated and not safe
             is_misconfigured = hint and not self.broker  # retrying cannot fix a wrong setting
             if now + pause > min(deadline, retry_limit.deadline()) or is_misconfigured:
                 unknown = "; the request may have been executed" if may_have_run else ""
@@ -413,7 +415,8 @@ class Connection:
 
     def _after_fork(self) -> None:
         self._mutex = threading.Lock()
-        client, self._flight = self._flight, None
+        client = self._flight
+        self._flight = None
         leak((client, self.brokers))
         for each in self.forked:
             each()
@@ -460,7 +463,8 @@ class Connection:
             if self._closed.is_set():
                 return
             self._closed.set()
-            client, self._flight = self._flight, None
+            client = self._flight
+            self._flight = None
         if os.getpid() == self._pid:
             self._streams.close()
             if client is not None:
@@ -496,7 +500,8 @@ def put_stream(
     def call(*method_and_arguments: Any) -> Any:
         nonlocal is_calling
         is_calling = True
-        result, is_calling = blocking(attempt, *method_and_arguments, cleanup=close), False
+        result = blocking(attempt, *method_and_arguments, cleanup=close)
+        is_calling = False
         return result
 
     try:

@@ -29,7 +29,8 @@ class _Stream:
     """Carries one request at a time. Between requests, it is in the list `idle`."""
 
     def __init__(self, link: Link, idle: list[_Stream], hello: flight.FlightCallOptions) -> None:
-        self.link, self._idle = link, idle
+        self.link = link
+        self._idle = idle
         self._carrier = link.carrier(self, hello)
         self.ends_at = time.monotonic() + _LIFE_S
         self.due_at = math.inf  # when the request times out, or the idle stream is closed
@@ -95,7 +96,8 @@ class ConsumerStreams:
         """Returns the reply, or None if the broker has declined the request. Raises the errors of a Flight action."""
         if not self.is_offered:
             return None
-        message, reply = b"%b\n%b" % (name.encode(), wire.encode(body)), _REFUSED
+        message = b"%b\n%b" % (name.encode(), wire.encode(body))
+        reply = _REFUSED
         stream = self._take(link, time.monotonic() + answer_s)
         try:
             reply = stream.exchange(message, self._headers)

@@ -34,7 +34,8 @@ class DetachedTopic(TopicState):
 
     def __init__(self, row: TopicRow, fallback: Callable[..., Iterator[pa.RecordBatch]]) -> None:
         super().__init__(_Fixed(row), row)
-        self._fallback, self.reader = fallback, DirectReader()
+        self._fallback = fallback
+        self.reader = DirectReader()
         self.reader.use_bucket = True
         self.has_fallen_back = False
 

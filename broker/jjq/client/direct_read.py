@@ -40,7 +40,8 @@ class LocalFiles:
     """A store directory that may be visible on this machine. Thread-safe."""
 
     def __init__(self, directory: str | Path, store_id: str) -> None:
-        self.directory, self._store_id = Path(directory), store_id
+        self.directory = Path(directory)
+        self._store_id = store_id
         self._available = False
 
     def available(self) -> bool:
@@ -98,7 +99,8 @@ class DirectReader:
 
     def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
         """Drops the batches without a match, in the files that are readable from here."""
-        kept, opened = list(slices), dict[Segment, SealedReader]()
+        kept = list(slices)
+        opened = dict[Segment, SealedReader]()
         if self.applies_to(slices):
             with self._falling_back():
                 kept = matching(slices, probe, lambda piece, file: opened.setdefault(file, self._open(piece, file)))
@@ -152,7 +154,9 @@ class DirectReader:
         if piece.segment is None:
             return
         with self._falling_back():
-            sealed, output, at = file(), output_schema(user, metadata), piece.start
+            sealed = file()
+            output = output_schema(user, metadata)
+            at = piece.start
             columns = columns_of(sealed.schema, user, metadata)
             for base, batch in sealed.scan(piece.start, piece.end, columns, functools.partial(large.rows, sealed)):
                 first, last = max(base, at), min(base + batch.num_rows, piece.end)

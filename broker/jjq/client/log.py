@@ -32,7 +32,8 @@ class _Stream:
     """One DoPut stream; for one thread at a time."""
 
     def __init__(self, connection: Connection, client: Link, key: Key, schema: pa.Schema, command: bytes) -> None:
-        self.client, self.key = client, key
+        self.client = client
+        self.key = key
         self._carrier = client.push_carrier(self, connection.hello_options)
         descriptor = flight.FlightDescriptor.for_command(command)
         blocking(self._open, descriptor, schema, connection.options(), cleanup=self.close)
@@ -151,7 +152,8 @@ class Streams:
 
     def append_value(self, key: Key, partition: int, request: Append) -> None:
         """`append_batch` for one plain value. The first attempt uses the compact encoding."""
-        since, among = self.end(key[0], partition), request.partition_count
+        since = self.end(key[0], partition)
+        among = request.partition_count
         with self._connection.numbered() as number:
 
             def act(client: Link, repeated: bool) -> dict[str, Any]:
@@ -216,7 +218,8 @@ class Streams:
 
     def _after_fork(self) -> None:
         self._mutex = threading.Lock()
-        idle, self._idle = self._idle, []
+        idle = self._idle
+        self._idle = []
         leak(idle)
 
 

@@ -48,7 +48,8 @@ def push(session: Session, source: objects.Source, about: dict[str, Any]) -> Pos
 
 
 def _pieces(stream: IO[bytes], most: int) -> Iterator[pa.Buffer]:
-    check, size = hashlib.sha256(), 0
+    check = hashlib.sha256()
+    size = 0
     while piece := objects.read_source(stream, most):
         check.update(piece)
         size += len(piece)

@@ -25,7 +25,8 @@ def read_ticket(connection: Connection, ticket: Ticket, schema: pa.Schema) -> It
         yield from _read_resuming(connection, ticket, schema)
         return
     for owner, ranges in connection.ask("locate", ticket=ticket.pack()):
-        part, rows = replace(ticket, ranges=tuple(Range(*each) for each in ranges)), 0
+        part = replace(ticket, ranges=tuple(Range(*each) for each in ranges))
+        rows = 0
         connection.check_open()
         if (peer := connection.brokers.peer(owner)) is not None:
             try:
@@ -40,7 +41,8 @@ def read_ticket(connection: Connection, ticket: Ticket, schema: pa.Schema) -> It
 
 def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) -> Iterator[pa.RecordBatch]:
     """Yields a ticket's batches, resuming after a lost connection."""
-    rows, total = 0, sum(each.end - each.start for each in ticket.ranges)
+    rows = 0
+    total = sum(each.end - each.start for each in ticket.ranges)
     while rows < total:
         left = ticket.after(rows)
 

@@ -30,7 +30,8 @@ def send_rows(session: Session, writes: Iterable[TopicAppend], resend: Resend) -
     """
     if not session.features.appends_rows:
         return []
-    room, entries = min(session.append_bytes, wire.MAX_ROWS_BYTES) // _GROWTH, dict[TopicAppend, dict[str, Any]]()
+    room = min(session.append_bytes, wire.MAX_ROWS_BYTES) // _GROWTH
+    entries = dict[TopicAppend, dict[str, Any]]()
     with contextlib.ExitStack() as numbers:
         for write in writes:
             if _is_small(write) and (room := room - sum(_size(request) for _, request in write.requests)) >= 0:
@@ -115,10 +116,12 @@ def _converted(convert: Convert | None, value: Any) -> Any:
 def _converter(kind: pa.DataType) -> Convert | None:
     """The function that turns a checked value back into one that a push takes, wrapped as by `wire.outgoing`."""
     if pa.types.is_struct(kind):
-        names, fields = kind.names, [_converter(field.type) for field in kind]
+        names = kind.names
+        fields = [_converter(field.type) for field in kind]
         return lambda row: {"$m": list(zip(names, map(_converted, fields, row), strict=True))}
     if pa.types.is_map(kind):
-        both, has_plain_keys = (_converter(kind.key_type), _converter(kind.item_type)), not kind.key_type.num_fields
+        both = (_converter(kind.key_type), _converter(kind.item_type))
+        has_plain_keys = not kind.key_type.num_fields
 
         def convert_map(entries: list[Any]) -> Any:
             pairs = [list(map(_converted, both, entry)) for entry in entries]

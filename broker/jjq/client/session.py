@@ -21,8 +21,10 @@ from jjq.history.run_ids import PER_TABLE, RunId
 
 class Session:
     def __init__(self, connection: Connection) -> None:
-        self.connection, self.location = connection, str(connection.brokers)
-        before, hello = now_us(), connection.greet()
+        self.connection = connection
+        self.location = str(connection.brokers)
+        before = now_us()
+        hello = connection.greet()
         broker_us = hello.get("now_us", before)  # older brokers do not say
         self.clock_offset_us: int = broker_us - min(max(broker_us, before), now_us())  # zero if the clocks may be equal
         if hello["protocol"] != wire.PROTOCOL:
@@ -31,11 +33,13 @@ class Session:
                 f"{wire.PROTOCOL}; install the same version at both ends"
             )
         self.id = self.identity = str(hello["store"])
-        self.read_only, self.create_topics = bool(hello["read_only"]), bool(hello["create_topics"])
+        self.read_only = bool(hello["read_only"])
+        self.create_topics = bool(hello["create_topics"])
         self.default_partitions = int(hello.get("default_partitions", 1))
         self.append_bytes: int = min(TopicLog.append_bytes, hello["max_request_bytes"])
         self.takes_parts = bool(hello.get("parts"))  # whether one append can go to several partitions
-        self.features, self._announced_by = Features.announced(hello), connection.broker
+        self.features = Features.announced(hello)
+        self._announced_by = connection.broker
         self.direct = DirectReader()
         self.cold_fields = {"cold": True} if self.features.cold else {}  # an argument that older brokers reject
         self.handle_numbers = itertools.count(1)

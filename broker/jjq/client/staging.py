@@ -106,7 +106,9 @@ class RemoteStage(Stage):
 
     def _recovering(self, step: Callable[[], Any]) -> Any:
         """Runs a step. If the broker's copy of the stage is lost or in doubt, builds a new one from the journal."""
-        connection, deadline, backoff = self._session.connection, 0.0, Backoff(0.05, 2.0, jitter=True)
+        connection = self._session.connection
+        deadline = 0.0
+        backoff = Backoff(0.05, 2.0, jitter=True)
         while True:
             try:
                 if deadline:
@@ -124,7 +126,8 @@ class RemoteStage(Stage):
     def _replay(self) -> None:
         self._broken = self._may_be_partial = True  # an incomplete copy must never be finished
         self._session.connection.tell("close_handle", handle=self._handle)
-        self._handle, self._writes = next(self._session.handle_numbers), 0
+        self._handle = next(self._session.handle_numbers)
+        self._writes = 0
         for about, table in self._journal or ():
             self._send(about, table)
         self._broken = False

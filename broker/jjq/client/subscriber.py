@@ -47,7 +47,8 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
 
     def _act(self, name: str, wait_s: float = 0.0, **args: Any) -> Any:
         """After a failover, waits until the previous broker's lock on the subscriber is released or expires."""
-        connection, started = self._session.connection, time.monotonic()
+        connection = self._session.connection
+        started = time.monotonic()
         self._check_open()
         self._close_retired()
         while True:
@@ -107,7 +108,8 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             self._fetch(most, seconds, most_bytes)
         with self._mutex:  # the buffer may have been filled under other limits
             found = list(itertools.islice(self._ahead, fitting(self._ahead, most, most_bytes)))
-            taken, left = dict(self._taken), len(self._ahead) - len(found)
+            taken = dict(self._taken)
+            left = len(self._ahead) - len(found)
             try:
                 for _ in found:
                     self._take_locked()
@@ -121,14 +123,19 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         with self._mutex:
             self._check_open()
             if self._fenced:
-                self._ahead, self._fetched, self._taken, self._seeks = deque(), {}, {}, None
+                self._ahead = deque()
+                self._fetched = {}
+                self._taken = {}
+                self._seeks = None
                 self._replace_handle_locked()
                 self._fenced = False
 
     def _replace_handle_locked(self) -> None:
         """Switches to a new broker handle, which starts at `_fetched`."""
         self._retired = self._retired or self._handle  # a handle is not used until the previous one is closed
-        self._handle, self._in_doubt, self._live = next(self._session.handle_numbers), False, None
+        self._handle = next(self._session.handle_numbers)
+        self._in_doubt = False
+        self._live = None
 
     def _close_retired(self) -> None:
         if (retired := self._retired) is not None:
@@ -182,11 +189,17 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                     self._learn_skipped(reply["skipped"])
                     fetched = {partition: (offset, lineage) for partition, offset, lineage in reply["places"]}
                     found = deque(filter(self._is_left_locked, wire.unpack_records(reply["records"])))
-                    seeks, live = reply.get("seeks"), reply.get("live")
+                    seeks = reply.get("seeks")
+                    live = reply.get("live")
                     taken = dict(fetched) if not found else self._taken if seeks == self._seeks else {}
                     # No call separates these steps, so an interrupt cannot come between them.
-                    self._ahead, self._fetched, self._taken, self._seeks = found, fetched, taken, seeks
-                    self._in_doubt, self._is_ahead, self._live = False, False, live
+                    self._ahead = found
+                    self._fetched = fetched
+                    self._taken = taken
+                    self._seeks = seeks
+                    self._in_doubt = False
+                    self._is_ahead = False
+                    self._live = live
             return bool(self._ahead)
 
     def _fetch_live(self, handle: int, most: int, wait: float, most_bytes: int) -> bool:
@@ -198,10 +211,13 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 return True  # the records may predate a seek, so fetch again
             if reply is None or self._popped:
                 return False
-            found, fetched = deque(wire.unpack_live(reply)), dict(self._fetched)
+            found = deque(wire.unpack_live(reply))
+            fetched = dict(self._fetched)
             for record in found:
                 fetched[record.partition] = record.offset + 1, places[record.partition][1]
-            self._ahead, self._fetched, self._is_ahead = found, fetched, True
+            self._ahead = found
+            self._fetched = fetched
+            self._is_ahead = True
             return True
 
     def _take_locked(self) -> Record:
@@ -248,7 +264,8 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 self._fenced |= not isinstance(error, JjqError) or error.outcome is not None
                 raise
             with self._mutex:
-                self._live, self._is_ahead = None, False
+                self._live = None
+                self._is_ahead = False
                 if self._seeks is not None:
                     self._seeks += 1  # too low after another handle's seek, which the broker then notices
                 moved = {partition: (offset, lineage) for partition, offset, lineage in reply}

@@ -30,14 +30,17 @@ def read_table(connection: Connection, topic_id: str, request: TableRead) -> Ite
 
 
 def _with_few_keys(parts: Sequence[TablePart]) -> Iterator[list[TablePart]]:
-    group, room = list[TablePart](), _KEYS_BYTES
+    group = list[TablePart]()
+    room = _KEYS_BYTES
     for part in parts:
         keys: list[bytes] = []
         for key in part.keys or ():
             keys.append(key)
             if (room := room - len(key) - 24) <= 0:  # with its reference in the ticket
                 yield [*group, part._replace(keys=tuple(keys))]
-                group, keys, room = [], [], _KEYS_BYTES
+                group = []
+                keys = []
+                room = _KEYS_BYTES
         if keys or part.keys is None:
             group.append(part._replace(keys=part.keys and tuple(keys)))
     if group:
@@ -48,7 +51,9 @@ class _Read:
     """One ticket. The broker plans it at once, and sends an empty batch first."""
 
     def __init__(self, connection: Connection, topic_id: str, request: TableRead) -> None:
-        self._connection, self._topic_id, self._request = connection, topic_id, request
+        self._connection = connection
+        self._topic_id = topic_id
+        self._request = request
         self._metadata = tuple(dict.fromkeys((*request.metadata, "_partition", "_offset")))
         self._open(request.parts)
 
@@ -67,7 +72,8 @@ class _Read:
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         schema_of = feed_schema if self._request.changes else output_schema
-        schema, parts = schema_of(self._request.user, self._request.metadata), self._request.parts
+        schema = schema_of(self._request.user, self._request.metadata)
+        parts = self._request.parts
         is_lookup = any(each.keys is not None for each in parts)
         held: list[pa.RecordBatch] = []  # a lookup starts again, since the table may have changed
         while True:

@@ -70,14 +70,17 @@ def unpack_topic(packed: dict[str, Any]) -> TopicRow:
 def _messages(requests: Sequence[tuple[int, Append]], max_bytes: int) -> Iterator[list[tuple[int, Append]]]:
     """Groups consecutive requests that can travel as one batch."""
     group: dict[int, Append] = {}
-    size, kind = 0, None
+    size = 0
+    kind = None
     for partition, request in requests:
         own_kind = request.version, request.stamps is None
         size += request.size + request.rows * _ROW_BYTES
         if group and (partition in group or own_kind != kind or size > max_bytes):
             yield list(group.items())
-            group, size = {}, request.size + request.rows * _ROW_BYTES
-        group[partition], kind = request, own_kind
+            group = {}
+            size = request.size + request.rows * _ROW_BYTES
+        group[partition] = request
+        kind = own_kind
     yield list(group.items())
 
 
@@ -85,7 +88,9 @@ class RemoteTopicLog(TopicLog):
     is_remote = True
 
     def __init__(self, session: Session, row: TopicRow) -> None:
-        self._session, self._id, self._name = session, row.id, row.name
+        self._session = session
+        self._id = row.id
+        self._name = row.name
         self._checked_name = row.name if session.features.swaps else None
         self.append_bytes = session.append_bytes
 
@@ -183,7 +188,8 @@ class RemoteTopicLog(TopicLog):
         for request in rounded:
             if row is not None and row.schema_version > request.version:
                 request.batch = batch_for(request, physical(row.schema), row.schema_version)
-                request.version, request.row_format = row.schema_version, None
+                request.version = row.schema_version
+                request.row_format = None
 
     def stage(self, default_partition: int) -> Stage:
         return staging.RemoteStage(self._session, default_partition)
@@ -269,7 +275,8 @@ class RemoteTopicLog(TopicLog):
         connection = self._session.connection
         descriptor = flight.FlightDescriptor.for_command(wire.encode(given))
         info = connection.persist(lambda client, _: client.get_flight_info(descriptor, connection.options(60.0)))
-        schema, ticket = info.schema, Ticket.unpack(info.endpoints[0].ticket.ticket)
+        schema = info.schema
+        ticket = Ticket.unpack(info.endpoints[0].ticket.ticket)
         starts = {each.partition: each.start for each in reversed(ticket.ranges)}
         return starts, pa.RecordBatchReader.from_batches(schema, read_ticket(connection, ticket, schema))
 
@@ -331,7 +338,9 @@ class RemoteReader:
     """Implements `TopicReader`."""
 
     def __init__(self, session: Session, topic_id: str, name: str) -> None:
-        self._connection, self._topic_id, self._name = session.connection, topic_id, visible_name(name)
+        self._connection = session.connection
+        self._topic_id = topic_id
+        self._name = visible_name(name)
         self._direct = session.direct
         self._files = session.direct.files is not None  # direct reads need segment details in the plan
 

@@ -13,7 +13,8 @@ class RemoteViews:
     """Implements `Views`. An older broker has none."""
 
     def __init__(self, session: Session) -> None:
-        self._connection, self._is_supported = session.connection, session.current_features().views
+        self._connection = session.connection
+        self._is_supported = session.current_features().views
 
     def names(self) -> list[str]:
         return list(self._connection.ask("views")) if self._is_supported else []

@@ -62,7 +62,8 @@ def integers(values: Iterable[int], kind: pa.DataType) -> pa.Array:
 
 def binaries(values: Sequence[bytes | None], kind: pa.DataType = _BINARY) -> pa.Array:
     """An array of bytes, or of text in UTF-8."""
-    rows, missing = len(values), values.count(None)
+    rows = len(values)
+    missing = values.count(None)
     if missing == rows:
         return pa.nulls(rows, kind)
     held = [each or b"" for each in values]

@@ -30,7 +30,8 @@ _TRUNCATED = re.compile(r"Float value (\S+) was truncated converting to int")
 
 def conform(table: pa.Table, user: pa.Schema) -> pa.Table:
     """Match columns by name to the topic's order and types. Missing columns become null; unknown ones raise."""
-    names, known = match_names(table.schema.names, user.names), set(user.names)
+    names = match_names(table.schema.names, user.names)
+    known = set(user.names)
     given = dict(zip(names, table.columns, strict=True))
     if unknown := [name for name in names if name not in known]:
         raise unknown_columns_error(unknown, user, index_advice(unknown, table.schema))
@@ -130,7 +131,8 @@ def convert(array: pa.Array, kind: pa.DataType) -> pa.Array:
 
     Raises ArrowInvalid for a value that would change.
     """
-    is_, have = pa.types, array.type
+    is_ = pa.types
+    have = array.type
     if have == kind:
         return array
     if array.null_count == len(array):

@@ -28,7 +28,8 @@ from jjq.errors import SchemaMismatch
 _TOO_LARGE = 2.0**128 - 2.0**103  # becomes infinite as a 32-bit float
 _NUMBERS: Any = (Real, Decimal)
 _NUMPY_TIMES = ("datetime64", "timedelta64")
-_EPOCH_DAY, _LAST_DAY = date(1970, 1, 1).toordinal(), date.max.toordinal()
+_EPOCH_DAY = date(1970, 1, 1).toordinal()
+_LAST_DAY = date.max.toordinal()
 # What `to_array` raises for a value that a column cannot hold.
 CONVERSION_ERRORS = (pa.ArrowNotImplementedError, TypeError, ValueError, OverflowError)
 
@@ -132,7 +133,8 @@ def _numpy_time(value: Any, kind: pa.DataType) -> Any:
     """Convert a NumPy time of any unit. NumPy has no time zones, and defines its times as UTC."""
     if value != value:  # NaT
         return None
-    name, is_date = type(value).__name__, pa.types.is_date(kind)
+    name = type(value).__name__
+    is_date = pa.types.is_date(kind)
     if name == "timedelta64" and (is_date or value.dtype.name in (name, f"{name}[Y]", f"{name}[M]")):
         raise ValueError(f"{value!r} is not {'a date' if is_date else 'a fixed length of time'}")
     converted = value.astype(f"{name}[{'D' if is_date else 'us'}]")
@@ -186,9 +188,13 @@ def duplicate_field(kind: pa.DataType) -> str | None:
 def first_out_of_range(column: Any) -> int | None:
     """Return the first row with a date or timestamp outside the years 1 to 9999, or None."""
     if pa.types.is_timestamp(column.type):
-        numbers, low, high = column.cast(pa.int64()), EARLIEST_US, LATEST_US
+        numbers = column.cast(pa.int64())
+        low = EARLIEST_US
+        high = LATEST_US
     elif pa.types.is_date(column.type):
-        numbers, low, high = column.cast(pa.int32()), 1 - _EPOCH_DAY, _LAST_DAY - _EPOCH_DAY
+        numbers = column.cast(pa.int32())
+        low = 1 - _EPOCH_DAY
+        high = _LAST_DAY - _EPOCH_DAY
     else:
         return None
     found = pc.index(pc.or_(pc.less(numbers, low), pc.greater(numbers, high)), True).as_py()
@@ -233,7 +239,8 @@ def _is_whole(value: Any) -> bool:
 
 
 def _check_timestamps(values: Sequence[Any], kind: pa.DataType) -> None:
-    zoned, others = kind.tz is not None, []
+    zoned = kind.tz is not None
+    others = []
     if all_of_type(values, datetime):
         naive = list(map(attrgetter("tzinfo"), values)).count(None)
         if naive == (0 if zoned else len(values)):
@@ -332,7 +339,8 @@ def _check_maps(values: Sequence[Any], kind: pa.DataType) -> None:
 def _check_structs(values: Sequence[Any], kind: pa.DataType) -> None:
     _refuse_text(values)
     names = [field.name for field in kind]
-    known, rows = set(names), []
+    known = set(names)
+    rows = []
     for value in values:
         if isinstance(value, tuple):
             if type(value) is not tuple and as_mapping(value) is not None:

@@ -19,8 +19,10 @@ from jjq.columns.schema import check_schema, describe_unknown_columns, match_nam
 from jjq.errors import Hint, InvalidArgument, SchemaMismatch
 
 DELETED = "_deleted"
-_SEPARATOR, _ESCAPE = b",", b"\\"
-_PART, _ESCAPED = re.compile(rb"((?:[^\\,]|\\.)*+),?", re.DOTALL), re.compile(rb"\\(.)", re.DOTALL)
+_SEPARATOR = b","
+_ESCAPE = b"\\"
+_PART = re.compile(rb"((?:[^\\,]|\\.)*+),?", re.DOTALL)
+_ESCAPED = re.compile(rb"\\(.)", re.DOTALL)
 _CHAR = re.compile(rb'"__CHAR_VARCHAR_TYPE_STRING": "char\((\d+)\)')  # in the metadata that Spark gives a column
 
 
@@ -98,7 +100,8 @@ class KeyFormat:
 
     def __init__(self, schema: pa.Schema, key: Sequence[str], sequence_by: str | None = None) -> None:
         self._sequence = None if sequence_by is None else (sequence_by, schema.get_field_index(sequence_by))
-        self._key, self._parts = tuple(key), _parts(schema, key)
+        self._key = tuple(key)
+        self._parts = _parts(schema, key)
         self.deleted = schema.get_field_index(DELETED)
         # Spark pads CHAR values, so a shorter key would be a second row for the same value. Deletes may remove one.
         self._char_lengths = [
@@ -165,9 +168,11 @@ class KeyFormat:
             raise ValueError(f"it has {len(texts)} parts instead of {len(self._parts)}")
         row: dict[str, Any] = {}
         for text, (_, path, kind) in zip(texts, self._parts, strict=True):
-            parent, field = row, schema.field(path[0])
+            parent = row
+            field = schema.field(path[0])
             for i in path[1:]:
-                parent, field = parent.setdefault(field.name, {}), field.type.field(i)
+                parent = parent.setdefault(field.name, {})
+                field = field.type.field(i)
             parent[field.name] = _value(text, kind)
         return row
 

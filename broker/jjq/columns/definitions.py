@@ -143,7 +143,8 @@ def _type_of_values(values: Sequence[Any]) -> pa.DataType | None:
 
 
 def _generic_type(given: Any, where: str, depth: int) -> pa.DataType | None:
-    origin, arguments = typing.get_origin(given), typing.get_args(given)
+    origin = typing.get_origin(given)
+    arguments = typing.get_args(given)
     if origin is Annotated:
         return _type(next((each for each in arguments if isinstance(each, pa.DataType)), arguments[0]), where, depth)
     if origin is Literal:

@@ -89,13 +89,16 @@ def _is_opaque(field: pa.Field) -> bool:
 
 
 def _merge_field(field: pa.Field, other: pa.Field) -> pa.Field:
-    is_, old, given = pa.types, field.type, unwrapped(other.type)
+    is_ = pa.types
+    old = field.type
+    given = unwrapped(other.type)
     if _is_opaque(field) or (is_.is_struct(given) and _is_opaque(other)):
         return field
     if is_.is_struct(old) and is_.is_struct(given):
         return field.with_type(pa.struct(_merge_fields(old, given)))
     if is_.is_map(old) and is_.is_map(given):
-        key, item = _merge_field(old.key_field, given.key_field), _merge_field(old.item_field, given.item_field)
+        key = _merge_field(old.key_field, given.key_field)
+        item = _merge_field(old.item_field, given.item_field)
         return field.with_type(pa.map_(key, item))
     if is_.is_list(old) and is_list(given):
         return field.with_type(pa.list_(_merge_field(old.value_field, given.value_field)))
@@ -157,9 +160,11 @@ def reordered_structs(actual: Iterable[pa.Field], wanted: Iterable[pa.Field]) ->
     """The actual structs, at any depth, that have exactly the wanted fields but in another order."""
     types = {field.name: field.type for field in actual}
     for field in wanted:
-        own, other = types.get(field.name, pa.null()), field.type
+        own = types.get(field.name, pa.null())
+        other = field.type
         while own.id == other.id and pa.types.is_nested(own) and not pa.types.is_struct(own):
-            own, other = own.field(0).type, other.field(0).type
+            own = own.field(0).type
+            other = other.field(0).type
         if pa.types.is_struct(own) and pa.types.is_struct(other):
             if own.names != other.names and own.num_fields == other.num_fields:
                 yield own

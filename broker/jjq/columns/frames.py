@@ -88,7 +88,8 @@ def _from_pandas(frame: Any, user: pa.Schema | None) -> pa.Table:
     given |= index
     _warn_of_dropped_index(frame.index)
     types = {field.name: field.type for field in user or ()}
-    columns, fields = [], []
+    columns = []
+    fields = []
     for (name, values), known in zip(given.items(), match_names(list(given), list(types)), strict=True):
         try:
             columns.append(_from_series(values, types.get(known)))
@@ -183,7 +184,8 @@ def first_larger(rows: pa.Table, limit: int) -> tuple[int, int] | None:
 
 def _first_larger(rows: pa.Table, limit: int, first: int) -> tuple[int, int] | None:
     """Bisect on `nbytes`, which includes nested values."""
-    size, count = rows.nbytes, rows.num_rows
+    size = rows.nbytes
+    count = rows.num_rows
     if size <= limit:
         return None
     if count == 1:

@@ -38,7 +38,8 @@ def row_to_json(row: Mapping[str, Any], types: Mapping[str, pa.DataType]) -> byt
 
 def _texts(column: pa.Array) -> pa.Array:
     """The JSON text of each value, or null."""
-    is_, kind = pa.types, column.type
+    is_ = pa.types
+    kind = column.type
     if is_.is_integer(kind) or is_.is_boolean(kind):
         return column.cast(pa.string()).view(pa.binary())
     if kind == pa.string():

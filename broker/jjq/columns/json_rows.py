@@ -137,12 +137,14 @@ def _fields(rows: Sequence[dict[str, Any]], fields: pa.Schema | pa.StructType) -
     names = fields.names
     if not all(map(set(names).issuperset, rows)):
         raise ValueError("an unknown name")
-    get, repeat = dict.get, itertools.repeat
+    get = dict.get
+    repeat = itertools.repeat
     return [_column(list(map(get, rows, repeat(name))), each.type) for name, each in zip(names, fields, strict=True)]
 
 
 def _column(values: list[Any], kind: pa.DataType) -> Any:
-    is_, found = pa.types, set(map(type, values)) - {NoneType}
+    is_ = pa.types
+    found = set(map(type, values)) - {NoneType}
     if not found:
         return pa.array(values, kind)
     if found == {_PLAIN.get(kind.id)} or (found == {int, float} and is_.is_float64(kind)):

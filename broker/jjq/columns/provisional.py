@@ -56,18 +56,22 @@ def leaves(fields: Iterable[pa.Field], parent: Path = ()) -> dict[Path, pa.Field
     """The fields, at any depth, that have no fields inside them."""
     found: dict[Path, pa.Field] = {}
     for field in fields:
-        inner, path = innermost(field.type), (*parent, field.name)
+        inner = innermost(field.type)
+        path = (*parent, field.name)
         found |= leaves(inner, path) if pa.types.is_struct(inner) else {path: field}
     return found
 
 
 def replacements(old: Iterable[pa.Field], new: Iterable[pa.Field], parent: Path = ()) -> dict[Path, pa.Field]:
     """The fields of `new` that replace a provisional type in `old`."""
-    found, by_name = dict[Path, pa.Field](), {field.name: field for field in new}
+    found = dict[Path, pa.Field]()
+    by_name = {field.name: field for field in new}
     for field in old:
         if (other := by_name.get(field.name)) is None or other.equals(field, check_metadata=True):
             continue
-        before, after, path = innermost(field.type), innermost(other.type), (*parent, field.name)
+        before = innermost(field.type)
+        after = innermost(other.type)
+        path = (*parent, field.name)
         if pa.types.is_struct(before) and pa.types.is_struct(after):
             found |= replacements(before, after, path)
         elif is_placeholder(field) and _fills(known_type(field), known_type(other)):

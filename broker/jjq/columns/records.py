@@ -27,7 +27,9 @@ def bytes_of(record: Record) -> int:
 
     A typed row is estimated: text and bytes count their length, and other values count eight bytes.
     """
-    value, key, headers = record.value, record.key, record.headers
+    value = record.value
+    key = record.key
+    headers = record.headers
     size = len(value) if type(value) is bytes else 0 if value is None else size_of(value)  # the common case first
     if key is not None:
         size += len(key)
@@ -41,7 +43,8 @@ def max_bytes_of(batch: pa.RecordBatch) -> int:
 
 def _value_count(column: pa.Array) -> int:
     """The number of values in a column, nested ones included."""
-    kind, count = column.type, len(column)
+    kind = column.type
+    count = len(column)
     if not pa.types.is_nested(kind) or column.null_count == count:
         return count
     if pa.types.is_struct(kind):

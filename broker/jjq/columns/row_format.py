@@ -61,7 +61,8 @@ class RowFormat:
     def __init__(
         self, schema: pa.Schema, version: int, key: Sequence[str] | None = None, sequence_by: str | None = None
     ) -> None:
-        self.schema, self.version = schema, version
+        self.schema = schema
+        self.version = version
         self.key = KeyFormat(schema, key, sequence_by) if key else None
 
     @cached_property
@@ -139,7 +140,8 @@ class _Source:
 
     def fields(self, v: str, fields: Sequence[pa.Field], depth: int, flag: str | None = None) -> list[str]:
         """`flag` names a field that is false instead of null."""
-        names, lines = [next(self._names) for _ in fields], []
+        names = [next(self._names) for _ in fields]
+        lines = []
         for name, field in zip(names, fields, strict=True):
             lines += [f"{name} = {v}.get({self.constant(field.name)})", *self._value(name, field.type, depth)]
             if field.name == flag:
@@ -171,11 +173,15 @@ class _Source:
     def _items(self, v: str, kind: pa.DataType, depth: int) -> dict[str, list[str]]:
         copy, key, item = itertools.islice(self._names, 3)
         if pa.types.is_map(kind):
-            condition, entry, entries = f"type({v}) is dict", f"({key}, {item})", f"{v}.items()"
+            condition = f"type({v}) is dict"
+            entry = f"({key}, {item})"
+            entries = f"{v}.items()"
             checks = [*self._value(key, kind.key_type, depth), f"if {key} is None: raise ValueError"]
             checks += self._value(item, kind.item_type, depth)
         else:
-            condition, entry, entries = f"type({v}) is list", item, v
+            condition = f"type({v}) is list"
+            entry = item
+            entries = v
             checks = self._value(item, kind.value_type, depth)
         loop = [f"for {entry} in {entries}:", *_indented([*checks, f"{copy}.append({entry})"])]
         return {
@@ -207,7 +213,8 @@ def _convert(value: Any, kind: pa.DataType, unrounded: pa.DataType) -> tuple[Any
 
 def _stored(scalar: pa.Scalar) -> Any:
     """A scalar as a value of a `Row`."""
-    is_, kind = pa.types, scalar.type
+    is_ = pa.types
+    kind = scalar.type
     if not scalar.is_valid:
         return None
     if is_.is_struct(kind):

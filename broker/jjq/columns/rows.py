@@ -57,7 +57,8 @@ def rows_to_columns(rows: Sequence[Any], user: pa.Schema) -> list[Any]:
 
 def _transpose(rows: Sequence[Any], user: pa.Schema) -> Iterator[list[Any]]:
     """Return the values of each column."""
-    names, known = user.names, set(user.names)
+    names = user.names
+    known = set(user.names)
     dicts = all_of_type(rows, dict)
     if dicts and len(names) > 1 and sum(map(len, rows)) == len(names) * len(rows):
         with contextlib.suppress(KeyError):  # otherwise every row has exactly the topic's columns
@@ -70,7 +71,8 @@ def _transpose(rows: Sequence[Any], user: pa.Schema) -> Iterator[list[Any]]:
 
 def _named_values(rows: Sequence[Any], i: int, user: pa.Schema, known: set[str]) -> Mapping[str, Any]:
     """Return a row's values under the topic's column names."""
-    row, prefix = as_mapping(rows[i]), _record_prefix(i, rows)
+    row = as_mapping(rows[i])
+    prefix = _record_prefix(i, rows)
     if row is None:
         raise SchemaMismatch(
             f"{prefix}a topic with a schema takes mappings of its columns, dataclasses or pydantic models, "

@@ -106,7 +106,8 @@ def check_schema(schema: pa.Schema) -> pa.Schema:
 
 def check_limits(schema: Iterable[pa.Field]) -> None:
     """Enforce the limits on column count and depth, before any per-column work."""
-    waiting, count = [(field.type, 1) for field in schema], 0
+    waiting = [(field.type, 1) for field in schema]
+    count = 0
     while waiting and count <= MAX_COLUMNS:
         kind, depth = waiting.pop()
         count += 1
@@ -152,7 +153,8 @@ def unwrapped(kind: pa.DataType) -> pa.DataType:
 
 def plain_type(kind: pa.DataType, where: str) -> pa.DataType:
     """The type that jjq stores for a column of type `kind`. Spark can read every stored type."""
-    is_, kind = pa.types, unwrapped(kind)
+    is_ = pa.types
+    kind = unwrapped(kind)
     if is_text(kind):
         return pa.string()
     if is_bytes(kind):
@@ -191,7 +193,8 @@ def match_names(given: Sequence[str], known: Sequence[str]) -> list[str]:
 
     Raises SchemaMismatch if two names refer to the same field.
     """
-    exact, names = set(known), list(given)
+    exact = set(known)
+    names = list(given)
     if not exact.issuperset(names):
         folded: dict[str, str | None] = {}
         for name in known:

@@ -51,7 +51,8 @@ def _type(text: str, depth: int) -> tuple[pa.DataType, str]:
     name = word.group().lower() if word else ""
     rest = text[len(name) :]
     if match := re.match(r"\((\d{1,6}),(\d{1,6})\)", rest):
-        digits, scale = int(match.group(1)), int(match.group(2))
+        digits = int(match.group(1))
+        scale = int(match.group(2))
         if name not in ("decimal", "decimal128") or not 1 <= digits <= 38 or scale > digits:
             raise InvalidArgument(
                 f"invalid type {short_repr(text)}; write a decimal as decimal(10,2), with up to 38 digits"
@@ -85,7 +86,8 @@ def _nested(name: str, text: str, rest: str, depth: int) -> tuple[pa.DataType, s
             rest = rest[match.end() :]
         kind, rest = _type(rest, depth)
         fields.append(pa.field(label, kind))
-        separator, rest = rest[:1], rest[1:]
+        separator = rest[:1]
+        rest = rest[1:]
         if separator == ">":
             break
         if separator != ",":

@@ -42,7 +42,8 @@ def materialize(column: Any) -> Any:
 
 def view_lengths(column: pa.Array) -> pa.Array:
     """The length of each value, 0 for null. A view has four 32-bit words, and the first is the length."""
-    views, end = column.buffers()[1], column.offset + len(column)
+    views = column.buffers()[1]
+    end = column.offset + len(column)
     if views is None or not len(column):
         return pa.array([], pa.int64())
     words = pa.Array.from_buffers(pa.int32(), 4 * end, [None, views])

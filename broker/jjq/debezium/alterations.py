@@ -52,7 +52,10 @@ class Alterations:
         allowed: bool,
         ignored: Sequence[str] = (DELETED,),
     ) -> None:
-        self._topic, self._notes, self._allowed, self.tables = topic, notes, allowed, tables
+        self._topic = topic
+        self._notes = notes
+        self._allowed = allowed
+        self.tables = tables
         self._stored = [] if topic is None else [name for name in pa.schema(topic.schema).names if name not in ignored]
         self._known = list(self._stored)
         self._outdated: dict[str, set[str]] = {}  # by table, the columns whose stored values are those of a dropped one
@@ -67,7 +70,8 @@ class Alterations:
             earlier += run
 
     def _check_run(self, run: Sequence[Event], names: tuple[str, ...], earlier: Sequence[Event] | None) -> None:
-        event, is_followed = run[0], run[0].table in self.tables
+        event = run[0]
+        is_followed = run[0].table in self.tables
         last = self.tables.setdefault(event.table, Columns(tuple(self._known) or names))
         if tuple(last.names) == names and self._known:
             return
@@ -99,7 +103,8 @@ class Alterations:
         self, name: str, run: Sequence[Event], earlier: Sequence[Event], may_be_renamed: bool, is_followed: bool
     ) -> str:
         """Return the note for a column that is new in its table."""
-        event, layout = run[0], layout_of(run[0])
+        event = run[0]
+        layout = layout_of(run[0])
         own = [each for each in earlier if each.table == event.table and each.row.get(name) is not None]
         if own or any(map(len, self._rows_with(event.table, {name}))):
             problem = f"column {name!r} was replaced, so earlier rows would keep the old one's values"

@@ -23,12 +23,14 @@ _LOGICAL = {
 
 class AvroRecords:
     def __init__(self, registry: Registry) -> None:
-        self.registry, self.format = registry, AvroFormat(registry, False)
+        self.registry = registry
+        self.format = AvroFormat(registry, False)
         self._schemas: dict[tuple[bytes, str], dict[str, Any]] = {}
 
     def unwrap(self, data: bytes, subject: str) -> tuple[Any, Any]:
         """Raises ValueError or RegistryUnavailable."""
-        prefix, payload = prefix_of(data), _as_json(self.format.plain(data, subject))
+        prefix = prefix_of(data)
+        payload = _as_json(self.format.plain(data, subject))
         if (schema := self._schemas.get((prefix, subject))) is None:
             named: dict[str, Any] = {}
             name = schema_name(prefix, subject)
@@ -45,7 +47,8 @@ def _schema(avro: Any, named: dict[str, Any], namespace: str) -> dict[str, Any]:
         if len(branches := [each for each in avro if each != "null"]) != 1:
             raise ValueError("its schema has a union of several types")
         return _schema(branches[0], named, namespace) | {"optional": "null" in avro}
-    schema, name = dict(_schema(avro.get("connect.type", avro["type"]), named, namespace)), avro.get("name")
+    schema = dict(_schema(avro.get("connect.type", avro["type"]), named, namespace))
+    name = avro.get("name")
     if name:
         name = name if "." in name else f"{avro.get('namespace', namespace)}.{name}"
         namespace = name.rpartition(".")[0]
@@ -65,7 +68,8 @@ def _schema(avro: Any, named: dict[str, Any], namespace: str) -> dict[str, Any]:
 
 
 def _field(avro: dict[str, Any], named: dict[str, Any], namespace: str) -> dict[str, Any]:
-    schema, default = _schema(avro["type"], named, namespace) | {"field": avro["name"]}, avro.get("default")
+    schema = _schema(avro["type"], named, namespace) | {"field": avro["name"]}
+    default = avro.get("default")
     if schema["type"] == "bytes" and isinstance(default, str):
         default = _as_json(default.encode("latin-1", "replace"))
     return schema if default is None else schema | {"default": default}

@@ -22,7 +22,8 @@ from jjq.decoding.declared import NEW, Declared
 from jjq.errors import SchemaMismatch
 
 SNAPSHOT, CREATE, UPDATE, DELETE, TRUNCATE = "rcudt"  # the values of an event's `op`
-TOMBSTONE, UNREADABLE = "tombstone", "unreadable"
+TOMBSTONE = "tombstone"
+UNREADABLE = "unreadable"
 ROUTED_TABLE = "__dbz__physicalTableIdentifier"  # a field that ByLogicalTableRouter adds to keys, but not to rows
 _BOOLEAN_FORMS = ("boolean", "int8", "int16")  # MySQL's BOOLEAN is a number after a snapshot, and a boolean after DDL
 
@@ -198,7 +199,8 @@ class Decoder:
     def use_table(self, schema: pa.Schema | None) -> None:
         """Note the output's column types, so that each boolean column keeps its stored form: boolean or integer."""
         if (table := {each.name: each.type for each in schema or ()}) != self._table:
-            self._table, self._layouts = table, []
+            self._table = table
+            self._layouts = []
 
     def decode(self, key: bytes | None, value: bytes | None, topic: str, partition: int, offset: int) -> Event:
         """Raises SchemaMismatch for a record that cannot be applied exactly."""
@@ -238,7 +240,8 @@ class Decoder:
         )
 
     def _fill(self, event: Event, key: tuple[Any, Any], value: tuple[Any, Any]) -> None:
-        (key_schema, key_fields), (schema, payload) = key, value
+        (key_schema, key_fields) = key
+        (schema, payload) = value
         if payload is not None:
             event.op, source = payload["op"], payload.get("source") or {}
             if event.op not in (SNAPSHOT, CREATE, UPDATE, DELETE, TRUNCATE):

@@ -33,7 +33,9 @@ from jjq.debezium.events import (
 from jjq.debezium.notes import Notes
 from jjq.errors import SchemaMismatch
 
-TABLE_HEADER, EVENT_HEADER, TRANSACTION_HEADER = "cdc.table", "cdc.event", "cdc.transaction"
+TABLE_HEADER = "cdc.table"
+EVENT_HEADER = "cdc.event"
+TRANSACTION_HEADER = "cdc.transaction"
 STALE_HEADER = "cdc.stale"
 
 Row = dict[str, Any]
@@ -96,7 +98,9 @@ class History:
         truncates: Collection[int] = (),
     ) -> None:
         self._truncates = truncates
-        self._notes, self._skip_invalid, self._allow_new_columns = notes, skip_invalid, allow_new_columns
+        self._notes = notes
+        self._skip_invalid = skip_invalid
+        self._allow_new_columns = allow_new_columns
         events = [event for queue in queues for event in queue if event.op != TRUNCATE]
         self._positions = {event.lsn for event in events}
         # Both halves of a changed key have one log position.
@@ -162,7 +166,8 @@ class History:
             stored = topic.get_many([{name: row[name] for name in names} for row in keyed], metadata=["_headers"])
         if stored is None:
             return False
-        rows, seen = {key_of(row, names): row for row in stored.to_pylist()}, set()
+        rows = {key_of(row, names): row for row in stored.to_pylist()}
+        seen = set()
         if not _has_earlier_rows(events, rows):
             return False
         for event in events:
@@ -200,7 +205,8 @@ class History:
                     self._add(key, Origin.of(row), None if row.get(DELETED) else row)
 
     def _add(self, key: Key, origin: Origin, row: Row | None) -> None:
-        (op, lsn, transaction, is_stale), last = origin, self._states.get(key, _State())
+        (op, lsn, transaction, is_stale) = origin
+        last = self._states.get(key, _State())
         if is_stale:
             self._last_rows.pop(key, None)
         if op == DELETE and lsn in self._moves:
@@ -238,7 +244,8 @@ class History:
         """Return what to write for an event, if anything. Raises SchemaMismatch if that is uncertain."""
         if not self._keys or (key := event.key) not in self._keys:
             return event
-        state, repeated = self._states.get(key, _State()), self._repeated(event)
+        state = self._states.get(key, _State())
+        repeated = self._repeated(event)
         old_key = event.old_key and key_of(event.old_key, event.key_names)
         if event.op == TOMBSTONE and state.has_survived:
             return None

@@ -31,7 +31,8 @@ class Placeholder:
         texts = [text, base64.b64encode(data).decode(), base64.urlsafe_b64encode(data).decode(), data.hex()]
         texts.append(json.dumps({text: text}, separators=(",", ":")))  # hstore
         name_uuid = str(uuid.UUID(bytes=hashlib.md5(data, usedforsecurity=False).digest(), version=3))
-        self._texts, self._bytes = frozenset(texts), [data, *(each.encode() for each in (*texts, name_uuid))]
+        self._texts = frozenset(texts)
+        self._bytes = [data, *(each.encode() for each in (*texts, name_uuid))]
         self._numbers = list(memoryview(data).cast("b"))  # a numeric array has one element for each byte
         self._containers = [*([each] for each in (*texts, name_uuid)), self._numbers, {text: text}]
 
@@ -43,7 +44,8 @@ class Placeholder:
 
     def rows_in(self, column: pa.Array) -> list[int]:
         """The indices of the placeholders in a decoded column."""
-        kind, is_ = column.type, pa.types
+        kind = column.type
+        is_ = pa.types
         if kind in (pa.string(), pa.binary()):
             return _indices(pc.is_in(column.cast(pa.binary()), pa.array(self._bytes, pa.binary())))
         if is_.is_struct(kind) and self.text in kind.names:  # an hstore without a schema

@@ -43,7 +43,8 @@ def log_order(positions: Sequence[Position]) -> list[int]:
     An event with a lower number than the one sent before it is a repeat, or comes from a new server.
     """
     places: list[tuple[int, int, int]] = []
-    server, last = 0, None
+    server = 0
+    last = None
     for index, position in sorted(enumerate(positions), key=lambda each: (each[1].sent_ms or 0, each[1].number)):
         if last is not None and position.number < last.number and not precedes(position, last):
             server += 1

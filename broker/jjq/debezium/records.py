@@ -41,7 +41,9 @@ class RecordDecoder(Decoder):
 
     def __init__(self, settings: PipeSettings, declared: pa.Schema, key: pa.Schema, avro: AvroRecords | None) -> None:
         super().__init__({}, settings.placeholder, key, settings.on_error == "rescue")
-        self._types, self._key, self._avro = {each.name: each.type for each in declared}, settings.key, avro
+        self._types = {each.name: each.type for each in declared}
+        self._key = settings.key
+        self._avro = avro
         self._converters = Converters(settings.epoch_unit, settings.timezone, False, False)
         self._spellings = {name.lower(): name for name in (*settings.key, *declared.names, *key.names)}
         self._renamings: dict[tuple[str, ...], dict[str, str]] = {}
@@ -124,7 +126,8 @@ class RecordDecoder(Decoder):
         """Without a log position, only this header links the two halves of a changed key."""
         event.op = CREATE
         with contextlib.suppress(*DECODING_ERRORS, AttributeError):
-            old, columns = self._renamed(unwrap_json(header)[1]), layout_of(event).columns
+            old = self._renamed(unwrap_json(header)[1])
+            columns = layout_of(event).columns
             old.setdefault(ROUTED_TABLE, event.row.get(ROUTED_TABLE))
             event.moved_from = {name: columns[name].fix(old[name]) for name in event.key_names}
 
@@ -151,7 +154,8 @@ def _envelope(schema: Any, payload: dict[str, Any]) -> tuple[Any, Any]:
 
 def _encoding(kind: pa.DataType, settings: PipeSettings) -> ConnectSchema:
     """How Debezium, with its default settings, sends a column of this type."""
-    is_, epoch_unit = pa.types, settings.epoch_unit
+    is_ = pa.types
+    epoch_unit = settings.epoch_unit
     if is_.is_decimal(kind):
         parameters = {"connect.decimal.precision": kind.precision, "scale": kind.scale}
         return {"type": "bytes", "name": DECIMAL, "parameters": parameters, "decimals": settings.decimals}

@@ -67,7 +67,8 @@ def _capacity(name: str) -> _Capacity:
 
 def _converts(old: str, new: str) -> bool:
     """Whether a value of the old type can become another value of the new one, as by rounding."""
-    before, after = _capacity(old), _capacity(new)
+    before = _capacity(old)
+    after = _capacity(new)
     if new in (old, "string"):
         return False
     if (before.family, after.family) == ("number", "float"):
@@ -84,7 +85,9 @@ class TypeChanges:
     def __init__(
         self, tables: dict[str, Types], stored: pa.Schema | None, declared: pa.Schema, notes: Notes, *, allowed: bool
     ) -> None:
-        self._tables, self._notes, self._allowed = tables, notes, allowed
+        self._tables = tables
+        self._notes = notes
+        self._allowed = allowed
         self._stored, self._declared = ({each.name: each.type for each in own or ()} for own in (stored, declared))
 
     def check(self, events: Sequence[Event], *, is_ordered: bool) -> None:
@@ -109,7 +112,8 @@ class TypeChanges:
         """
         self._tables[event.table] = types = Types.of(event)
         for field in layout_of(event).schema:
-            stored, sent = innermost(self._stored.get(field.name, field.type)), types.names.get(field.name)
+            stored = innermost(self._stored.get(field.name, field.type))
+            sent = types.names.get(field.name)
             is_fraction = pa.types.is_decimal(stored) or pa.types.is_floating(stored)
             if sent and is_fraction and stored != innermost(field.type) and _converts(str(stored), sent):
                 self._note(event, field.name, f"is {stored} in the output, but {sent} in the event")
@@ -120,7 +124,8 @@ class TypeChanges:
             is_boolean = new == "boolean" and old in ("int8", "int16") and event.lsn is None  # MySQL's has both forms
             if old == new or is_boolean or self._holds_declared(event, name, new):
                 continue
-            change, is_converted = f"changed from {old} to {new}", _converts(old, new)
+            change = f"changed from {old} to {new}"
+            is_converted = _converts(old, new)
             if is_converted and stops:
                 problem = f"column {name!r} {change}, so the database may have rounded or converted earlier rows"
                 require_consent(event, problem, allowed=self._allowed)
@@ -130,7 +135,8 @@ class TypeChanges:
 
     def _holds_declared(self, event: Event, name: str, new: str) -> bool:
         """Whether the new type holds every value of the declared type, and so leaves all earlier values unchanged."""
-        layout, is_milliseconds = layout_of(event), new in ("Timestamp", "Time")
+        layout = layout_of(event)
+        is_milliseconds = new in ("Timestamp", "Time")
         if name not in self._declared or layout.sent_types[name] != new or is_milliseconds or new == "string":
             return False
         return holds(column_of(layout.sent[name]).type, self._declared[name])

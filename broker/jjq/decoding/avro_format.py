@@ -85,7 +85,8 @@ class _Reader:
 class AvroFormat:
     def __init__(self, registry: Registry, has_epoch_unit: bool, ignore_new: bool = False) -> None:
         self._unasked = Unasked.IGNORED if ignore_new else Unasked.TYPED
-        self._registry, self._has_epoch_unit = registry, has_epoch_unit
+        self._registry = registry
+        self._has_epoch_unit = has_epoch_unit
         self._readers: dict[tuple[SchemaName, Unasked], _Reader] = {}
 
     def _reader(self, name: SchemaName | None, table: pa.Schema, unasked: Unasked = Unasked.TYPED) -> _Reader:

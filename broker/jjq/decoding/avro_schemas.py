@@ -66,7 +66,8 @@ def translate(
 
     Any other type than a record is a field `value`. Values keep the form that they already have in the `table`.
     """
-    translator, last = _Translator(has_epoch_unit, unasked), schemas[-1]
+    translator = _Translator(has_epoch_unit, unasked)
+    last = schemas[-1]
     for each in schemas[:-1]:
         translator.walk(each, "", NEW)
     if translator.record_fields(last, ""):
@@ -85,7 +86,8 @@ class _Translator:
         self._unasked = unasked
         self._named: dict[str, tuple[dict[str, Any], str]] = {}  # with the namespace around the definition
         self._open: dict[str, str] = {}  # the plain name of each record that is being translated
-        self._numbers, self._has_epoch_unit = itertools.count(), has_epoch_unit
+        self._numbers = itertools.count()
+        self._has_epoch_unit = has_epoch_unit
         self.unions: set[pa.DataType] = set()
 
     def _new_name(self) -> str:
@@ -165,7 +167,8 @@ class _Translator:
         return (self.record({name: plain}), struct_of({name: declared})) if is_branch else (plain, declared)
 
     def _define(self, schema: dict[str, Any], around: str, column: pa.DataType) -> tuple[Any, Declared]:
-        name, namespace = schema["name"], schema.get("namespace", around)
+        name = schema["name"]
+        namespace = schema.get("namespace", around)
         name = name if "." in name or not namespace else f"{namespace}.{name}"
         self._named[name] = schema, around
         plain = {"type": schema["type"], "name": self._new_name()}
@@ -195,7 +198,8 @@ class _Translator:
             return schemas, Declared(_NUMERIC_UNIONS[names], AS_IS)
         original = self._original_branch(present, namespace, column)
         taken = [] if original is None else [each.lower() for each in self.record_fields(schemas[original], namespace)]
-        fields, own = dict[str, Declared](), None
+        fields = dict[str, Declared]()
+        own = None
         for index, each in present.items():
             name = _branch_name(each)
             name = f"{name}_{index}" if name in fields or name.lower() in taken else name
@@ -212,12 +216,14 @@ class _Translator:
         """The record for which the column was created before the field became a union. Its fields stay where they are."""
         if not pa.types.is_struct(column):
             return None
-        recorded, stored = (column.field(0).metadata or {}).get(_RECORD), {each.lower() for each in column.names}
+        recorded = (column.field(0).metadata or {}).get(_RECORD)
+        stored = {each.lower() for each in column.names}
         if recorded is None and any(column.field(0).name == _branch_name(each) for each in branches.values()):
             return None
         scores = {}
         for index, each in branches.items():
-            name, fields = _branch_name(each), {field.lower() for field in self.record_fields(each, namespace)}
+            name = _branch_name(each)
+            fields = {field.lower() for field in self.record_fields(each, namespace)}
             if fields and name.encode() == recorded:
                 return index
             if fields & stored and not _has_branch(column, name):  # a column that has no record's name
@@ -241,10 +247,12 @@ def _is_empty(plain: Any) -> bool:
 
 def _logical(schema: dict[str, Any]) -> Declared | None:
     """An unknown or invalid logical type is ignored, as the specification requires."""
-    kind, name = schema["type"], schema.get("logicalType")
+    kind = schema["type"]
+    name = schema.get("logicalType")
     if name != "decimal":
         return _LOGICAL.get((schema["size"] if kind == "fixed" else str(kind), str(name)))
-    digits, scale = schema.get("precision"), schema.get("scale", 0)
+    digits = schema.get("precision")
+    scale = schema.get("scale", 0)
     if kind not in ("bytes", "fixed") or type(digits) is not int or type(scale) is not int or not 0 <= scale <= digits:
         return None
     if digits > MAX_DIGITS:

@@ -38,11 +38,13 @@ class ConnectSchemas:
     def use_table(self, table: pa.Schema) -> None:
         """Values keep the form that they already have in this table."""
         if table != self._table:
-            self._table, self._recent = table, []
+            self._table = table
+            self._recent = []
 
     def unwrap(self, envelope: dict[str, Any]) -> tuple[pa.Schema | None, Any]:
         """The columns that an envelope declares, and its payload. Raises ValueError."""
-        schema, payload = envelope["schema"], envelope["payload"]
+        schema = envelope["schema"]
+        payload = envelope["payload"]
         if schema is None or payload is None:
             return None, payload
         try:

@@ -26,8 +26,10 @@ from jjq.decoding.values import parse_time
 
 ConnectSchema = Mapping[str, Any]
 
-CONNECT, DEBEZIUM = "org.apache.kafka.connect.data.", "io.debezium.time."
-DECIMAL, VARIABLE_DECIMAL = CONNECT + "Decimal", "io.debezium.data.VariableScaleDecimal"
+CONNECT = "org.apache.kafka.connect.data."
+DEBEZIUM = "io.debezium.time."
+DECIMAL = CONNECT + "Decimal"
+VARIABLE_DECIMAL = "io.debezium.data.VariableScaleDecimal"
 UNTYPED = "untyped"  # a type for values that stay in their JSON form
 _VARIABLE_SCALE = 18
 _EXACT = decimal.Context(prec=decimal.MAX_PREC, traps=[decimal.Inexact, decimal.InvalidOperation])

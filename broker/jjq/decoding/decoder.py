@@ -55,13 +55,17 @@ class Decoder:
         wait_s: float | None = None,
         retry_s: float = 0,
     ) -> None:
-        self._max_columns, self._rescue, self._subject = settings.max_columns, rescue, subject
+        self._max_columns = settings.max_columns
+        self._rescue = rescue
+        self._subject = subject
         self._converters = Converters(settings.epoch_unit, settings.timezone, ignore_new, bool(settings.max_columns))
-        self._json, self._is_json = JsonFormat(), settings.format == "json"
+        self._json = JsonFormat()
+        self._is_json = settings.format == "json"
         self._registry = None if settings.registry is None else Registry(settings.registry, wait_s, retry_s)
         has_epoch_unit = settings.epoch_unit is not None
         self._avro = None if self._registry is None else AvroFormat(self._registry, has_epoch_unit, ignore_new)
-        self._settings, self._ignore_new = settings, ignore_new
+        self._settings = settings
+        self._ignore_new = ignore_new
         self.field_names: dict[str, str] = {}
         self.history = FieldHistory()
 
@@ -126,7 +130,8 @@ class Decoder:
         """Extends a schema under which nothing is stored. A column of times can therefore still become text."""
         for _ in range(_INFERENCE_PASSES):
             found = self.decode(values, schema, rules)
-            schema, misfits = found.schema, list(found.rejected)
+            schema = found.schema
+            misfits = list(found.rejected)
             if self._rescue:
                 misfits += found.indices.filter(found.columns[-1].is_valid()).to_pylist()
             if not misfits:
@@ -166,7 +171,8 @@ class Decoder:
 
     def prefixes(self, values: pa.Array, headers: pa.Array | None) -> pa.Array:
         """The bytes that name each value's schema and message type."""
-        cut, found = self._protobuf.frame_of if self._settings.format == PROTOBUF else prefix_of, []
+        cut = self._protobuf.frame_of if self._settings.format == PROTOBUF else prefix_of
+        found = []
         starts = pc.binary_slice(framed(values, headers, VALUE_HEADER), 0, _MAX_PREFIX_BYTES)
         for data in starts.fill_null(b"").to_pylist():
             try:
@@ -183,7 +189,8 @@ class Decoder:
         """A `schema` with columns stays as it is, and only `field_names` learns which fields belong to them."""
         require(self._settings.format)
         limit = 0 if len(schema) else self._max_columns
-        rows, problem = Rows(schema, Rules(), limit, self._converters, self._rescue), None
+        rows = Rows(schema, Rules(), limit, self._converters, self._rescue)
+        problem = None
         if self._registry is not None:
             self._registry.expect(prefixes)
         declare = rows.declare_first if self._settings.format == PROTOBUF else rows.declare
@@ -202,7 +209,8 @@ class Decoder:
         if not rows.deletes or not set(key).issubset(rows.schema.names):
             return
         from_text = functools.partial(KeyFormat(rows.schema, key).columns_of, schema=rows.schema)
-        deletes, order = {}, sorted(rows.deletes)
+        deletes = {}
+        order = sorted(rows.deletes)
         given = list(zip(keys.take(order).to_pylist(), _subjects(topics.take(order), "key"), strict=True))
         if self._registry is not None:
             self._registry.expect(each for each in given if each[0])
@@ -235,7 +243,8 @@ class Decoder:
         self, data: bytes, subject: str | None, key: list[str], schema: pa.Schema, from_text: Any
     ) -> dict[str, Any]:
         """Reads a key by its schema ID, as JSON, as Connect's struct, or else as text."""
-        kind, value = schema.field(key[0]).type, None
+        kind = schema.field(key[0]).type
+        value = None
         if data[:1] == b"\0" and (self._avro is not None or kind != pa.binary()):
             value = self._framed_key(data, subject, list(map(schema.field, key)))
         elif self._settings.format == PROTOBUF and kind != pa.binary() and b"" < data[:1] < b" ":

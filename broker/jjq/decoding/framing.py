@@ -13,8 +13,10 @@ import pyarrow as pa
 from jjq.columns import compute as pc
 
 PREFIX_BYTES = 5
-KEY_HEADER, VALUE_HEADER = "__key_schema_id", "__value_schema_id"
-_GUID, _GUID_BYTES = bytes(PREFIX_BYTES) + b"guid", 16
+KEY_HEADER = "__key_schema_id"
+VALUE_HEADER = "__value_schema_id"
+_GUID = bytes(PREFIX_BYTES) + b"guid"
+_GUID_BYTES = 16
 SchemaName = tuple[int | uuid.UUID, str | None]  # the subject tells in which of the registry's contexts the ID is
 
 
@@ -42,7 +44,8 @@ def framed(data: pa.Array, headers: pa.Array | None, name: str) -> pa.Array:
     names, values = headers.flatten().flatten()
     if not (is_id := pc.equal(names, name)).true_count:
         return data
-    owners, ids = pc.list_parent_indices(headers).filter(is_id)[::-1], values.filter(is_id)[::-1].dictionary_encode()
+    owners = pc.list_parent_indices(headers).filter(is_id)[::-1]
+    ids = values.filter(is_id)[::-1].dictionary_encode()
     prefixes = pa.array(map(header_prefix, ids.dictionary.to_pylist()), pa.binary()).take(ids.indices)
     prefixes = prefixes.take(pc.index_in(pc.arange(0, len(data)), owners))
     return pc.binary_join_element_wise(prefixes.fill_null(b""), data, b"")

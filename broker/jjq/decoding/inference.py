@@ -19,7 +19,10 @@ from jjq.columns.schema import MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP
 from jjq.decoding.values import as_number, entries_of, fits_double, parse_time
 from jjq.errors import SchemaMismatch
 
-_NONE, _OBJECT, _LIST, _NUMBER = pa.null(), pa.struct([]), pa.list_(pa.null()), pa.int64()
+_NONE = pa.null()
+_OBJECT = pa.struct([])
+_LIST = pa.list_(pa.null())
+_NUMBER = pa.int64()
 _LOCAL = pa.timestamp("us")
 _KINDS = {bool: pa.bool_(), dict: _OBJECT, list: _LIST, bytes: pa.binary(), date: pa.date32(), time: TIME}
 _KINDS |= dict.fromkeys((int, Decimal, SpelledNumber, float), _NUMBER)
@@ -81,13 +84,15 @@ def _inferred_field(name: str, kind: pa.DataType) -> pa.Field:
 
 def _grown(kind: pa.DataType, given: Iterable[Any], inferred: bool, choices: Choices, depth: int) -> pa.DataType:
     """A part that has no value to go by, such as the items of empty lists, has the type `null`."""
-    is_, values = pa.types, [each for each in given if each is not None]
+    is_ = pa.types
+    values = [each for each in given if each is not None]
     if depth > MAX_DEPTH:
         raise SchemaMismatch(f"the value has more than {MAX_DEPTH} levels of nesting")
     if kind == _NONE and values:
         kind = _first_type(values, choices.has_zone)
     if is_.is_struct(kind) or kind == _EMPTY_OBJECT:
-        known, values = list(kind) if is_.is_struct(kind) else [], [each for each in values if type(each) is dict]
+        known = list(kind) if is_.is_struct(kind) else []
+        values = [each for each in values if type(each) is dict]
         if known or not (choices.maps and _has_data_as_names(values)):
             fields = grown_fields(known, values, choices, depth)
             return pa.struct(fields) if fields else _EMPTY_OBJECT
@@ -164,7 +169,8 @@ def _widened(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.DataType
         after = max(scale, len(bytes(digits).rstrip(b"\0")) - len(digits) - int(exponent))
         if (before, after) != (whole, scale) and before + after <= MAX_DIGITS:
             step = next((each for each in _SCALES if each >= after > scale), after)
-            whole, scale = before, min(step, MAX_DIGITS - before)
+            whole = before
+            scale = min(step, MAX_DIGITS - before)
             kind = pa.decimal128(whole + scale, scale)
     return kind
 
@@ -185,7 +191,8 @@ def common_schema(schemas: Iterable[pa.Schema], *, exact_names: bool = False, to
         return [_inferred_field(same[0].name, common(map(known_type, same))) for same in by_name.values()]
 
     def common(given: Iterable[pa.DataType]) -> pa.DataType:
-        is_, kinds = pa.types, [each for each in given if each != _NONE]
+        is_ = pa.types
+        kinds = [each for each in given if each != _NONE]
         if not kinds:
             return _NONE
         first = next(filter(is_.is_nested, kinds), None) if to_text else kinds[0]

@@ -61,7 +61,8 @@ class JsonFormat:
             start += size
 
     def _read_each(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
-        objects, declared = {}, list[pa.Schema]()
+        objects = {}
+        declared = list[pa.Schema]()
         for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
             try:
                 value = _parse(data)
@@ -83,7 +84,8 @@ class JsonFormat:
             self._empty = {name for name in empty if name.isprintable()}
 
     def _read_in_bulk(self, values: pa.Array, indices: pa.Array, rows: Rows) -> bool:
-        schema, converters = rows.schema, rows.converters
+        schema = rows.schema
+        converters = rows.converters
         if not len(schema) or not len(values) or {"schema", "payload"}.issubset(schema.names):
             return False
         inferred = {path: innermost(each.type) for path, each in leaves(schema).items() if is_inferred(each)}

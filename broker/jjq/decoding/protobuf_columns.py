@@ -37,7 +37,8 @@ from jjq.decoding.values import json_text
 
 _TAG = b"jjq.protobuf"  # field metadata; see `Layout`
 _MAX_ITEM_BYTES = 256 << 20  # two bytes of a message can stand for a list item with hundreds of nulls
-_MAX_DURATION_S, _NANOS = 315_576_000_000, 999_999_999
+_MAX_DURATION_S = 315_576_000_000
+_NANOS = 999_999_999
 _SCALARS = {
     Field.CPPTYPE_INT32: pa.int32(),
     Field.CPPTYPE_INT64: pa.int64(),
@@ -84,7 +85,10 @@ class Layout:
     ) -> None:
         self._history = history
         self._unasked = unasked
-        self._names, self._open, self._count, self._item_bytes = dict(names), list[Any](), 0, 0
+        self._names = dict(names)
+        self._open = list[Any]()
+        self._count = 0
+        self._item_bytes = 0
         self.warnings: list[str] = []
         self._absent: dict[str, list[str]] = {}  # by `_numbers`, the tags of the columns that this type does not fill
         self._placed: list[tuple[str, str, str]] = []  # each field's tag, full name and column
@@ -106,7 +110,8 @@ class Layout:
                 of_type.append(f"{both} are different types, so a renamed field may have two columns")
         for tag, field, name in self._placed:
             for old in self._absent.get(_numbers(tag), ()):
-                other, start = old.partition("/")[0], f"{field} has the number that {self._names[old]!r} had"
+                other = old.partition("/")[0]
+                start = f"{field} has the number that {self._names[old]!r} had"
                 if other == message.full_name and old.replace("+", "") != tag.replace("+", ""):
                     self.warnings.append(f"{start} with another type; its values are in {name!r}")
                 elif not of_type and not _has_type(message.file.pool, other):
@@ -164,7 +169,8 @@ class Layout:
     def _name(self, field: Any, tag: str, column: pa.DataType, taken: set[str]) -> str:
         """If either name is otherwise in use, the fields were renumbered, as Kafka Connect does. Then the name decides."""
         name: str = field.name
-        earlier, has_column = self._names.setdefault(tag, name), field_type(column, name) != NEW
+        earlier = self._names.setdefault(tag, name)
+        has_column = field_type(column, name) != NEW
         if earlier.lower() == name.lower() or earlier == column_name(name):
             return name
         if has_column and field_type(column, earlier) == NEW:
@@ -259,7 +265,8 @@ def _fields(message: Any) -> list[Any]:
 
 @functools.lru_cache(1024)
 def _handler(shape: tuple[tuple[int, int, bool], ...]) -> Any:
-    file, pool = descriptor_pb2.FileDescriptorProto(name="flat.proto"), descriptor_pool.DescriptorPool()
+    file = descriptor_pb2.FileDescriptorProto(name="flat.proto")
+    pool = descriptor_pool.DescriptorPool()
     fields = file.message_type.add(name="Flat").field
     for number, kind, is_repeated in shape:
         label = Field.LABEL_REPEATED if is_repeated else Field.LABEL_OPTIONAL
@@ -317,7 +324,9 @@ def _each(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Col
     """Calls a function once for each distinct value."""
 
     def convert(values: pa.Array) -> pa.Array:
-        distinct, results, reasons = values.dictionary_encode(), [], {}
+        distinct = values.dictionary_encode()
+        results = []
+        reasons = {}
         for code, value in enumerate(distinct.dictionary.to_pylist()):
             try:
                 results.append(function(value))
@@ -369,7 +378,8 @@ def _well_known(field: Any, column: pa.DataType) -> _Column | None:
         case "google/protobuf/duration.proto":
             return _time(field, pa.duration("us"), (-_MAX_DURATION_S, _MAX_DURATION_S), (-_NANOS, _NANOS))
         case "google/protobuf/wrappers.proto":
-            inner, split = _scalar(message.fields[0], column), _splitter(message.fields)
+            inner = _scalar(message.fields[0], column)
+            split = _splitter(message.fields)
             return _Column(inner.type, lambda messages: inner.convert(*split(messages)))
         case "google/type/date.proto":
             return _each_message(field, pa.date32(), lambda day: date(day.year, day.month, day.day))
@@ -412,7 +422,8 @@ def _declared_decimal(field: Any) -> pa.DataType | None:
         meta = field.file.pool.FindExtensionByName("confluent.field_meta")
         options = GetMessageClass(meta.containing_type).FromString(field.GetOptions().SerializeToString())
         given = dict(options.Extensions[meta].params)
-        digits, scale = int(given.get("precision", MAX_DIGITS)), int(given["scale"])
+        digits = int(given.get("precision", MAX_DIGITS))
+        scale = int(given["scale"])
         return pa.decimal128(digits, scale) if 0 <= scale <= digits <= MAX_DIGITS else pa.string()
     except Exception:  # noqa: BLE001 - the option is missing, or has another form than Confluent's
         return None

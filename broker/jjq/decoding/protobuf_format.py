@@ -32,7 +32,8 @@ from jjq.decoding.values import json_text
 from jjq.errors import StoreError
 from jjq.pipe_settings import Decoding
 
-_MAX_READERS, _MAX_INDEXES = 1000, 32
+_MAX_READERS = 1000
+_MAX_INDEXES = 32
 _SAMPLES = 20  # the messages of a batch in which to find the numbers of unknown fields for a warning
 _NO_ID = "invalid Protobuf: the value has no schema ID; for bare messages, set proto instead of registry"
 _HAS_ID = "; it seems to start with a schema ID, so set registry instead of proto"
@@ -47,11 +48,15 @@ class Reader:
         self.table = table
         self.name = message.full_name
         self.layout = Layout(message, table, names, history, unasked)
-        self.columns, self.parse = check_schema(top_level(self.layout.type)), GetMessageClass(message).FromString
+        self.columns = check_schema(top_level(self.layout.type))
+        self.parse = GetMessageClass(message).FromString
 
     def normalised(self, records: dict[int, bytes]) -> tuple[dict[int, bytes], list[int], dict[int, str]]:
         """The valid messages, the indices of those with unknown fields, and the reasons for the invalid ones."""
-        valid, unknown, invalid, parse = {}, [], {}, self.parse
+        valid = {}
+        unknown = []
+        invalid = {}
+        parse = self.parse
         for index, data in records.items():
             try:
                 message = parse(data)
@@ -76,7 +81,10 @@ class ProtobufFormat:
         history: FieldHistory,
         ignore_new: bool,
     ) -> None:
-        self._settings, self._registry, self._names, self._ignore_new = settings, registry, names, ignore_new
+        self._settings = settings
+        self._registry = registry
+        self._names = names
+        self._ignore_new = ignore_new
         self._history = history
         self._unasked = Unasked.IGNORED if ignore_new else Unasked.TYPED
         self._readers: dict[tuple[Any, bool, Unasked], Reader] = {}
@@ -177,7 +185,9 @@ class ProtobufFormat:
 
     def read(self, values: pa.Array, indices: pa.Array, rows: Rows, subjects: Sequence[str | None]) -> None:
         by_type: dict[tuple[bytes, str | None], dict[int, bytes]] = {}
-        frame, subject, records = None, None, {}
+        frame = None
+        subject = None
+        records = {}
         for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
             if frame is None or not data.startswith(frame) or subjects[index] != subject:
                 try:
@@ -284,9 +294,12 @@ def _indexes(data: bytes) -> tuple[list[int], int]:
     """The message indexes and their end. They are zigzag varints after their count, and no index stands for [0]."""
     if (start := len(prefix_of(data))) < PREFIX_BYTES or data[0]:
         raise ValueError(_NO_ID)
-    numbers, number, shift = [], 0, 0
+    numbers = []
+    number = 0
+    shift = 0
     for end, byte in enumerate(data[start : start + 2 * _MAX_INDEXES], start + 1):
-        number, shift = number | (byte & 0x7F) << shift, shift + 7
+        number = number | (byte & 0x7F) << shift
+        shift = shift + 7
         if number & 1:
             break
         if byte < 0x80:
@@ -307,7 +320,8 @@ def _unknown(message: Any, with_positions: bool = True, path: str = "") -> dict[
     for field, value in message.ListFields():
         items: Any = enumerate(value) if field.is_repeated else [(None, value)]
         if schemas.is_entry(kind := field.message_type):
-            kind, items = kind.fields_by_number[2].message_type, sorted(value.items())
+            kind = kind.fields_by_number[2].message_type
+            items = sorted(value.items())
         for position, item in items if kind else ():
             step = f"[{json_text(position)}]" if with_positions and field.is_repeated else ""
             found |= _unknown(item, with_positions, f"{path}{field.name}{step}.")

@@ -30,7 +30,8 @@ _COMPILE_S = 30
 _SAFE_NAME = re.compile(r"(?=.{1,200}\Z)\w[\w.+@ -]*(/\w[\w.+@ -]*)*", re.ASCII)
 _BUNDLED = re.compile(r"(google/(?:protobuf|type|api|rpc)/[a-z_]+)\.proto")
 # A registry may spell out a map's entry type, which protoc forbids. An option without effect stands in meanwhile.
-_MAP_ENTRY, _STAND_IN = re.compile(r"\boption\s+map_entry\b"), "option no_standard_descriptor_accessor"
+_MAP_ENTRY = re.compile(r"\boption\s+map_entry\b")
+_STAND_IN = "option no_standard_descriptor_accessor"
 _CONFLUENT_OPTION = re.compile(r"\(\s*\.?confluent\.\w+_meta\s*\)")
 _META_FILE = "confluent/meta.proto"
 _CONFLUENT = {  # what Confluent's registry lets a schema import without a reference
@@ -53,7 +54,9 @@ class Schema:
     def __init__(self, files: Sequence[Any], was_text: bool = False) -> None:
         if not 0 < len(files) <= MAX_FILES:
             raise ValueError(f"it has {len(files)} files, and must have 1 to {MAX_FILES}")
-        self._main, self._was_text, self._pool = files[-1].name, was_text, descriptor_pool.DescriptorPool()
+        self._main = files[-1].name
+        self._was_text = was_text
+        self._pool = descriptor_pool.DescriptorPool()
         names = {file.name for file in files}
         if not all(name in names or _bundled(name) for file in files for name in file.dependency):
             files = _compile({}, files)
@@ -129,7 +132,8 @@ def is_entry(message: Any) -> bool:
 
 def from_registry(sources: Sequence[tuple[str, str]]) -> Schema:
     """Takes files by import name, each as text or as a descriptor in base64."""
-    texts, files = {}, []
+    texts = {}
+    files = []
     for name, source in sources:
         if (file := _parsed(descriptor_pb2.FileDescriptorProto, source)) is None:
             texts[name] = source
@@ -147,7 +151,8 @@ def from_text(source: str) -> Schema:
 
 def from_file(path: Path, folders: Sequence[Path]) -> Schema:
     """Compiles a .proto file, whose imports are in `folders` or beside it."""
-    text, folders = path.read_text("utf-8", "replace"), [folder.resolve() for folder in (*folders, path.parent)]
+    text = path.read_text("utf-8", "replace")
+    folders = [folder.resolve() for folder in (*folders, path.parent)]
     return Schema(_compile({ROOT_FILE: _limited(text)}, folders=folders, shown=path.name))
 
 

@@ -22,7 +22,8 @@ _IMPORTS = Hint(*(f"give the folders of its imports in {way}" for way in ("proto
 def with_proto_content(settings: dict[str, Any]) -> dict[str, Any]:
     """Replaces `proto` and `proto_path` with a descriptor set in base64."""
     settings = dict(settings)
-    proto, folders = settings.get("proto"), settings.pop("proto_path", None) or ()
+    proto = settings.get("proto")
+    folders = settings.pop("proto_path", None) or ()
     if proto is None and not folders:
         return settings
     if not isinstance(proto, str | os.PathLike | bytes):

@@ -24,7 +24,9 @@ from jjq.errors import RegistryUnavailable
 from jjq.pipe_settings import REGISTRY_TOKEN, REGISTRY_USER_INFO
 
 ROOT_FILE = "jjq-schema.proto"  # the import name of a schema that nothing refers to
-MAX_FILES, MAX_SCHEMA_BYTES = 200, 2 << 20  # of a Protobuf schema with its imports
+# of a Protobuf schema with its imports
+MAX_FILES = 200
+MAX_SCHEMA_BYTES = 2 << 20
 _TIMEOUT_S = 10.0
 _MAX_REPLY_BYTES = 16 << 20
 _NOT_FOUND = (40401, 40402, 40403)  # subject, version, schema
@@ -32,7 +34,9 @@ _CONTEXT = re.compile(r":\.[^:]*:")  # the start of a qualified subject
 _MAX_SCHEMAS = 10_000
 _LAG_S = 5.0  # how long a secondary node may take to learn of a new schema
 _TRANSIENT = (408, 429, 500, 502, 503, 504)
-_CERT, _KEY, _KEY_PASSWORD = "JJQ_REGISTRY_CERT", "JJQ_REGISTRY_KEY", "JJQ_REGISTRY_KEY_PASSWORD"
+_CERT = "JJQ_REGISTRY_CERT"
+_KEY = "JJQ_REGISTRY_KEY"
+_KEY_PASSWORD = "JJQ_REGISTRY_KEY_PASSWORD"
 _STRICT = "JJQ_REGISTRY_STRICT_X509"
 _STRICT_ERRORS = range(80, 95)  # OpenSSL's codes for the checks of X509_V_FLAG_X509_STRICT
 
@@ -68,7 +72,9 @@ class Registry:
     """
 
     def __init__(self, url: str, wait_s: float | None = None, retry_s: float = 0) -> None:
-        self.url, self._wait_s, self._retry_s = url.rstrip("/"), wait_s, retry_s
+        self.url = url.rstrip("/")
+        self._wait_s = wait_s
+        self._retry_s = retry_s
         self._requests: dict[SchemaName, concurrent.futures.Future[_Fetched]] = {}
         self._first_seen: dict[SchemaName, float] = {}
 
@@ -80,7 +86,8 @@ class Registry:
     def forget_missing(self) -> None:
         """Lets the next batch ask again for the schemas that were not found."""
         if len(self._first_seen) > _MAX_SCHEMAS:
-            self._first_seen, self._requests = {}, {}
+            self._first_seen = {}
+            self._requests = {}
         self._requests = {name: each for name, each in self._requests.items() if not (each.done() and each.exception())}
 
     def schemas(self, name: SchemaName) -> list[Any]:
@@ -112,7 +119,8 @@ class Registry:
 
     def _by_id(self, schema_id: object, subject: str | None, until: float) -> _Fetched:
         """The last request has no subject, because producers may name subjects after something other than the topic."""
-        path, backoff = f"schemas/{'ids' if isinstance(schema_id, int) else 'guids'}/{schema_id}", Backoff(0.1, 1.0)
+        path = f"schemas/{'ids' if isinstance(schema_id, int) else 'guids'}/{schema_id}"
+        backoff = Backoff(0.1, 1.0)
         query = first_query = "" if subject is None else f"?subject={quote(subject, safe='')}"
         has_rights = not (schema_id and _authorization())
         while True:
@@ -128,7 +136,9 @@ class Registry:
                     raise
                 else:
                     self._check_rights(error, subject)
-                    has_rights, query = True, first_query  # ask again, since the rights may have just been granted
+                    # ask again, since the rights may have just been granted
+                    has_rights = True
+                    query = first_query
 
     def _check_rights(self, error: _NotFound, subject: str | None) -> None:
         """Raise RegistryUnavailable if missing rights could explain "not found", so that no valid record is rejected."""
@@ -145,9 +155,11 @@ class Registry:
 
     def _with_references(self, path: str, name: str, seen: dict[str, int]) -> _Fetched:
         """`seen` has the size of each schema so far."""
-        reply, found = self._get(path), list[tuple[str, str]]()
+        reply = self._get(path)
+        found = list[tuple[str, str]]()
         try:
-            kind, seen[path] = reply.get("schemaType") or "AVRO", len(reply["schema"].encode())
+            kind = reply.get("schemaType") or "AVRO"
+            seen[path] = len(reply["schema"].encode())
             if kind != "AVRO" and (len(seen) > MAX_FILES or sum(seen.values()) > MAX_SCHEMA_BYTES):
                 raise ValueError(
                     f"the schema and its references exceed {MAX_FILES} files or {MAX_SCHEMA_BYTES:,} bytes"
@@ -170,7 +182,8 @@ class Registry:
         return [self._get(_version_path(subject, each))["id"] for each in versions]
 
     def _get(self, path: str) -> Any:
-        until, backoff = time.monotonic() + self._retry_s, Backoff(0.5, 8.0, jitter=True)
+        until = time.monotonic() + self._retry_s
+        backoff = Backoff(0.5, 8.0, jitter=True)
         while True:
             try:
                 return self._get_once(path)

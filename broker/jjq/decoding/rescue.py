@@ -17,7 +17,8 @@ from jjq.decoding.values import Converters, Outgrown, Unfit, as_number, json_tex
 NANOSECONDS = r":\d\d[.,]\d{6}0*[1-9]"  # matches a time with digits that no column can hold
 _Steps = tuple[str | int, ...]
 _Convert = Callable[[Any, _Steps], Any]
-_PLAIN_NAME, _SURROGATE = re.compile(r"[^.\[\]]+"), re.compile("[\ud800-\udfff]")
+_PLAIN_NAME = re.compile(r"[^.\[\]]+")
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 def _spellings(value: dict[str, Any], folded: dict[str, str]) -> dict[str, str]:
@@ -38,12 +39,14 @@ class Rescuer:
     def __init__(
         self, converters: Converters, schema: pa.Schema, declared: pa.Schema, required: Collection[str]
     ) -> None:
-        self._converters, self.is_outgrown = converters, False
+        self._converters = converters
+        self.is_outgrown = False
         self._aside: list[tuple[_Steps, Any]] = []
         self._row = self._struct(pa.struct(schema), declared, {name.lower() for name in required})
 
     def __call__(self, value: dict[str, Any]) -> dict[str, Any]:
-        self._aside, self.is_outgrown = [], False
+        self._aside = []
+        self.is_outgrown = False
         row: dict[str, Any] = self._row(value, ())
         if self._aside:
             text = json_text({_path_text(path): each for path, each in self._aside})
@@ -52,9 +55,11 @@ class Rescuer:
 
     def _field(self, field: pa.Field, declared: pa.Field | None, is_required: bool) -> _Convert:
         """A list or map is set aside as a whole, except that the objects in a list keep their other fields."""
-        kind, depth = field.type, 0
+        kind = field.type
+        depth = 0
         while pa.types.is_list(kind):
-            kind, depth = kind.value_type, depth + 1
+            kind = kind.value_type
+            depth = depth + 1
         if is_required or not pa.types.is_struct(kind):
             plain = self._converters.of_field(field)
             check = None if is_required or declared is not None else _type_check(known_type(field))
@@ -82,12 +87,15 @@ class Rescuer:
         def convert(value: Any, path: _Steps) -> dict[str, Any]:
             if type(value) is not dict:
                 raise Unfit("it is not an object")
-            row, aside = {}, self._aside
+            row = {}
+            aside = self._aside
             spellings = {} if value.keys() <= fields.keys() else _spellings(value, strict)
             for name, each in value.items():
                 if each is None:
                     continue
-                known, here, before = spellings.get(name) or name, (*path, name), len(aside)
+                known = spellings.get(name) or name
+                here = (*path, name)
+                before = len(aside)
                 if known not in fields:
                     self.is_outgrown |= name.lower() not in folded
                     aside.append((here, each))
@@ -153,14 +161,17 @@ class _Names:
     """The fields that a column or nested field has been given, by lower case. None if its type can have none."""
 
     def __init__(self, name: str, field: pa.Field | None = None) -> None:
-        self.name, self.map_depths = name, set[int]()
+        self.name = name
+        self.map_depths = set[int]()
         self.fields: dict[str, _Names] | None = {}
         if field is not None and not is_placeholder(field):
-            kind, depth = field.type, 0
+            kind = field.type
+            depth = 0
             while pa.types.is_list(kind) or pa.types.is_map(kind):
                 if pa.types.is_map(kind):
                     self.map_depths.add(depth)
-                kind, depth = kind.item_type if pa.types.is_map(kind) else kind.value_type, depth + 1
+                kind = kind.item_type if pa.types.is_map(kind) else kind.value_type
+                depth = depth + 1
             self.fields = {f.name.lower(): _Names(f.name, f) for f in kind} if pa.types.is_struct(kind) else None
 
 

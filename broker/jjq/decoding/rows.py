@@ -71,13 +71,11 @@ class Rows:
         rescue: bool = False,
         size: SizeLimit | None = None,
     ) -> None:
-        self.converters, self._rules, self._limit, self.rescue, self._size = (
-            converters,
-            rules,
-            max_columns,
-            rescue,
-            size,
-        )
+        self.converters = converters
+        self._rules = rules
+        self._limit = max_columns
+        self.rescue = rescue
+        self._size = size
         self._key = [name for name in rules.key if name in schema.names]
         self.rejected: dict[int, str] = {}
         self.deletes: list[int] = []
@@ -135,7 +133,8 @@ class Rows:
         """Like `declare`, but adds as many as fit, starting with the key."""
         if self.declare(given):
             return True
-        present, required = leaves(self.schema), {name.lower() for name in self._rules.required}
+        present = leaves(self.schema)
+        required = {name.lower() for name in self._rules.required}
         paths = sorted(leaves(given), key=lambda path: (path not in present, path[0].lower() not in required))
 
         def exceeds(count: int) -> bool:
@@ -177,7 +176,8 @@ class Rows:
         for index, error in errors.items():
             self.reject(index, error)
         if errors and not self.rescue:
-            rescuer, required = self._rescuer(self.schema), {name.lower() for name in self._rules.required} - {DELETED}
+            rescuer = self._rescuer(self.schema)
+            required = {name.lower() for name in self._rules.required} - {DELETED}
             for index in errors:
                 with contextlib.suppress(*RECORD_ERRORS):
                     rescuer(objects[index])
@@ -211,7 +211,9 @@ class Rows:
     ) -> tuple[dict[int, Any], dict[int, Exception]]:
         """If the schema `may_grow`, nothing is rescued that a wider one might hold."""
         rescuer = self._rescuer(schema) if self.rescue else None
-        convert_row, rows, errors = rescuer or self.converters.of(pa.struct(schema)), {}, dict[int, Exception]()
+        convert_row = rescuer or self.converters.of(pa.struct(schema))
+        rows = {}
+        errors = dict[int, Exception]()
         for index, each in objects.items():
             try:
                 rows[index] = convert_row(each)
@@ -230,10 +232,12 @@ class Rows:
                 return self._grow_for_all(objects, maps)
         refused: dict[int, Exception] = {}
         waiting: dict[int, Any] = {}
-        convert_row, is_full = None, False
+        convert_row = None
+        is_full = False
         for index, each in objects.items():  # some exceed a limit, which must not keep the others out
             if convert_row is None:
-                convert_row, is_full = self.converters.of(pa.struct(self.schema)), width(self.schema) >= self._limit
+                convert_row = self.converters.of(pa.struct(self.schema))
+                is_full = width(self.schema) >= self._limit
             try:
                 if not self.rescue:
                     try:
@@ -243,7 +247,8 @@ class Rows:
                         if is_full and isinstance(error, NewField):
                             raise self._too_wide() from None
                 self._add_rows(waiting)
-                waiting, convert_row = {}, None
+                waiting = {}
+                convert_row = None
                 refused |= self._grow_for_all({index: each}, False)
             except RECORD_ERRORS as error:
                 refused[index] = error.with_traceback(None)
@@ -266,7 +271,8 @@ class Rows:
         return SchemaMismatch(f"its new fields would exceed the limit of {self._limit:,} columns")
 
     def _holding(self, objects: Collection[dict[str, Any]], maps: bool) -> pa.Schema:
-        room, rules = self._limit - width(self.schema), self._rules
+        room = self._limit - width(self.schema)
+        rules = self._rules
         choices = Choices(maps and not self.rescue, self.converters.zone is not None)
         while True:
             parts = (
@@ -291,7 +297,8 @@ class Rows:
         columns = [self._column(field) for field in self._full_schema()]
         if len(self._parts) > 1:
             order = pc.sort_indices(indices)
-            indices, columns = indices.take(order), [each.take(order) for each in columns]
+            indices = indices.take(order)
+            columns = [each.take(order) for each in columns]
         if self.set_aside:
             texts = columns[-1].to_pylist()
             for row, index in enumerate(indices.to_pylist()):
@@ -311,7 +318,8 @@ class Rows:
 
 def only_leaves(fields: Iterable[pa.Field], paths: set[Path], parent: Path = ()) -> Iterator[pa.Field]:
     for field in fields:
-        inner, path = innermost(field.type), (*parent, field.name)
+        inner = innermost(field.type)
+        path = (*parent, field.name)
         if path in paths:
             yield field
         elif pa.types.is_struct(inner) and (kept := list(only_leaves(inner, paths, path))):

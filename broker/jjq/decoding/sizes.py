@@ -27,7 +27,8 @@ def fixed_bytes(fields: Iterable[pa.Field]) -> tuple[int, int]:
         if pa.types.is_nested(kind):
             inner, deeper = fixed_bytes(map(kind.field, range(kind.num_fields)))
             is_struct = pa.types.is_struct(kind)
-            row, item = row + (inner if is_struct else _OFFSET_BYTES), max(item, deeper, 0 if is_struct else inner)
+            row = row + (inner if is_struct else _OFFSET_BYTES)
+            item = max(item, deeper, 0 if is_struct else inner)
         else:
             row += _OFFSET_BYTES if kind in (pa.string(), pa.binary()) else max(kind.bit_width // 8, 1)
     return row, item
@@ -35,7 +36,8 @@ def fixed_bytes(fields: Iterable[pa.Field]) -> tuple[int, int]:
 
 class SizeLimit:
     def __init__(self, values: pa.Array, max_bytes: int) -> None:
-        self._values, self._max_bytes = values, max_bytes
+        self._values = values
+        self._max_bytes = max_bytes
 
     @cached_property
     def _objects(self) -> pa.Array:
@@ -44,7 +46,8 @@ class SizeLimit:
 
     def check(self, schema: pa.Schema) -> None:
         """Raises TooLarge with a count that fills half the limit, so that the schema can still grow."""
-        (row, item), count = fixed_bytes(schema), len(self._values)
+        (row, item) = fixed_bytes(schema)
+        count = len(self._values)
         if count < 2 or row * count + item * self._values.nbytes // 8 <= self._max_bytes:
             return
         sizes = pc.cumulative_sum(pc.add(pc.multiply(self._objects, item), row) if item else pa.repeat(row, count))

@@ -5,7 +5,9 @@ from __future__ import annotations
 from datetime import date, timedelta
 
 _DAY_NS = 86_400 * 10**9
-_CYCLE_DAYS, _CYCLE_YEARS = 146_097, 400  # after which the calendar repeats
+# after which the calendar repeats
+_CYCLE_DAYS = 146_097
+_CYCLE_YEARS = 400
 # What Debezium sends for PostgreSQL's infinities depends on its version and on the unit.
 _INFINITE_TIMESTAMPS = {
     9223372036825200000: "infinity",

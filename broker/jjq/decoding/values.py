@@ -25,17 +25,21 @@ from jjq.columns.schema import MAX_DIGITS, match_names
 from jjq.errors import SchemaMismatch
 
 Convert = Callable[[Any], Any]
-_SAFE_DIGITS, _DOUBLE_DIGITS, _SAFE_EXPONENT = 15, 17, 300
+_SAFE_DIGITS = 15
+_DOUBLE_DIGITS = 17
+_SAFE_EXPONENT = 300
 MICROSECONDS = {"s": Decimal(1_000_000), "ms": Decimal(1000), "us": Decimal(1), "ns": Decimal("0.001")}
 _EXTRA_DIGITS = re.compile(r"(?<=\.\d{6})\d+")
-_EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MICROSECOND = timedelta(microseconds=1)
 
 
 class Unfit(ValueError):
     """A value does not fit its column. `path` names the column and its nested fields."""
 
     def __init__(self, problem: str) -> None:
-        self.problem, self.path = problem, list[str]()
+        self.problem = problem
+        self.path = list[str]()
 
     def __str__(self) -> str:
         return f"column {short_repr('.'.join(self.path))}: {self.problem}" if self.path else self.problem
@@ -75,7 +79,8 @@ def fits_double(number: Decimal) -> bool:
         return True
     if exponent == 0:
         return abs(number) <= 1 << 53
-    count, nearest = _significant(number), float(number)
+    count = _significant(number)
+    nearest = float(number)
     return count <= _DOUBLE_DIGITS and number in (Decimal(repr(nearest)), Decimal(f"{nearest:.{count - 1}e}"))
 
 
@@ -106,7 +111,9 @@ class Converters:
     """
 
     def __init__(self, epoch_unit: str | None, timezone: str | None, ignore_new: bool, can_change: bool) -> None:
-        self.epoch_unit, self._ignore_new, self._can_change = epoch_unit, ignore_new, can_change
+        self.epoch_unit = epoch_unit
+        self._ignore_new = ignore_new
+        self._can_change = can_change
         self.zone: tzinfo | None = zoneinfo.ZoneInfo(timezone) if timezone else None
 
     def of_field(self, field: pa.Field) -> Convert:
@@ -137,7 +144,8 @@ class Converters:
         def convert(value: Any) -> dict[str, Any]:
             if type(value) is not dict:
                 raise _unfit(value, kind)
-            row, name = {}, None
+            row = {}
+            name = None
             try:
                 if not value.keys() <= fields.keys() and _needs_matching(value, fields, folded):
                     value = dict(zip(match_names(list(value), list(fields)), value.values(), strict=True))
@@ -165,7 +173,8 @@ class Converters:
         return convert
 
     def _map(self, kind: pa.DataType, inferred: bool) -> Convert:
-        key, item = self.of(kind.key_type), self.of(kind.item_type, inferred)
+        key = self.of(kind.key_type)
+        item = self.of(kind.item_type, inferred)
         takes_pairs = not pa.types.is_null(kind.item_type)
 
         def convert(value: Any) -> list[Any]:
@@ -208,7 +217,8 @@ class Converters:
         return convert
 
     def _other(self, value: Any, kind: pa.DataType) -> Any:
-        is_, given = pa.types, type(value)
+        is_ = pa.types
+        given = type(value)
         if is_.is_boolean(kind) and given is bool:
             return value
         if is_.is_boolean(kind) and given is str and value in BOOLEANS:
@@ -274,7 +284,8 @@ def _float(kind: pa.DataType) -> Convert:
     return convert
 
 
-_double, _long = _float(pa.float64()), _integer(pa.int64())
+_double = _float(pa.float64())
+_long = _integer(pa.int64())
 
 
 def _first_item(_: Any) -> Any:

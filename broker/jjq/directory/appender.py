@@ -34,8 +34,11 @@ class DirectoryAppender:
         self, root: Path, catalog: Catalog, metadata: TopicCache, boot_id: str, lifecycle: Lifecycle, space: DiskSpace
     ) -> None:
         self._space = space
-        self._root, self._catalog, self._metadata = root, catalog, metadata
-        self._boot_id, self._lifecycle = boot_id, lifecycle
+        self._root = root
+        self._catalog = catalog
+        self._metadata = metadata
+        self._boot_id = boot_id
+        self._lifecycle = lifecycle
         self._guard = WriteGuard(root, catalog)
         self.partitions = OnFirstUse(self._open_log)
         self.observers: dict[str, AppendObserver] = {}  # by active file

@@ -23,7 +23,9 @@ def refresh(root: Path, catalog: Catalog, redacted_at: int = 0) -> bool:
 
     A copy from before the last redaction is replaced at once, because a stopped pipe's problem may quote a value.
     """
-    target, now, saved_at = root / layout.BACKUP, now_us(), None
+    target = root / layout.BACKUP
+    now = now_us()
+    saved_at = None
     with contextlib.suppress(FileNotFoundError):
         saved_at = layout.modified_us(target)
         if redacted_at and saved_at - _COPYING_US < redacted_at:
@@ -77,7 +79,8 @@ def _definition(connection: sqlite3.Connection) -> list[object]:
 
 def _update_table(copy: sqlite3.Connection, table: str) -> None:
     columns = [f'"{row[1]}"' for row in copy.execute(f"PRAGMA main.table_info({table})")]
-    same, names = " AND ".join(f"new.{name} IS {table}.{name}" for name in columns), ", ".join(columns)
+    same = " AND ".join(f"new.{name} IS {table}.{name}" for name in columns)
+    names = ", ".join(columns)
     copy.execute(
         f"DELETE FROM main.{table} WHERE NOT EXISTS "  # noqa: S608 - the catalog's own names
         f"(SELECT 1 FROM live.{table} new WHERE new.rowid = {table}.rowid AND {same})"

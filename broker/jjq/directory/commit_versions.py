@@ -23,7 +23,10 @@ _Bases = Mapping[tuple[str, int], int]  # where the locked partitions end before
 
 class CommitVersions:
     def __init__(self, root: Path, catalog: Catalog, logs: Logs, boot_id: str) -> None:
-        self._root, self._catalog, self._logs, self._boot_id = root, catalog, logs, boot_id
+        self._root = root
+        self._catalog = catalog
+        self._logs = logs
+        self._boot_id = boot_id
         self._recovered: set[str] = set()
         self._ends: dict[str, tuple[tuple[int, int], int]] = {}  # by index, its size and time, and the end that it had
 
@@ -44,7 +47,8 @@ class CommitVersions:
         for topic_id, change in batch.changes.items():
             if (row := tx.row("topic_by_id", id=topic_id)) is None or is_hidden(row[1]):
                 continue
-            topic, written = topic_row((*row[:6], None)), batch.written(topic_id)
+            topic = topic_row((*row[:6], None))
+            written = batch.written(topic_id)
             before = self._state(tx, topic, bases)
             ends = [end + written.get(partition, 0) for partition, end in enumerate(before.ends)]
             after = before._replace(ends=ends, schema_version=schemas.get(topic_id, topic.schema_version))

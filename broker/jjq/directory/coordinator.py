@@ -44,7 +44,8 @@ class FileLock:
         _locks.add(self)
 
     def close(self) -> None:
-        fd, self.fd = self.fd, -1
+        fd = self.fd
+        self.fd = -1
         if fd >= 0:
             with contextlib.suppress(OSError):
                 files.close(fd)
@@ -62,7 +63,8 @@ class FileWatchLock:
     schedules_checks = False
 
     def __init__(self, path: Path, acquired: Callable[[], None]) -> None:
-        self._file, self._acquired = FileLock(path), acquired
+        self._file = FileLock(path)
+        self._acquired = acquired
         self._mutex = threading.RLock()
         self._queued = threading.Condition(self._mutex)
         self.is_held = self._is_wanted = self._is_queued = self._has_thread = self._is_closed = False
@@ -97,7 +99,8 @@ class FileWatchLock:
             with contextlib.suppress(OSError):
                 files.lock_fairly(self._file.fd)
             with self._mutex:
-                self._is_queued, self.is_held = False, True
+                self._is_queued = False
+                self.is_held = True
                 if not (is_wanted := self._is_wanted):
                     self.release()
             if is_wanted:
@@ -145,7 +148,9 @@ class FileRegistration:
     """Implements `Registration`."""
 
     def __init__(self, root: Path, check_store: Callable[[], None]) -> None:
-        self._root, self._directory, self._check_store = root, root / "pubsub", check_store
+        self._root = root
+        self._directory = root / "pubsub"
+        self._check_store = check_store
         self._lock: LivenessLock | None = None
         self.id: str | None = None
 
@@ -166,7 +171,9 @@ class FileRegistration:
             self.forget()
 
     def forget(self) -> None:
-        lock, self._lock, self.id = self._lock, None, None
+        lock = self._lock
+        self._lock = None
+        self.id = None
         if lock is not None:
             lock.close(remove=False)
 
@@ -208,7 +215,8 @@ class LocalCoordinator:
     shares_maintenance = False
 
     def __init__(self, root: Path, check_store: Callable[[], None]) -> None:
-        self._root, self._check_store = root, check_store
+        self._root = root
+        self._check_store = check_store
         self._joins_until_sweep: dict[int, int] = {}  # by channel ID
 
     def listener(self, follow: Callable[[], bool], channel: int | None, topic_list: bool) -> Listener:

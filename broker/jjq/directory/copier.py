@@ -27,10 +27,14 @@ class DirectoryCopier:
     """Implements `SegmentCopier`. Nothing changes a sealed file in place, so topics can share one."""
 
     def __init__(self, root: Path, catalog: Catalog, sink: SegmentSink, cold_store: cold.ColdStore) -> None:
-        self._root, self._catalog, self._sink, self._cold = root, catalog, sink, cold_store
+        self._root = root
+        self._catalog = catalog
+        self._sink = sink
+        self._cold = cold_store
 
     def copy(self, source_id: str, wanted: Sequence[KeptFile]) -> list[KeptFile]:
-        linked, evicted = list[KeptFile](), list[KeptFile]()
+        linked = list[KeptFile]()
+        evicted = list[KeptFile]()
         try:
             for file in wanted:
                 source = sealed_path(self._sink.location(source_id, file.partition), file.source.uuid)
@@ -75,7 +79,8 @@ class DirectoryCopier:
             return []
         with self._catalog.driver.write(durable=True) as tx:
             _add_uploads(tx, evicted, "pending", now_us() + _COPY_US)
-        objects, sources = self._cold.objects(), {str(file.key): str(file.source.key) for file in evicted}
+        objects = self._cold.objects()
+        sources = {str(file.key): str(file.source.key) for file in evicted}
         sizes = objects.sizes(sources.keys() - copy_objects(objects, sources))
         self.discard([file for file in evicted if sizes.get(str(file.key)) != file.length])
         return [file for file in evicted if sizes.get(str(file.key)) == file.length]
@@ -103,7 +108,8 @@ class DirectoryCopier:
                 _add_uploads(tx, evicted, "dead", now_us())  # a copy may have arrived after its row was collected
 
     def shared_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
-        shared, seen = dict.fromkeys(topic_ids, 0), set[tuple[int, int]]()
+        shared = dict.fromkeys(topic_ids, 0)
+        seen = set[tuple[int, int]]()
         for topic_id in topic_ids:
             with contextlib.suppress(OSError):  # the topic was deleted
                 for path in (self._root / layout.TOPICS / topic_id).glob(f"[0-9]*/*{layout.SEALED}"):

@@ -24,15 +24,19 @@ def consistent_ends(
     """Returns the topic ID and offsets of each row. `read_rows` must take one snapshot of the catalog."""
     seen: dict[str | None, int] = {}  # the ends of the active files in the first pass
     while True:
-        began, rows, ends = now_us(), read_rows(), dict[str | None, int]()
-        is_settled, is_stale = True, False
+        began = now_us()
+        rows = read_rows()
+        ends = dict[str | None, int]()
+        is_settled = True
+        is_stale = False
         for row in (row for row in rows if row.active is not None):
             if (last := last_entry(row, None)) is None:
                 is_stale = True
             elif last.appended_at <= began or len(rows) == 1:
                 ends[row.active] = last.end
             elif not seen:
-                ends[row.active], is_settled = last.end, False
+                ends[row.active] = last.end
+                is_settled = False
             elif earlier := last_entry(row, began):
                 ends[row.active] = min(last.end, max(earlier.end, seen.get(row.active, 0)))
             else:

@@ -39,8 +39,13 @@ class DirectoryHousekeeping:
     writes_to_bucket = False
 
     def __init__(self, root: Path, catalog: Catalog, logs: Logs, run: MaintenanceRun, archiver: Archiver) -> None:
-        self._root, self._catalog, self._logs, self._archiver = root, catalog, logs, archiver
-        self._run, self._report, self._now = run, run.report, run.now
+        self._root = root
+        self._catalog = catalog
+        self._logs = logs
+        self._archiver = archiver
+        self._run = run
+        self._report = run.report
+        self._now = run.now
         self._grace_us = GRACE_US if run.grace_us is None else run.grace_us
         self._saved_topics: set[str] = set()
 

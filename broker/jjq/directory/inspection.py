@@ -23,8 +23,10 @@ class DirectoryInspection:
     catalog_advice = RUN_REPAIR
 
     def __init__(self, root: Path, catalog: Catalog, report: VerifyReport) -> None:
-        self._root, self._catalog = root, catalog
-        self._report, self._add = report, report.problems.append
+        self._root = root
+        self._catalog = catalog
+        self._report = report
+        self._add = report.problems.append
         self.catalog_location = str(self._root / layout.CATALOG)
 
     def check_catalog(self) -> bool:

@@ -26,10 +26,12 @@ from jjq.model import Segment, is_id
 from jjq.system import files
 
 UNFINISHED = ".new"  # temporary file of an atomic write
-MANIFESTS, QUARANTINE = "links", "quarantine"
+MANIFESTS = "links"
+QUARANTINE = "quarantine"
 WRITER_MANIFESTS = f"{MANIFESTS}/writers"
 DIRECTORIES = (TOPICS, MANIFESTS, QUARANTINE)
-OBJECTS, HOLDERS = "objects", "holders"
+OBJECTS = "objects"
+HOLDERS = "holders"
 LOST_AND_FOUND = "lost+found"  # belongs to the file system, and only root may list it
 IDENTITY = "jjq.json"
 TOPIC_FILE = "topic.json"
@@ -39,10 +41,14 @@ CATALOG_FILES = (CATALOG, f"{CATALOG}-wal", f"{CATALOG}-shm")
 RESERVE = f"{CATALOG}-reserve"  # every release accepts a file with this prefix
 BACKUP = "catalog.backup.db"
 JOURNAL = "-journal"  # beside a database in which a transaction is open or was interrupted
-BACKUP_MARKER, BACKUP_PART = "backup.json", "backup.part"  # in a directory that `jjq backup` writes
+# in a directory that `jjq backup` writes
+BACKUP_MARKER = "backup.json"
+BACKUP_PART = "backup.part"
 REBUILT = "catalog.rebuilt.db"
-STORE_LOCK, CATALOG_LOCK = "store.lock", "catalog.lock"
-MAINTENANCE_LOCK, OBJECTS_LOCK = "maintenance.lock", "objects.lock"
+STORE_LOCK = "store.lock"
+CATALOG_LOCK = "catalog.lock"
+MAINTENANCE_LOCK = "maintenance.lock"
+OBJECTS_LOCK = "objects.lock"
 TOKENS = "tokens.json"  # the broker's default token file
 QUARANTINE_REASONS = "why.json"
 _ROOT_FILES = (IDENTITY, STORE_LOCK, CATALOG_LOCK, MAINTENANCE_LOCK, OBJECTS_LOCK, BACKUP, TOKENS, *CATALOG_FILES)

@@ -23,14 +23,18 @@ from jjq.reports import MaintenanceReport
 from jjq.system import files
 
 SWEEP_AFTER = 500  # new manifests that do not wait for the hourly pass
-_SWEPT_RESET, _KEPT = Meta.SWEPT_WRITER_RESET.key(), Meta.KEPT_MANIFESTS.key()
+_SWEPT_RESET = Meta.SWEPT_WRITER_RESET.key()
+_KEPT = Meta.KEPT_MANIFESTS.key()
 
 
 class ManifestSweep:
     """One pass over the manifests. The caller holds the maintenance lock."""
 
     def __init__(self, root: Path, catalog: Catalog, logs: Logs, report: MaintenanceReport) -> None:
-        self._root, self._catalog, self._logs, self._report = root, catalog, logs, report
+        self._root = root
+        self._catalog = catalog
+        self._logs = logs
+        self._report = report
         self._last_batch = functools.cache(functools.partial(last_batch, catalog.driver))
 
     def run_if_many(self) -> None:
@@ -44,7 +48,8 @@ class ManifestSweep:
         return len(layout.entries(self._root / layout.MANIFESTS))
 
     def run(self) -> None:
-        reset, folders = self._catalog.meta(Meta.WRITER_RESET.key()), set[Path]()
+        reset = self._catalog.meta(Meta.WRITER_RESET.key())
+        folders = set[Path]()
         remembered: dict[Path, Path] = {}  # with their writers' folders
         for path, manifest in sidecars.manifests_in(self._root / layout.MANIFESTS):
             if not is_id(path.stem):

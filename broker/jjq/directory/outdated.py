@@ -39,7 +39,8 @@ def newer_files(root: Path, catalog: Catalog) -> Iterator[Problem]:
 
 
 def _of_topic(root: Path, catalog: Catalog, topic: TopicRow, ends: Callable[[], dict[str, int]]) -> Iterator[Problem]:
-    path, written = topic_file.path_of(root, topic.id), newer_definition(root, catalog, topic.id)
+    path = topic_file.path_of(root, topic.id)
+    written = newer_definition(root, catalog, topic.id)
     counts = [0 if written is None else written.partitions]
     for directory in layout.partition_directories(root / layout.topic_key(topic.id)):
         keys = (str(each.relative_to(root)) for each in layout.segment_files(directory))
@@ -83,12 +84,14 @@ class WriteGuard:
     """Refuses writes that would take the offsets of records which the catalog lacks. Repair could not place those."""
 
     def __init__(self, root: Path, catalog: Catalog) -> None:
-        self._root, self._catalog = root, catalog
+        self._root = root
+        self._catalog = catalog
         self._checked_topic = ""  # spares a write to many partitions from reading the topic's file for each
 
     def check(self, topic_id: str, partition: int) -> None:
         """Raises StoreFormat if the topic's definition or the partition's files are newer than the catalog."""
-        root, catalog = self._root, self._catalog
+        root = self._root
+        catalog = self._catalog
         if topic_id != self._checked_topic and newer_definition(root, catalog, topic_id):
             raise self._refusal(topic_file.path_of(root, topic_id))
         self._checked_topic = topic_id
@@ -108,7 +111,8 @@ def newer_definition(root: Path, catalog: Catalog, topic_id: str) -> TopicRow | 
 
     Every change goes to the catalog first, so such a catalog is outdated.
     """
-    written, known = topic_file.read(root, topic_id), catalog.topic_by_id(topic_id)
+    written = topic_file.read(root, topic_id)
+    known = catalog.topic_by_id(topic_id)
     if written is None or known is None:
         return None
     row = written.row
@@ -118,7 +122,9 @@ def newer_definition(root: Path, catalog: Catalog, topic_id: str) -> TopicRow | 
 
 def is_newer(root: Path, catalog: Catalog, path: Path, ends: Callable[[], dict[str, int]] = dict) -> bool:
     """Whether a file has committed records beyond the end of its partition. `ends` has the manifests' end offsets."""
-    key, end, replaces = str(path.relative_to(root)), 0, None
+    key = str(path.relative_to(root))
+    end = 0
+    replaces = None
     if catalog.is_garbage(key):
         return False
     if path.suffix == layout.STREAM:
@@ -129,7 +135,8 @@ def is_newer(root: Path, catalog: Catalog, path: Path, ends: Callable[[], dict[s
     elif path.suffix == layout.NOTE:
         note = layout.read_json(path)
         if sidecar := sidecars.read_sidecar(note):
-            end, replaces = sidecar.segment.end, sidecar.replaces
+            end = sidecar.segment.end
+            replaces = sidecar.replaces
         elif base := sidecars.read_base(note):
             end = base.end
     if not end:

@@ -20,7 +20,8 @@ class LockedPartitions:
     """Blocks appends to the acquired partitions until the `with` block ends."""
 
     def __init__(self, logs: Logs) -> None:
-        self._logs, self._locks = logs, PartitionLocks()
+        self._logs = logs
+        self._locks = PartitionLocks()
         self._held: dict[tuple[str, int], PartitionLog] = {}
 
     def __enter__(self) -> Self:

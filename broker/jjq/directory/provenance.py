@@ -16,7 +16,10 @@ from jjq.directory.outdated import end_of
 
 ENDS = Meta.BACKUP.key()  # the key in a copy's `meta` of the end offsets that were copied
 _EVENTS = Meta.PROVENANCE.key()
-COPIED, REBUILT, LOST, RESUMED = "copied", "rebuilt", "lost", "resumed"
+COPIED = "copied"
+REBUILT = "rebuilt"
+LOST = "lost"
+RESUMED = "resumed"
 LOST_TIMES = "lost times"
 
 
@@ -56,7 +59,9 @@ def record_copy(source: Path, catalog: Catalog) -> None:
 
 def record_rebuild(root: Path, catalog: Catalog, older: Catalog | None, *, is_current: bool) -> None:
     """Whatever a rebuilt catalog lacks counts as lost, unless the `older` one shows that it was deleted."""
-    now, added, starts = catalog.driver.now_us(), set[Event](), {}
+    now = catalog.driver.now_us()
+    added = set[Event]()
+    starts = {}
     if older is not None:
         added = events(older)
         starts = {(row.topic_id, row.partition): row.start_offset for _, row in older.partitions_by_topic()}
@@ -91,7 +96,8 @@ def written_topic(root: Path, catalog: Catalog) -> str | None:
 
 def added_topic(catalog: Catalog) -> str | None:
     """The name of a topic that was created, or has gained partitions, since the store was copied."""
-    copied, ephemeral = copied_ends(catalog), {name for name, _ in catalog.ephemeral_topics()}
+    copied = copied_ends(catalog)
+    ephemeral = {name for name, _ in catalog.ephemeral_topics()}
     for name, row in catalog.partitions_by_topic():
         is_temporary = is_hidden(name) or name in ephemeral
         if not is_temporary and layout.partition_key(row.topic_id, row.partition) not in copied:

@@ -35,8 +35,13 @@ class PartitionFiles:
         cold: Callable[[], ObjectStore],
         sink: SegmentSink,
     ) -> None:
-        self.directory, self.topic, self.partition, self.metadata = directory, topic, partition, metadata
-        self._boot_id, self._cold, self._sink = boot_id, functools.cache(cold), sink
+        self.directory = directory
+        self.topic = topic
+        self.partition = partition
+        self.metadata = metadata
+        self._boot_id = boot_id
+        self._cold = functools.cache(cold)
+        self._sink = sink
 
     def writer(self, first: Segment, prefix_max_ts: int, level: int) -> SegmentWriter:
         return SegmentWriter(self._sink, self.metadata, self, first, prefix_max_ts, level)
@@ -69,7 +74,8 @@ class PartitionFiles:
     def opener(self, segment: Segment) -> Callable[[], SealedReader] | None:
         if segment.key is None:
             return None
-        objects, schema = self._cold(), self.metadata.physical(segment.schema_version)
+        objects = self._cold()
+        schema = self.metadata.physical(segment.schema_version)
         return functools.partial(open_sealed, self.directory, segment, schema, lambda: objects)
 
     def check_exists(self, segment: Segment) -> None:

@@ -49,7 +49,10 @@ class DirectorySink:
         self, root: Path, catalog: Catalog, metadata: TopicCache, logs: Logs, boot_id: str, space: DiskSpace
     ) -> None:
         self._space = space
-        self._root, self._catalog, self._metadata, self._logs = root, catalog, metadata, logs
+        self._root = root
+        self._catalog = catalog
+        self._metadata = metadata
+        self._logs = logs
         self._versions = CommitVersions(root, catalog, logs, boot_id)
 
     def location(self, topic_id: str, partition: int) -> Path:
@@ -63,7 +66,8 @@ class DirectorySink:
     def create(
         self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None, owner: tuple[str, int] | None
     ) -> SealedWriter:
-        name, directory = uuid.uuid4().hex, self.location(topic_id, partition)
+        name = uuid.uuid4().hex
+        directory = self.location(topic_id, partition)
         note = {"staged": name, "topic": topic_id, "partition": partition, "owner": owner}
         note_path = directory / f"{name}{layout.NOTE}"
         admit = partial(self._space.disk_of(directory).admit, directory)
@@ -109,7 +113,8 @@ class DirectorySink:
             if file.key is not None:  # the commit checks that its upload is pending
                 return
             checksum = False
-        path, problem = self._path(file), "is gone"
+        path = self._path(file)
+        problem = "is gone"
         with contextlib.suppress(FileNotFoundError):
             path.stat()
             if not checksum or file_crc(path) == (file.length, file.crc):
@@ -147,7 +152,8 @@ class DirectorySink:
         rows: dict[tuple[str, int], PartitionRow] = {}
         segments: dict[tuple[str, int], list[Segment]] = {}
         positions: Positions = {}
-        transaction, changes = uuid.uuid4().hex, SchemaChanges(self._catalog, batch.staged)
+        transaction = uuid.uuid4().hex
+        changes = SchemaChanges(self._catalog, batch.staged)
         bases: dict[tuple[str, int], int] = {}
 
         def alter(tx: Statements) -> None:
@@ -161,7 +167,8 @@ class DirectorySink:
                 self._check(file, checksum=False)
             if batch.check is not None:
                 batch.check()
-            now, times = now_us(), append_times(batch.staged)
+            now = now_us()
+            times = append_times(batch.staged)
             for key, (row, closed) in locks.close_active("linked").items():
                 rows[key] = row
                 base = bases[key] = closed.end if closed else rows[key].end_offset
@@ -171,7 +178,8 @@ class DirectorySink:
                 for file in by_partition.get(key, ()):  # none if it is closed only because the schema changes
                     segment = staged_segment(changes.versioned(file), base, prefix, times.get(file.uuid, appended_at))
                     segments[key].append(replace(segment, key=file.key) if isinstance(file, KeptFile) else segment)
-                    base, prefix = segment.end, segment.prefix_max_ts
+                    base = segment.end
+                    prefix = segment.prefix_max_ts
                     positions.setdefault(file.topic, {})[file.partition] = (bases[key], base)
             locks.check()
             self.write_manifest(transaction, batch, segments, positions, now)
@@ -259,7 +267,8 @@ class DirectorySink:
     # Rewrites. A note beside each file lets maintenance remove it if this process dies first.
 
     def create_rewrite(self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None) -> SealedWriter:
-        name, directory = uuid.uuid4().hex, self.location(topic_id, partition)
+        name = uuid.uuid4().hex
+        directory = self.location(topic_id, partition)
         try:
             sidecars.write_note(directory / f"{name}{layout.NOTE}", topic_id, partition)
             return LocalWriter(directory, name, schema, compression, partial(admit_rewrite, directory))

@@ -51,9 +51,13 @@ class DirectorySource:
         cold: Callable[[], ObjectStore],
     ) -> None:
         self.directory = directory
-        self.topic_id, self.topic = topic_id, topic
-        self._catalog, self._metadata, self._cold = catalog, metadata, cold
-        self._boot_id, self._recover = boot_id, recover
+        self.topic_id = topic_id
+        self.topic = topic
+        self._catalog = catalog
+        self._metadata = metadata
+        self._cold = cold
+        self._boot_id = boot_id
+        self._recover = recover
         self.planned_on = f"{host()} {boot_id}"
         self.live = LiveFiles(topic_id, topic, boot_id, self._open_stream)
 
@@ -196,7 +200,8 @@ class DirectorySource:
         if row.active is None:
             return segments, None
         with self.live.reader(row) as reader:
-            last, lowest = reader.last(), reader.lowest_ts()
+            last = reader.last()
+            lowest = reader.lowest_ts()
         if self._active_length(row) is None:
             return self._listing(partition)
         active = replace(
@@ -246,7 +251,8 @@ class DirectorySource:
 
     def scan_stream(self, part: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
         self._check_here(part)
-        row, open_stream = None, partial(self._open_stream, part.partition, segment.uuid, segment.schema_version)
+        row = None
+        open_stream = partial(self._open_stream, part.partition, segment.uuid, segment.schema_version)
         if self._recover is None:  # a read-only store: is this the active file of another boot?
             current = self._catalog.partition(self.topic_id, part.partition)
             row = current if current.active == segment.uuid else None
@@ -258,7 +264,8 @@ class DirectorySource:
 
     def _check_here(self, each: Slice) -> None:
         """Refuse to read an unsealed file from another machine, which may not see all of its pages yet."""
-        there, here = each.planned_on.split(), self.planned_on.split()
+        there = each.planned_on.split()
+        here = self.planned_on.split()
         if len(there) == 2 and all(mine != theirs for mine, theirs in zip(here, there, strict=True)):
             raise StoreError(
                 f"offsets {each.start} to {each.end - 1} of partition {each.partition} of topic {self.topic!r} are in a file "

@@ -137,7 +137,8 @@ class Transaction:
     """Runs named queries inside one transaction. Raises StoreError after the transaction has ended."""
 
     def __init__(self, driver: SqliteDriver, connection: sqlite3.Connection) -> None:
-        self._driver, self._connection = driver, connection
+        self._driver = driver
+        self._connection = connection
 
     def run(self, name: str, /, **values: Any) -> int:
         """Returns the number of rows changed."""
@@ -190,7 +191,8 @@ class SqliteDriver:
         check_sqlite_version()
         self.path = path
         self.read_only = read_only
-        self._lock_path, self._exclusive = lock_path, exclusive
+        self._lock_path = lock_path
+        self._exclusive = exclusive
         self._mutex = threading.RLock()
         self._connection: sqlite3.Connection | None = None
         self._lock_fd = -1
@@ -323,7 +325,8 @@ class SqliteDriver:
 
     def _check_version(self, connection: sqlite3.Connection) -> int:
         """Returns the catalog version, or raises StoreFormat if it is too new."""
-        version, known = int(connection.execute("PRAGMA user_version").fetchone()[0]), migrations()[-1][0]
+        version = int(connection.execute("PRAGMA user_version").fetchone()[0])
+        known = migrations()[-1][0]
         if version > known:
             raise StoreFormat(
                 f"{self.path} has catalog version {version}, but this jjq supports up to {known}; upgrade jjq"
@@ -342,7 +345,8 @@ class SqliteDriver:
     def fill_table(self, name: str, columns: list[str], rows: list[Row]) -> None:
         """Inserts the result of `table`, keeping existing rows."""
         if rows:
-            names, marks = ", ".join(f'"{column}"' for column in columns), ", ".join("?" * len(columns))
+            names = ", ".join(f'"{column}"' for column in columns)
+            marks = ", ".join("?" * len(columns))
             with self.write(durable=True) as tx:
                 tx.connection.executemany(f'INSERT OR IGNORE INTO "{name}" ({names}) VALUES ({marks})', rows)  # noqa: S608 - as above
 
@@ -386,7 +390,8 @@ class SqliteDriver:
             if self._connection is not None:
                 self._connection.close()
                 self._connection = None
-            fd, self._lock_fd = self._lock_fd, -1
+            fd = self._lock_fd
+            self._lock_fd = -1
             if fd >= 0:
                 files.close(fd)
             if self._copy is not None:
@@ -474,7 +479,8 @@ class SqliteDriver:
         SQLite cannot open a WAL database in a read-only directory unless a writer has it open. If none does, a
         temporary copy has the same contents.
         """
-        uri, full_wait = f"{self.path.as_uri()}?mode=ro", f"busy_timeout = {_BUSY_S * 1000:.0f}"
+        uri = f"{self.path.as_uri()}?mode=ro"
+        full_wait = f"busy_timeout = {_BUSY_S * 1000:.0f}"
         for wait in (f"busy_timeout = {_FIRST_WAIT_MS}", full_wait):
             with contextlib.suppress(sqlite3.OperationalError):
                 with _closed_if_failed(self._connect(uri, wait)) as connection:

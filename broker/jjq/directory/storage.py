@@ -157,7 +157,8 @@ class DirectoryStorage:
 
     def source(self, topic_id: str, name: str) -> DirectorySource:
         recover = None if self.lifecycle.read_only else lambda partition: self.logs[topic_id, partition].recover()
-        directory, metadata = self.path / layout.topic_key(topic_id), self.metadata.of(topic_id)
+        directory = self.path / layout.topic_key(topic_id)
+        metadata = self.metadata.of(topic_id)
         return DirectorySource(
             directory, topic_id, name, self.catalog, metadata, self.boot_id, recover, self.cold.objects
         )
@@ -167,7 +168,8 @@ class DirectoryStorage:
         return DirectoryWatch(followers, *parts, read_only=self.lifecycle.read_only)
 
     def segments(self, topic: TopicRow, partition: int) -> PartitionFiles:
-        directory, metadata = self.partition_dir(topic.id, partition), self.metadata.of(topic.id)
+        directory = self.partition_dir(topic.id, partition)
+        metadata = self.metadata.of(topic.id)
         return PartitionFiles(directory, topic, partition, metadata, self.boot_id, self.cold.objects, self.sink)
 
     def housekeeping(self, run: MaintenanceRun) -> Housekeeping:

@@ -42,7 +42,8 @@ def write(store: Path, catalog: Catalog, row: TopicRow, *, deleted: bool = False
 
 def differs(store: Path, catalog: Catalog, row: TopicRow) -> bool:
     """Whether the file is out of date. End offsets are ignored, because they change constantly."""
-    known, wanted = layout.read_json(path_of(store, row.id)), _body(catalog, row, False)
+    known = layout.read_json(path_of(store, row.id))
+    wanted = _body(catalog, row, False)
     return known is None or _without_ends(known) != _without_ends(wanted)
 
 

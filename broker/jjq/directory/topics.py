@@ -41,8 +41,13 @@ class DirectoryTopics:
         boot_id: str,
         source: Callable[[str, str], DirectorySource],
     ) -> None:
-        self._root, self._topics, self._catalog = root, root / layout.TOPICS, catalog
-        self._metadata, self._logs, self._boot_id, self._source = metadata, logs, boot_id, source
+        self._root = root
+        self._topics = root / layout.TOPICS
+        self._catalog = catalog
+        self._metadata = metadata
+        self._logs = logs
+        self._boot_id = boot_id
+        self._source = source
 
     def create(self, row: TopicRow) -> bool:
         """The files come first, so that a topic in the catalog always has them."""
@@ -96,7 +101,8 @@ class DirectoryTopics:
             _log.warning("could not update the metadata file of topic %s: %s", topic_id, error)
 
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
-        wanted, name_of = None if names is None else frozenset(names), dict[str, str]()
+        wanted = None if names is None else frozenset(names)
+        name_of = dict[str, str]()
 
         def read_rows() -> list[PartitionRow]:
             few = dict.fromkeys(names) if names is not None and len(names) <= _NAMES_ONE_BY_ONE else None
@@ -145,10 +151,15 @@ class _TopicLock:
     """Implements `TopicLock`."""
 
     def __init__(self, root: Path, catalog: Catalog, boot_id: str, row: TopicRow, locks: LockedPartitions) -> None:
-        self._root, self._catalog, self._boot_id, self._row, self._locks = root, catalog, boot_id, row, locks
+        self._root = root
+        self._catalog = catalog
+        self._boot_id = boot_id
+        self._row = row
+        self._locks = locks
 
     def close_active(self, reason: str) -> None:
-        rows, segments = {}, {}
+        rows = {}
+        segments = {}
         for key, (row, closed) in self._locks.close_active(reason).items():
             if row.active is not None:
                 rows[key], segments[key] = row, [closed] if closed else []
@@ -181,7 +192,8 @@ class _TopicLock:
                 _log.warning("could not update the metadata file of topic %r: %s", row.name, error)
 
     def drop(self, due_at: int) -> None:
-        topic_id, closed = self._row.id, self._locks.close_active("deleted", skip_damaged=True)
+        topic_id = self._row.id
+        closed = self._locks.close_active("deleted", skip_damaged=True)
         damaged = {
             partition: self._catalog.partition(topic_id, partition).active
             for partition in range(self._row.partitions)

@@ -41,12 +41,18 @@ class _Partition:
         source: DirectorySource,
         unwatched: set[Follower],
     ) -> None:
-        self._followers, self.follower, self.metadata, self._unwatched = followers, follower, metadata, unwatched
-        self.files, self.directory = source.live, source.directory / str(follower.key[1])
-        self.lock, self.index = FileWatch(self._lock_written), FileWatch(self._index_written)
+        self._followers = followers
+        self.follower = follower
+        self.metadata = metadata
+        self._unwatched = unwatched
+        self.files = source.live
+        self.directory = source.directory / str(follower.key[1])
+        self.lock = FileWatch(self._lock_written)
+        self.index = FileWatch(self._index_written)
         self.listed: tuple[object, ...] | None = None  # the catalog's last answer
         self.row: PartitionRow | None = None
-        self.name, self.partitions = "", 0
+        self.name = ""
+        self.partitions = 0
         self.listed_at = self.read_at = float("-inf")
         self._own_size = 0  # of the index after this process's last write, or 0
 
@@ -76,9 +82,12 @@ class _Partition:
     def appended(self, uuid: str, entries: bytes, data: bytes) -> None:
         if (row := self.row) is None or row.active != uuid:
             return self.missed()
-        batches, at, version = [], 0, row.active_schema
+        batches = []
+        at = 0
+        version = row.active_schema
         for entry in iter_entries(entries):
-            message, at = data[at : at + entry.length], at + entry.length
+            message = data[at : at + entry.length]
+            at = at + entry.length
             batches.append(RecentBatch(entry.base, entry.rows, message, entry.length, self.metadata, version))
         return self._followers.add(self.follower, (uuid, self.name), batches, time.monotonic())
 
@@ -103,8 +112,13 @@ class DirectoryWatch:
         *,
         read_only: bool,
     ) -> None:
-        self._followers, self._catalog, self._metadata, self._open_source = followers, catalog, metadata, source
-        self._boot_id, self._observers, self._read_only = boot_id, observers, read_only
+        self._followers = followers
+        self._catalog = catalog
+        self._metadata = metadata
+        self._open_source = source
+        self._boot_id = boot_id
+        self._observers = observers
+        self._read_only = read_only
         self._partitions: dict[Follower, _Partition] = {}
         self._unwatched: set[Follower] = set()
         self._polled: set[Follower] = set()  # their files could not be watched
@@ -126,7 +140,8 @@ class DirectoryWatch:
     def check(self, followers: Sequence[Follower], *, with_starts: bool) -> list[Tail | None]:
         if self._read_only:  # another machine may be writing
             return [None] * len(followers)
-        now, partitions = time.monotonic(), list(map(self._partition, followers))
+        now = time.monotonic()
+        partitions = list(map(self._partition, followers))
         try:
             if with_starts or not all(self._is_listed(partition, now) for partition in partitions):
                 self._unwatched.difference_update(followers)
@@ -139,12 +154,14 @@ class DirectoryWatch:
             self._release_ended(partitions)
 
     def _is_listed(self, partition: _Partition, now: float) -> bool:
-        tail, is_recent = partition.follower.tail, now < partition.listed_at + _CATALOG_S
+        tail = partition.follower.tail
+        is_recent = now < partition.listed_at + _CATALOG_S
         return is_recent and tail is not None and tail.active is not None and partition.follower not in self._unwatched
 
     def _partition(self, follower: Follower) -> _Partition:
         if (partition := self._partitions.get(follower)) is None:
-            metadata, source = self._metadata.of(follower.key[0]), self._open_source(follower.key[0], "")
+            metadata = self._metadata.of(follower.key[0])
+            source = self._open_source(follower.key[0], "")
             partition = _Partition(self._followers, follower, metadata, source, self._unwatched)
             self._partitions[follower] = partition
         if not partition.lock.path:  # before the catalog is read, so that no later change is missed
@@ -162,7 +179,8 @@ class DirectoryWatch:
         found = self._catalog.driver.rows("followed_partitions", topic_ids=" ".join(ids), **bounds)
         rows = {row[2:4]: row for row in found}
         for partition in partitions:
-            follower, partition.listed_at = partition.follower, now
+            follower = partition.follower
+            partition.listed_at = now
             if (listed := rows.get(follower.key)) == partition.listed and follower not in self._polled:
                 continue
             self._stop_observing(partition)
@@ -175,15 +193,18 @@ class DirectoryWatch:
                     self._observers[row.active] = partition
             else:
                 self._polled.add(follower)
-            partition.read_at, partition.listed = float("-inf"), listed
+            partition.read_at = float("-inf")
+            partition.listed = listed
 
     def _tail(self, partition: _Partition, now: float) -> Tail | None:
-        follower, row = partition.follower, partition.row
+        follower = partition.follower
+        row = partition.row
         if row is None or follower in self._polled or (row.active is not None and row.boot_id != self._boot_id):
             return None
         if follower.tail is not None and follower.notice == follower.seen and now < partition.read_at + self.poll_s:
             return follower.tail
-        active, partition.read_at = None, now
+        active = None
+        partition.read_at = now
         if row.active is not None:
             try:
                 with partition.files.reader(row) as reader:
@@ -207,7 +228,9 @@ class DirectoryWatch:
             self._release_ended(partitions)
 
     def _load(self, follower: Follower, active: Segment, start: int) -> RecentBatch | None:
-        partition, version, count = self._partitions.get(follower), active.schema_version, active.end - start
+        partition = self._partitions.get(follower)
+        version = active.schema_version
+        count = active.end - start
         if partition is None or (row := partition.row) is None or row.active != active.uuid:
             return None
         with contextlib.suppress(FileNotFoundError, JjqError), partition.files.reader(row) as reader:

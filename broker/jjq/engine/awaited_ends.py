@@ -19,7 +19,8 @@ class _Followed:
     """The handles of some partitions, and a listener that keeps them followed."""
 
     def __init__(self, context: Context, partitions: _Partitions) -> None:
-        self._context, self.used_at = context, time.monotonic()
+        self._context = context
+        self.used_at = time.monotonic()
         self.topics = {topic_id: open_topic(context, context.topic_row(topic_id)) for topic_id in dict(partitions)}
         for topic_id, partition in partitions:
             check_named(topic_id, self.topics[topic_id].row.name)

@@ -71,7 +71,9 @@ class Engine(Backend):
     def __init__(self, context: Context, create_topics: bool) -> None:
         self.state = self.context = context
         self.create_topics, storage = create_topics, context.storage
-        self.listen, self.probe, self.temporary_file = context.listen, storage.probe, storage.temporary_file
+        self.listen = context.listen
+        self.probe = storage.probe
+        self.temporary_file = storage.temporary_file
         self._awaited_ends = AwaitedEnds(context)
         storage.set_maintainer(lambda: reduce_backlog(context), lambda: is_attended(context))
         if storage.space is not None:

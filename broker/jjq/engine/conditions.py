@@ -105,7 +105,8 @@ class _Condition:
     """One topic's read point and staged files."""
 
     def __init__(self, context: Context, point: ReadPoint, staged: Sequence[StagedFile]) -> None:
-        self._context, self._point = context, point
+        self._context = context
+        self._point = point
         self._topic = topic = open_topic(context, context.topic_row(point.topic_id))
         if not (topic.key or isinstance(point, OverwritePoint)):
             raise InvalidArgument(f"read_at compares keys, but topic {topic.name!r} has no declared key")
@@ -133,7 +134,8 @@ class _Condition:
 
     def record(self, tx: Statements, positions: Positions) -> None:
         """Notes an overwrite, and lets large objects outlive the records whose headers the commit has copied."""
-        written, topic_id = positions[self.files[0].topic], self._topic.id
+        written = positions[self.files[0].topic]
+        topic_id = self._topic.id
         if isinstance(self._point, OverwritePoint):
             overwrites.record(tx, self._point, written)
         for partition, digests in self._digests.items():
@@ -180,7 +182,8 @@ class _Condition:
     def _new_records(self) -> list[Slice]:
         if last_emptied(self._context.topic_row(self._topic.id)) != self._point.emptied_at:
             raise Precondition.NOT_EMPTIED.failed(self._topic.name)
-        reader, ranges = log_reader(self._topic), []
+        reader = log_reader(self._topic)
+        ranges = []
         for now in reader.source.offsets(sorted(self._compared_to)):
             start = self._compared_to[now.partition]
             if now.lineage != self._point.places[now.partition][1] or now.end < start:

@@ -47,7 +47,8 @@ def still_expired(context: Context, topic: TopicRow, due: Sequence[Expired], now
     config = TopicConfig.from_dict(topic.config)
     if not (config.retention_segments or config.retention_bytes) or CLOSED_EARLY not in topic.config:
         return due
-    found, source = [], context.reader(topic.id, topic.name).source
+    found = []
+    source = context.reader(topic.id, topic.name).source
     listings = source.listing([prefix.partition for prefix in due])
     topic = context.topic_row(topic.id)  # read last, so that it covers the listed segments
     for prefix, (segments, active_id) in zip(due, listings, strict=True):

@@ -23,9 +23,12 @@ def read_matching(part: Part, column: str, matches: Matcher, max_bytes: int) -> 
     """
 
     def search(planned: list[Slice]) -> tuple[list[pa.RecordBatch], int]:
-        reader, start = part.reader, part.wanted.offset
-        slices, end = reader.of_types(planned, matches), planned[-1].end if planned else start
-        user, seen = part.schema(slices), start
+        reader = part.reader
+        start = part.wanted.offset
+        slices = reader.of_types(planned, matches)
+        end = planned[-1].end if planned else start
+        user = part.schema(slices)
+        seen = start
         spans: list[tuple[int, int]] = []
         try:
             for batch in reader.read(slices, pa.schema([user.field(column)]), ("_offset",), max_bytes):
@@ -36,7 +39,8 @@ def read_matching(part: Part, column: str, matches: Matcher, max_bytes: int) -> 
                 raise
             end = seen
         found: list[pa.RecordBatch] = []
-        near, size = [each for whole in slices for each in _intersect(whole, spans)], 0
+        near = [each for whole in slices for each in _intersect(whole, spans)]
+        size = 0
         try:
             for batch in reader.read(near, user, METADATA, max_bytes):
                 found.append(batch.filter(matches(batch.column(user.get_field_index(column)))))

@@ -25,7 +25,9 @@ class FeedCommits:
     """Answers one request about a topic."""
 
     def __init__(self, context: Context, topic: TopicRow) -> None:
-        self._context, self._topic, self._driver = context, topic, context.catalog.driver
+        self._context = context
+        self._topic = topic
+        self._driver = context.catalog.driver
         self._reader = context.reader(topic.id, topic.name)
         self._lineages = self._driver.rows("topic_lineage_starts", topic_id=topic.id)
 
@@ -47,7 +49,8 @@ class FeedCommits:
 
     def page(self, after: int | Mapping[int, int], count: int, record: bool, with_times: bool) -> FeedPage:
         """See `TopicLog.feed_versions`."""
-        driver, topic = self._driver, self._topic
+        driver = self._driver
+        topic = self._topic
         if record:
             record_current(self._context, topic, for_feed=True, ends=None if isinstance(after, int) else after)
         if isinstance(after, int):
@@ -55,7 +58,8 @@ class FeedCommits:
         else:
             first = feed_versions.last_where(driver, topic, lambda row: feed_versions.is_within(self._ends(row), after))
         rows = feed_versions.after(driver, topic, first.number if first else -1, count) if count else []
-        times, thinned = [], -1
+        times = []
+        thinned = -1
         if with_times and rows and commit_times.has_commit_times(topic.config):
             times = self._commit_times(first.recorded_at - _EARLY_US if first else 0, self._ends(rows[-1]))
             thinned = self._thinned_until()
@@ -88,7 +92,9 @@ class FeedCommits:
         partitions = range(self._topic.partitions)
         if ts <= visible_from(self._topic):
             return [0] * len(partitions), True
-        lows, highs, is_exact = [0] * len(partitions), [MAX_OFFSET] * len(partitions), True
+        lows = [0] * len(partitions)
+        highs = [MAX_OFFSET] * len(partitions)
+        is_exact = True
         if has_times := commit_times.has_commit_times(self._topic.config):
             self._reader.await_time(partitions, ts)
             is_exact = ts > self._thinned_until() or ts % MINUTE_US == 0
@@ -100,7 +106,8 @@ class FeedCommits:
             if lows != highs:  # the version may have pushes that are not visible yet
                 self._reader.source.await_writes(partitions, ts)
         ends = [bounds.end for bounds in self._reader.source.offsets(partitions)]
-        lows, highs = list(map(min, lows, ends)), list(map(min, highs, ends))
+        lows = list(map(min, lows, ends))
+        highs = list(map(min, highs, ends))
         # Broker timestamps are the times of pushes. Producer timestamps only divide the pushes of one version.
         unknown = [p for p in partitions if lows[p] < highs[p]]
         sought = self._reader.seek_times(unknown, ts, by_commit=has_times, as_of=True) if unknown else []
@@ -112,7 +119,8 @@ class FeedCommits:
 
     def _bounds(self, ts: int) -> tuple[list[int], list[int], bool]:
         """The ends that the versions allow at a past time, and whether they leave no room for a later, late change."""
-        driver, topic = self._driver, self._topic
+        driver = self._driver
+        topic = self._topic
         before = feed_versions.last_where(driver, topic, lambda row: row.recorded_at < ts)
         lows = self._ends(before) if before else [0] * topic.partitions
         if ts <= (before.current_until if before else min(topic.created_at, topic.named_at)):

@@ -26,7 +26,9 @@ from jjq.storage.context import Context
 def state_before(context: Context, topic: TopicState, ts_us: int) -> PastState:
     """See `TopicLog.past_state`. The limits are fetched last, so that they cover any concurrent maintenance."""
     topic.refresh()
-    reader, partitions, thinned = context.reader(topic.id, topic.name), range(topic.partitions), None
+    reader = context.reader(topic.id, topic.name)
+    partitions = range(topic.partitions)
+    thinned = None
     if by_commit := has_commit_times(topic.row.config):
         reader.await_time(partitions, ts_us)
     ends = [each.end for each in reader.source.offsets(partitions)]
@@ -43,7 +45,8 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
     Records that a correction copied have their original timestamps, and can still be selected by them.
     """
     if was_away(topic, ts_us):
-        reader, partitions = context.reader(topic.id, topic.name), range(topic.partitions)
+        reader = context.reader(topic.id, topic.name)
+        partitions = range(topic.partitions)
         found = zip(reader.source.offsets(partitions), reader.seek_times(partitions, ts_us), strict=True)
         if all(offsets.start == (offsets.end if end is None else end) for offsets, end in found):
             check_replaced(topic, [At(ts_us)])
@@ -54,7 +57,8 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
     if newest is None:
         record_current(context, topic)  # the caller warns of a failure
     rows = versions.find(context.catalog.driver, topic.origin, count, newest)
-    ids, kept = {row.state.topic_id for row in rows}, [topic]
+    ids = {row.state.topic_id for row in rows}
+    kept = [topic]
     if ids - {topic.id}:
         name = visible_name(topic.name)
         kept += filter(None, (context.catalog.topic(name), *hidden_topics.replaced(context, name)))
@@ -104,11 +108,13 @@ def _record_current(context: Context, topic: TopicRow, for_feed: bool, ends: Map
     """Gives a version to the pushes and trims since the last one. Returns False if another version came first."""
     context.check_open(write=True)
     catalog = context.catalog
-    last, row = versions.latest(catalog.driver, topic.origin), catalog.topic(visible_name(topic.name))
+    last = versions.latest(catalog.driver, topic.origin)
+    row = catalog.topic(visible_name(topic.name))
     if row is None or row.origin != topic.origin:
         return True
     offsets = context.reader(row.id, row.name).source.offsets(range(row.partitions))
-    found, time = versions.State.of(row, offsets), None
+    found = versions.State.of(row, offsets)
+    time = None
     if (
         last is not None
         and last.state.topic_id == row.id == topic.id

@@ -76,7 +76,8 @@ class Part:
     is_live = False
 
     def __init__(self, wanted: Wanted, pinned: LogReader | None = None) -> None:
-        self.wanted, self.max_bytes = wanted, wanted.max_bytes
+        self.wanted = wanted
+        self.max_bytes = wanted.max_bytes
         self.reader = pinned or log_reader(wanted.topic)
         self._offsets = None if pinned is None else pinned.offsets(wanted.partition)
         self._slices: list[Slice] | None = None
@@ -147,7 +148,8 @@ class Part:
         topic, partition, offset, lineage, *_ = self.wanted
         if not self.offsets.start <= offset <= self.offsets.end:  # another consumer may have gone on in a successor
             self._switch()
-        bounds, resume = self.offsets, None
+        bounds = self.offsets
+        resume = None
         if lineage is not None and (bounds.lineage > lineage or offset > bounds.end):
             resume = self.reader.check_lineage(partition, offset, lineage)
             if resume is not None and bounds.lineage <= lineage:  # the check has noticed a failover
@@ -160,7 +162,10 @@ class Part:
         return None
 
     def _renew(self) -> None:
-        self.reader, self._offsets, self._slices, self._bases = self.reader.origin, None, None, {}
+        self.reader = self.reader.origin
+        self._offsets = None
+        self._slices = None
+        self._bases = {}
         self._name = None
 
     @property
@@ -168,7 +173,8 @@ class Part:
         """The plan of the batch, which ends before any missing records. Raises DataLoss if it starts with them."""
         if self._slices is None:
             _, partition, offset, _, rows, *_ = self.wanted
-            end, lineage = min(self.offsets.end, offset + rows), self.offsets.lineage
+            end = min(self.offsets.end, offset + rows)
+            lineage = self.offsets.lineage
             try:
                 planned = self.reader.plan(partition, offset, end, lineage=lineage)
             except DataLoss as loss:
@@ -267,7 +273,9 @@ class LivePart(Part):
 
     def __init__(self, wanted: Wanted, unread: Unread) -> None:
         super().__init__(wanted)
-        self._offsets, self._name, self.recent = unread.offsets, wanted.topic.name, unread.batches
+        self._offsets = unread.offsets
+        self._name = wanted.topic.name
+        self.recent = unread.batches
 
     def batches(
         self,
@@ -278,7 +286,8 @@ class LivePart(Part):
         pins: SegmentPins | None = None,
     ) -> Iterator[pa.RecordBatch] | Loss:
         _, partition, offset, _, rows, *_ = self.wanted
-        user, stop = self.schema((), columns), offset + rows
+        user = self.schema((), columns)
+        stop = offset + rows
         pieces = (
             batch.columns(self.reader.topic, partition, user, metadata)[max(0, offset - batch.base) : stop - batch.base]
             for batch in self.recent
@@ -309,7 +318,8 @@ def read(
     stored = [each for number, each in enumerate(wanted) if number not in live]
     others = map(Part, stored, pin_readers([(log_reader(each.topic), _range(each)) for each in stored]))
     parts = [live.get(number) or next(others) for number in range(len(wanted))]
-    due, checked = [], set()
+    due = []
+    checked = set()
     for part in parts:
         topic = part.wanted.topic
         if part._name != topic.name and (id(topic) not in checked or topic.id != part.reader.topic_id):
@@ -373,7 +383,8 @@ class WaitingRead(Waiting):
         wanted = self._wanted = list[Wanted]()
         listener = context.listen_to(lambda: [(each.topic.id, each.partition) for each in wanted])
         super().__init__(listener, seconds, _POLL_S)
-        self._waits, self._arms = seconds > 0, False
+        self._waits = seconds > 0
+        self._arms = False
 
     def __enter__(self) -> Self:
         return self

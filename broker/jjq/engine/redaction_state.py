@@ -55,7 +55,8 @@ class RedactionWatch:
     """Guards one reader's buffers. `seen` changes with each redaction that it notices."""
 
     def __init__(self, topic: Topic) -> None:
-        self._topic, self.seen = topic, str(topic.row.config.get(REDACTED))
+        self._topic = topic
+        self.seen = str(topic.row.config.get(REDACTED))
         self._due_at = time.monotonic() + RECHECK_S
         self._topic_id = topic.id
 
@@ -64,7 +65,8 @@ class RedactionWatch:
 
     def check(self, has_buffers: bool) -> bool:
         """Returns whether the buffers must be dropped. It queries the catalog only if `has_buffers` is set."""
-        began, before = time.monotonic(), self.seen
+        began = time.monotonic()
+        before = self.seen
         if has_buffers:
             with contextlib.suppress(StoreError, TopicDeleted):  # buffered records are still delivered
                 row = context_of(self._topic).catalog.topic_by_id(self._topic.id)

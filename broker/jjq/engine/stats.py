@@ -44,7 +44,8 @@ def stats(context: Context, topic: str | None = None, retries: int = 2) -> dict[
     damaged: Damaged = []
     handles = all_topics(context, topic)
     figures = context.storage.figures(None if topic is None else next(iter(handles)))
-    subscribers, channels = subscriber_admin.find_all(context, topic), all_channels(context, topic)
+    subscribers = subscriber_admin.find_all(context, topic)
+    channels = all_channels(context, topic)
     if figures is None:
         figures = _visit(context, handles.values(), subscribers, channels, damaged)
     if retries and any(handle.successor_row() for handle in handles.values() if handle.id not in figures.topics):
@@ -122,7 +123,8 @@ def _tiers(found: Tiers, *, archives: bool, active_bytes: int = 0) -> dict[str, 
 
 
 def _topic(topic: Topic, found: TopicFigures, *, archives: bool) -> dict[str, Any]:
-    config, (records_before, bytes_before) = topic.config, topic.row.swap.pushed_before or (0, 0)
+    config = topic.config
+    (records_before, bytes_before) = topic.row.swap.pushed_before or (0, 0)
     return {
         "name": topic.name,
         "id": topic.id,
@@ -225,7 +227,8 @@ def _groups(context: Context, topics: set[str]) -> list[dict[str, Any]]:
 
 
 def _channel_figures(channel: Channel) -> ChannelFigures:
-    paused, counts = channel.paused, channel.counts()
+    paused = channel.paused
+    counts = channel.counts()
     seconds = channel.oldest_seconds() if counts.depth or counts.in_flight or counts.deferred else 0.0
     return ChannelFigures(paused, counts, seconds, channel.consumers())
 

@@ -80,7 +80,9 @@ def context_of(topic: Topic) -> Context:
 
 class EngineTopicLog(TopicLog):
     def __init__(self, context: Context, row: TopicRow) -> None:
-        self._context, self._id, self._name = context, row.id, row.name
+        self._context = context
+        self._id = row.id
+        self._name = row.name
         self._metadata = context.metadata(row.id)
         self._bound = ephemeral.Bound(context, topics.state_of(context, row)) if row.config.get("ephemeral") else None
 
@@ -254,7 +256,8 @@ class EngineTopicLog(TopicLog):
 
     def describe(self, topic: TopicState) -> dict[str, Any]:
         counts = self._context.catalog.segment_counts(topic.id)
-        partitions, offsets = [], self.offsets(topic)
+        partitions = []
+        offsets = self.offsets(topic)
         for bounds, active in zip(offsets, self.reader.source.active_bytes(range(len(offsets))), strict=True):
             segments, size, rolled, lost = counts.get(bounds.partition, (0, 0, 0, 0))
             partitions.append(

@@ -112,7 +112,8 @@ def create(
         )
     if given is not None:
         own = without_deleted if known.config.get("key") else pa.schema
-        wanted, versions = list(own(given)), context.catalog.schemas(known.id).values()
+        wanted = list(own(given))
+        versions = context.catalog.schemas(known.id).values()
         if any(old is not None and has_fields(old, wanted) for old in versions):
             given = None  # the program that created the topic keeps working after schema changes
     requested = {setting: getattr(config, setting) for setting in normalise(settings)}
@@ -165,7 +166,8 @@ def alter(
 
     def change(lock: TopicLock) -> None:
         config = topic.config.changed(settings, ("partitions", "add_columns", "change_columns"))
-        schema, version = topic.schema, topic.schema_version
+        schema = topic.schema
+        version = topic.schema_version
         if added is not None:
             schema = add_columns(schema, added)
         if changed is not None:

@@ -69,7 +69,8 @@ class Verifier:
     def __init__(self, context: Context, progress: Progress | None, sample: float | None) -> None:
         if sample is not None:
             between(sample, "sample", 0, 1)
-        self._context, self._catalog = context, context.catalog
+        self._context = context
+        self._catalog = context.catalog
         self._meter = ProgressMeter(progress)
         self._sample = sample
         self._bucket_is_down = False
@@ -115,7 +116,8 @@ class Verifier:
         self._problem("unavailable", error.message, "Then verify again", path=error.details["path"])
 
     def _check_cold_store(self) -> None:
-        cold, uploads = self._context.cold, self._catalog.uploads
+        cold = self._context.cold
+        uploads = self._catalog.uploads
         if self._bucket_is_down or cold.settings() is None:
             return
         try:
@@ -257,7 +259,8 @@ class Verifier:
         if isinstance(error, DamagedSegment):
             lost = error.details.get("lost")
             start, end = lost if lost is not None and lost[1] > lost[0] else (start, end)
-            path, finding = error.path, ("damaged", error.message, RUN_REPAIR)
+            path = error.path
+            finding = ("damaged", error.message, RUN_REPAIR)
         elif isinstance(error, FileNotFoundError):
             path = str(error.filename or path)
             last = f"to {end - 1}" if end > start else "and up"  # the end of a missing active file is unknown

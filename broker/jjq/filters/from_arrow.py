@@ -55,7 +55,8 @@ def _translate(node: Any) -> str | None:
             case ["and_kleene", *operands]:
                 return " AND ".join(filter(None, map(_translate, operands))) or None
             case ["or_kleene", first, second]:
-                left, right = _translate(first), _translate(second)
+                left = _translate(first)
+                right = _translate(second)
                 return left and right and f"({left} OR {right})"
             case ["if_else", _, then, pa.Scalar(is_valid=False)]:
                 return _translate(then)

@@ -49,11 +49,9 @@ def _translate(node: Any, types: Mapping[str, Any]) -> str | None:
     if not first.meta.is_column() or not all(each.meta.is_literal() for each in others):
         return None
     name = first.meta.output_name()
-    column, kind, values = (
-        quoted(name),
-        types[name],
-        [pl.select(each).to_series() for each in others],
-    )
+    column = quoted(name)
+    kind = types[name]
+    values = [pl.select(each).to_series() for each in others]
     if not others:
         forms = {"= true": first, "IS NULL": first.is_null(), "IS NOT NULL": first.is_not_null()}
         return next((f"{column} {text}" for text, each in forms.items() if equals(each)), None)

@@ -148,7 +148,8 @@ def _predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
     if isinstance(node, exp.In) and node.expressions:
         return _one_of(_comparable(node.this, fields), node.expressions, negated, listed=True)
     if isinstance(node, exp.Contains) and len(list(node.iter_expressions())) == 2:
-        column, text = _comparable(node.this, fields), literal(node.expression)
+        column = _comparable(node.this, fields)
+        text = literal(node.expression)
         if column.type not in (pa.string(), pa.binary()):
             raise ValueError(f"contains takes a column of text or bytes, not {column.type}")
         return NEVER if text is None else Matches(column, "match_substring", convert(text, column.type), negated)
@@ -179,7 +180,8 @@ def _comparison(left: Any, operator: str, right: Any, negated: bool, fields: Fie
             outcomes = ("eq", "lte", "gte"), ("neq", "gt", "gte"), ("neq", "lt", "lte")  # generated SQL has 1 = 1
             return Junction((operator in outcomes[int(value.compare(other))]) ^ negated)
         left, operator, right = right, _MIRRORED.get(operator, operator), left
-    column, function = _comparable(left, fields), _FUNCTIONS[operator][negated]
+    column = _comparable(left, fields)
+    function = _FUNCTIONS[operator][negated]
     if _is_column(right):
         return _two_columns(column, function, _comparable(right, fields))
     if literal(right) is None:
@@ -199,7 +201,8 @@ def _comparison(left: Any, operator: str, right: Any, negated: bool, fields: Fie
 
 def _two_columns(left: Column, function: str, right: Column) -> Predicate:
     if is_number(left.type) and is_number(right.type) and pa.float64() in (left.type, right.type):
-        left, right = replace(left, type=pa.float64()), replace(right, type=pa.float64())
+        left = replace(left, type=pa.float64())
+        right = replace(right, type=pa.float64())
     elif left.type != right.type and not (pa.types.is_integer(left.type) and pa.types.is_integer(right.type)):
         raise ValueError(f"cannot compare a {left.type} column with a {right.type} column; filter the result instead")
     return CompareColumns(left, function, right)

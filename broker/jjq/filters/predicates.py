@@ -135,7 +135,8 @@ class Matches:
     def may_hold(self, bounds: Bounds) -> bool:
         if bounds.nulls == bounds.rows:
             return False
-        low, high = bounds.low, bounds.high
+        low = bounds.low
+        high = bounds.high
         if low is not None and low == high:
             return _MATCHES[self.function](low, self.text) != self.negated
         if self.negated or self.function != "starts_with":
@@ -172,7 +173,8 @@ class OneOfRows:
     @cached_property
     def _levels(self) -> list[tuple[pa.Array, pa.Array]]:
         """For each column, its distinct constants, and a number for each distinct start of a row up to that column."""
-        levels, found = [], pa.repeat(0, len(self.rows))
+        levels = []
+        found = pa.repeat(0, len(self.rows))
         for column, values in zip(self.columns, zip(*self.rows, strict=True), strict=True):
             array = pa.array(values, column.type)
             pairs = self._paired(found, array, constants := _canonical(array).unique())

@@ -47,11 +47,15 @@ def is_worth_probing(piece: Slice) -> bool:
 
 
 def _rounds(slices: Sequence[Slice]) -> Iterator[Sequence[Slice]]:
-    first, size, files = 0, 0, set()
+    first = 0
+    size = 0
+    files = set()
     for end, piece in enumerate(slices, 1):
         if is_worth_probing(piece):
             size += piece.bytes
             files.add(piece.segment)
         if size >= _ROUND_BYTES or len(files) >= _ROUND_FILES or end == len(slices):
             yield slices[first:end]
-            first, size, files = end, 0, set()
+            first = end
+            size = 0
+            files = set()

@@ -16,7 +16,8 @@ from jjq.format import fields
 from jjq.format.statistics import Bounds, Test
 from jjq.model import Slice
 
-_LOWEST, _HIGHEST = -(2**63), 2**63
+_LOWEST = -(2**63)
+_HIGHEST = 2**63
 # The metadata columns. The first ones prune without opening a file.
 _METADATA = ("_topic", "_partition", "_offset", "_timestamp", "_key", "_headers")
 

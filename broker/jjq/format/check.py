@@ -49,7 +49,9 @@ def check_sealed(directory: Path, segment: Segment, schema: pa.Schema, tick: Tic
                 lost=(found[0].details["lost"][0], found[-1].details["lost"][1]),
             )
         raise wrong("the file does not match the checksum in the catalog")
-    at, low, high = segment.base, 1 << 62, NO_TS
+    at = segment.base
+    low = 1 << 62
+    high = NO_TS
     declared = {name: reader.bounds(name) for name in leaves(list(schema)[SYSTEM_COLUMNS:])}
     for number, (base, batch) in enumerate(reader.scan(segment.base, segment.end)):
         if why := find_damage(batch):
@@ -64,7 +66,8 @@ def check_sealed(directory: Path, segment: Segment, schema: pa.Schema, tick: Tic
                 column = ".".join(path_of(name))
                 raise wrong(f"the min/max bounds of column {column!r} in batch {number} do not match its rows")
         at += batch.num_rows
-        low, high = min(low, bounds[0]), max(high, bounds[1])
+        low = min(low, bounds[0])
+        high = max(high, bounds[1])
     check_row(segment, at, low, high, wrong)
 
 

@@ -17,7 +17,9 @@ def clipped(batch: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def _clipped(column: pa.Array) -> pa.Array:
-    kind, end, buffers = column.type, column.offset + len(column), column.buffers()
+    kind = column.type
+    end = column.offset + len(column)
+    buffers = column.buffers()
     if pa.types.is_string(kind) or pa.types.is_binary(kind):
         size = int.from_bytes(buffers[1].slice(4 * end, 4), "little")
     elif len(buffers) == 2 and not pa.types.is_nested(kind):

@@ -109,7 +109,8 @@ def encode(
     options: pa.ipc.IpcWriteOptions = _UNCOMPRESSED,
 ) -> Encoded:
     """A batch as an IPC message with room for its field."""
-    schema, batch = batch.schema, clipped(tight(batch))
+    schema = batch.schema
+    batch = clipped(tight(batch))
     start = schema.serialize().size
     # Allocate up front, because a growing stream would copy a large batch several times.
     size = pa.ipc.get_record_batch_size(batch)
@@ -221,7 +222,10 @@ class Entry(NamedTuple):
         return self.position + self.length
 
 
-OPEN, BATCH, CLOSE, SYNC = 1, 2, 3, 4
+OPEN = 1
+BATCH = 2
+CLOSE = 3
+SYNC = 4
 SYNCED = 1  # flag: everything up to this entry was on disk when the entry was written
 CLOSE_REASONS = ("rolled", "linked", "altered", "emptied", "deleted", "failed", "torn", "recovered")
 
@@ -273,8 +277,10 @@ def valid_prefix(data: bytes) -> list[Entry]:
 def reuse(message: pa.Buffer, field: ActiveField, entry: Entry) -> Encoded:
     """A verified message of an active file, ready to be appended to another one."""
     head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(message[: flatbuffers.PREFIX])
-    head, body = bytearray(message[:head_length]), (message[head_length:],)
-    field_at, push_id = _field_position(head, MAGIC_ACTIVE), (field.producer, field.sequence)
+    head = bytearray(message[:head_length])
+    body = (message[head_length:],)
+    field_at = _field_position(head, MAGIC_ACTIVE)
+    push_id = (field.producer, field.sequence)
     return Encoded(head, body, entry.rows, entry.min_ts, entry.max_ts, field_at, entry.layout, *push_id)
 
 

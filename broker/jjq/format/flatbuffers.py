@@ -19,7 +19,9 @@ PREFIX = 8  # an encapsulated message begins with 0xFFFFFFFF and its metadata's 
 CONTINUATION = b"\xff\xff\xff\xff"
 END_OF_STREAM = CONTINUATION + b"\0\0\0\0"
 BLOCK_SIZE = 24  # Block: offset int64, metaDataLength int32, padding, bodyLength int64
-DICTIONARY_BATCH, RECORD_BATCH = 2, 3  # MessageHeader
+# MessageHeader
+DICTIONARY_BATCH = 2
+RECORD_BATCH = 3
 
 
 class BatchLayout(NamedTuple):
@@ -68,8 +70,10 @@ def batch_layout(head: Any) -> BatchLayout:
         if not kind or head[kind] != RECORD_BATCH:
             raise NotAMessage("not a record batch")
         batch = _follow(head, _slot(head, message, 2))
-        body_length, rows = _slot(head, message, 3), _slot(head, batch, 0)
-        nodes, buffers = _follow(head, _slot(head, batch, 1)), _follow(head, _slot(head, batch, 2))
+        body_length = _slot(head, message, 3)
+        rows = _slot(head, batch, 0)
+        nodes = _follow(head, _slot(head, batch, 1))
+        buffers = _follow(head, _slot(head, batch, 2))
         return BatchLayout(
             body_length,
             rows,
@@ -106,7 +110,8 @@ def unpacked_bytes(metadata: Any, body: Any) -> int:
     """
     try:
         message = _follow(metadata, 0)
-        kind, batch = metadata[_slot(metadata, message, 1)], _follow(metadata, _slot(metadata, message, 2))
+        kind = metadata[_slot(metadata, message, 1)]
+        batch = _follow(metadata, _slot(metadata, message, 2))
         if kind == DICTIONARY_BATCH:
             batch = _follow(metadata, _slot(metadata, batch, 1))
         elif kind != RECORD_BATCH:
@@ -139,7 +144,8 @@ def selected(head: bytes, nodes: Sequence[int], groups: Sequence[range], lengths
 
     The copy describes a body in which the groups are contiguous and have the given `lengths`.
     """
-    layout, found = batch_layout(head), bytearray(head)
+    layout = batch_layout(head)
+    found = bytearray(head)
     spans = struct.unpack_from(f"<{2 * layout.buffer_count}q", head, layout.buffers)
     moved: list[int] = []
     position = 0

@@ -87,7 +87,8 @@ class Layout:
         return pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_next_batch()
 
     def _make_stream_head(self, columns: Columns) -> bytes:
-        chosen, numbers = set(columns), count()
+        chosen = set(columns)
+        numbers = count()
 
         def kept(fields: Iterable[pa.Field]) -> Iterator[pa.Field]:
             for field in fields:

@@ -24,7 +24,8 @@ def output_schema(user: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
 
 def columns_of(physical: pa.Schema, user: pa.Schema, metadata: Sequence[str]) -> Columns | None:
     """The fields to read (at least one), or None for all. A struct in `user` may have only some of its fields."""
-    layout, names = layout_of(physical), {*user.names, *metadata}
+    layout = layout_of(physical)
+    names = {*user.names, *metadata}
     columns = [number for number, path in enumerate(layout.paths) if path[0] in names]
     if layout.has_structs:
         used = {path for path, _ in walk(narrowed(physical, [*leaf_paths(user), *zip(metadata)]))}

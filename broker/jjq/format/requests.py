@@ -68,7 +68,9 @@ class Append:
         self.rows = len(self.values) if self.batch is None else int(self.batch.num_rows)
 
     def refuse(self, refusal: OutOfSequence) -> None:
-        self.refusal, self.offset = refusal, 0  # a request with an offset is settled
+        # a request with an offset is settled
+        self.refusal = refusal
+        self.offset = 0
 
     @property
     def is_small(self) -> bool:
@@ -181,7 +183,8 @@ def _encode(group: list[Request], metadata: TopicMetadataSource, version: int) -
 
 
 def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version: int) -> fmt.Encoded:
-    first, template = requests[0], metadata.template(version)
+    first = requests[0]
+    template = metadata.template(version)
     if isinstance(first.values, pa.Array):
         assert template is not None
         return template.encode_columns(first.stamps, first.keys, first.values)
@@ -192,7 +195,8 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
     stamps = [0] if broker else [ts for request in requests for ts in (request.stamps or ())]
     if template is None and all(each.is_small and each.row_format and each.version == version for each in requests):
         if rows == len(requests) == 1 and (single := metadata.row_template(version)):
-            pairs, key = first.headers[0] if first.headers else None, first.keys[0] if first.keys else None
+            pairs = first.headers[0] if first.headers else None
+            key = first.keys[0] if first.keys else None
             return single.encode(stamps[0], (pairs, first.values[0]), key)
         system = (
             stamps * rows if broker else stamps,
@@ -212,7 +216,9 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
     else:
         if len(requests) == 1:
             assert first.keys is not None  # None occurs only with array values
-            keys, values, headers = first.keys, first.values, first.headers
+            keys = first.keys
+            values = first.values
+            headers = first.headers
         else:
             keys = [key for request in requests for key in request.keys or ()]
             values = [value for request in requests for value in request.values]
@@ -253,7 +259,8 @@ def as_batch(request: Append) -> pa.RecordBatch:
     """Convert a request to a batch of keys, headers and topic columns."""
     if request.batch is not None:
         return request.batch
-    rows, headers = request.rows, request.headers
+    rows = request.rows
+    headers = request.headers
     keys = pa.nulls(rows, pa.binary()) if request.keys is None else byte_strings(request.keys)
     listed_headers = null_headers(rows) if headers is None else headers_array(headers).cast(HEADERS)
     if (row_format := request.row_format) is not None:

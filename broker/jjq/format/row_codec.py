@@ -23,7 +23,9 @@ from jjq.format.row_template import EXACT, value_encoder
 from jjq.format.template import offsets_of, validity_of
 
 FEW_ROWS = 16  # pyarrow is as fast for more
-_INTEGERS, _FLOATS = {8: "b", 16: "h", 32: "i", 64: "q"}, {32: "f", 64: "d"}  # `struct` formats by bit width
+# `struct` formats by bit width
+_INTEGERS = {8: "b", 16: "h", 32: "i", 64: "q"}
+_FLOATS = {32: "f", 64: "d"}
 _DECIMAL_BYTES = 16
 _SPAN = struct.Struct("<2i")
 _MICROSECOND = timedelta(microseconds=1)
@@ -37,18 +39,24 @@ class RowCodec:
         headers = pa.map_(pa.string(), pa.binary())  # laid out like a list of structs, but read as pairs
         self._columns = list(map(_Column, [pa.int64(), pa.binary(), headers, *self.types.values()]))
         sample = encode(pa.RecordBatch.from_arrays([pa.nulls(1, kind) for kind in schema.types], schema=schema), 0, 0)
-        self._head, self._field_at = bytes(sample.head), sample.field_at
+        self._head = bytes(sample.head)
+        self._field_at = sample.field_at
         self._layout = flatbuffers.batch_layout(self._head)
 
     def encode(self, columns: Sequence[Sequence[Any]]) -> Encoded:
         """The topic's values must come from `RowFormat.check`."""
-        nodes, buffers, spans, end = list[int](), list[Any](), list[int](), 0
+        nodes = list[int]()
+        buffers = list[Any]()
+        spans = list[int]()
+        end = 0
         for column, values in zip(self._columns, columns, strict=True):
             column.write(values, nodes, buffers)
         for buffer in buffers:
             spans += end, len(buffer)
             end += len(buffer) + 7 & -8
-        head, layout, stamps = bytearray(self._head), self._layout, columns[0]
+        head = bytearray(self._head)
+        layout = self._layout
+        stamps = columns[0]
         struct.pack_into("<q", head, layout.body_length, end)
         struct.pack_into("<q", head, layout.rows, len(stamps))
         struct.pack_into(f"<{2 * layout.node_count}q", head, layout.nodes, *nodes)
@@ -61,7 +69,8 @@ class RowCodec:
 
         Raises OverflowError for a time outside the years 1 to 9999.
         """
-        layout, body = flatbuffers.batch_layout(message), flatbuffers.PREFIX + flatbuffers.metadata_length(message)
+        layout = flatbuffers.batch_layout(message)
+        body = flatbuffers.PREFIX + flatbuffers.metadata_length(message)
         nodes = iter(struct.unpack_from(f"<{2 * layout.node_count}q", message, layout.nodes))
         starts = map(body.__add__, flatbuffers.buffer_starts(message, layout))
         return [column.read(message, nodes, starts) for column in self._columns]
@@ -71,21 +80,28 @@ class _Column:
     """One array of a message. Each has a length and a null count in `nodes`, and its buffers precede its children's."""
 
     def __init__(self, kind: pa.DataType, *, as_pairs: bool = False) -> None:
-        is_, fields = pa.types, [kind.field(number) for number in range(kind.num_fields)]
+        is_ = pa.types
+        fields = [kind.field(number) for number in range(kind.num_fields)]
         self._children = [_Column(field.type, as_pairs=is_.is_map(kind)) for field in fields]
         self._names = None if as_pairs else [field.name for field in fields]
-        self._to_bytes, self._to_python = value_encoder(kind), python_converter(kind)
+        self._to_bytes = value_encoder(kind)
+        self._to_python = python_converter(kind)
         self._blank: Any  # takes the place of a null
         if is_.is_struct(kind):
-            self._form, self._blank = "struct", (None,) * len(fields)
+            self._form = "struct"
+            self._blank = (None,) * len(fields)
         elif fields:
-            self._form, self._blank = "list", ()
+            self._form = "list"
+            self._blank = ()
         elif is_.is_decimal(kind) or is_.is_boolean(kind):
-            self._form, self._blank = "bits" if is_.is_boolean(kind) else "decimal", 0
+            self._form = "bits" if is_.is_boolean(kind) else "decimal"
+            self._blank = 0
         elif self._to_bytes:
-            self._form, self._blank = "bytes", "" if is_.is_string(kind) else b""
+            self._form = "bytes"
+            self._blank = "" if is_.is_string(kind) else b""
         else:
-            self._form, self._blank = (_FLOATS if is_.is_floating(kind) else _INTEGERS)[kind.bit_width], 0
+            self._form = (_FLOATS if is_.is_floating(kind) else _INTEGERS)[kind.bit_width]
+            self._blank = 0
 
     def write(self, values: Sequence[Any], nodes: list[int], buffers: list[Any]) -> None:
         nodes += len(values), (nulls := values.count(None))
@@ -111,17 +127,22 @@ class _Column:
                 buffers.append(struct.pack(f"<{len(values)}{code}", *values))
 
     def read(self, data: bytes, nodes: Iterator[int], starts: Iterator[int]) -> Sequence[Any]:
-        count, nulls, validity = next(nodes), next(nodes), next(starts)
+        count = next(nodes)
+        nulls = next(nodes)
+        validity = next(starts)
         values: Sequence[Any]
         match self._form:
             case "bytes" if count == 1:
-                (start, end), at = _SPAN.unpack_from(data, next(starts)), next(starts)
+                (start, end) = _SPAN.unpack_from(data, next(starts))
+                at = next(starts)
                 values = [data[at + start : at + end]]
             case "bytes":
-                spans, at = _spans(data, next(starts), count), next(starts)
+                spans = _spans(data, next(starts), count)
+                at = next(starts)
                 values = [data[at + start : at + end] for start, end in spans]
             case "list":
-                spans, items = _spans(data, next(starts), count), list(self._children[0].read(data, nodes, starts))
+                spans = _spans(data, next(starts), count)
+                items = list(self._children[0].read(data, nodes, starts))
                 values = [items[start:end] for start, end in spans]
             case "struct":
                 values = list(zip(*[child.read(data, nodes, starts) for child in self._children], strict=True))

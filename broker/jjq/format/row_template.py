@@ -55,7 +55,8 @@ class SingleRowTemplate:
     def __init__(self, schema: pa.Schema) -> None:
         self._types = schema.types[SYSTEM_COLUMNS:]
         sample = encode(pa.RecordBatch.from_arrays([pa.nulls(1, kind) for kind in schema.types], schema=schema), 0, 0)
-        self._head, self._field_at = bytes(sample.head), sample.field_at
+        self._head = bytes(sample.head)
+        self._field_at = sample.field_at
         self._positions = flatbuffers.batch_layout(self._head)
         self._formats = list(map(_format, self._types))
         self._encoders = list(map(value_encoder, self._types))
@@ -75,7 +76,8 @@ class SingleRowTemplate:
     ) -> bytes:
         """Like `RowsTemplate.message`. `value` holds the headers and a row from `RowFormat.check`."""
         headers, row = value
-        shape, arguments = [_NULL if key is None else len(key) + 7 >> 3], []
+        shape = [_NULL if key is None else len(key) + 7 >> 3]
+        arguments = []
         for each, encoder in zip(row, self._encoders, strict=True):
             if each is None:
                 shape.append(_NULL)
@@ -86,7 +88,8 @@ class SingleRowTemplate:
                 data = encoder(each)
                 shape.append(len(data) + 7 >> 3)
                 arguments += (data,) if type(each) is Decimal else (len(data), data)
-        names, contents = None, b""
+        names = None
+        contents = b""
         if headers is not None:
             names = tuple([(name, _NULL if content is None else len(content)) for name, content in headers])
             contents = b"".join([content for _, content in headers if content])
@@ -102,7 +105,8 @@ class SingleRowTemplate:
 
     def encode(self, ts: int, value: HeadersAndRow, key: bytes | None) -> Encoded:
         """The message without its position, which `fill_field` adds later."""
-        data, at = self.message(ts, value, b"", 0, 0, 0, 0, key, NO_PRODUCER), len(self._head)
+        data = self.message(ts, value, b"", 0, 0, 0, 0, key, NO_PRODUCER)
+        at = len(self._head)
         return Encoded(bytearray(data[:at]), (data[at : at + 8], data[at + 8 :]), 1, ts, ts, self._field_at, 0)
 
     def _build(self, headers: HeaderShape, key: int, *shape: int) -> tuple[bytes, bytes, Callable[..., bytes], bytes]:
@@ -121,15 +125,18 @@ class SingleRowTemplate:
             nodes += 1, null
             lengths += own
             formats.append(f"{sum(own)}x" if null else code or f"4xi{8 * words}s")
-        buffers, end = [], 0
+        buffers = []
+        end = 0
         for length in lengths:
             buffers += [end, length]
             end += length
-        head, positions = bytearray(self._head), self._positions
+        head = bytearray(self._head)
+        positions = self._positions
         struct.pack_into("<q", head, positions.body_length, end)
         struct.pack_into(f"<{2 * positions.node_count}q", head, positions.nodes, *nodes)
         struct.pack_into(f"<{2 * positions.buffer_count}q", head, positions.buffers, *buffers)
-        before, after = bytes(head[: self._field_at]), bytes(head[self._field_at + ACTIVE_CHARS :])
+        before = bytes(head[: self._field_at])
+        after = bytes(head[self._field_at + ACTIVE_CHARS :])
         return before, after, struct.Struct(f"<{len(after)}s{''.join(formats)}").pack, constant
 
 

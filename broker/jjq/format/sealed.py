@@ -60,7 +60,9 @@ def rebatch(
                 size = batch.nbytes
             if held and (held_bytes + size > target_bytes or held_rows + rows > most_rows):
                 yield _joined(held)
-                held, held_bytes, held_rows = [], 0, 0
+                held = []
+                held_bytes = 0
+                held_rows = 0
             if size >= target_bytes or rows >= most_rows:
                 pieces = max(1, round(size / target_bytes), -(-rows // most_rows))
                 step = -(-rows // pieces)
@@ -100,11 +102,14 @@ class SealedWriter:
         self._layout = layout.layout_of(schema)
         self._entries: list[bytes] = []
         self.rows = 0
-        self.min_ts, self.max_ts = 1 << 62, fmt.NO_TS
+        self.min_ts = 1 << 62
+        self.max_ts = fmt.NO_TS
         head = MAGIC + fmt.stream_head(schema)
         self._fd = files.create(self.path)
         # `crc` covers the whole file, and `meta_crc` its head and footer.
-        self.crc, self.meta_crc, self.length = fmt.crc32c(head), fmt.crc32c(head), len(head)
+        self.crc = fmt.crc32c(head)
+        self.meta_crc = fmt.crc32c(head)
+        self.length = len(head)
         try:
             files.pwrite(self._fd, head, 0)
         except BaseException:
@@ -179,7 +184,9 @@ class SealedWriter:
         files.unlink(self.path)
 
     def _close(self) -> None:
-        fd, self._fd = self._fd, -1  # first, so that a retry after an interrupt cannot close a reused number
+        # first, so that a retry after an interrupt cannot close a reused number
+        fd = self._fd
+        self._fd = -1
         if fd >= 0:
             files.close(fd)
 
@@ -239,7 +246,8 @@ class SealedReader:
 
     def __init__(self, directory: Path, segment: Segment, schema: pa.Schema) -> None:
         self.path = sealed_path(directory, segment.uuid)
-        self.location, self.segment = os.fspath(self.path), segment
+        self.location = os.fspath(self.path)
+        self.segment = segment
         with files.reading(self.path):
             self._data = mapped(self.path)
         self._check_size(len(self._data))
@@ -362,7 +370,8 @@ class SealedReader:
             first = self.offsets_of(number)[0]
             pieces = decode(number, columns, max(start, first)) if decode else [(first, self.batch(number, columns))]
             for at, rows in pieces:
-                low, high = max(start, at), min(end, at + len(rows))
+                low = max(start, at)
+                high = min(end, at + len(rows))
                 self._passed(number, high, columns)
                 if decode and 0 < 8 * (high - low) < len(rows) and self.is_large(number):
                     yield low, pa.concat_batches([rows[low - at : high - at]])  # a slice would hold all of the batch
@@ -441,7 +450,9 @@ class SealedReader:
 
     def _verified(self, number: int, columns: Columns | None, read: Callable[[int, int], pa.Buffer]) -> list[pa.Buffer]:
         """The bytes of each of the columns. `read` takes a range of the body. Raises NotAMessage."""
-        (field, head), body_length, own = self._head(number), self._blocks[number][2], self._layout
+        (field, head) = self._head(number)
+        body_length = self._blocks[number][2]
+        own = self._layout
         ranges = own.ranges(head, body_length)
         if columns is not None and own.has_structs and self._entries:
             crcs = own.crcs(self._entries[number])
@@ -519,7 +530,8 @@ class SealedReader:
         each = zip(*(self.bounds(name) for name in names), strict=True) if names else ()
         for number, found in enumerate(each):
             field = self.field(number)
-            first, last = self.segment.base + field.first_row, self.segment.base + field.first_row + field.rows
+            first = self.segment.base + field.first_row
+            last = self.segment.base + field.first_row + field.rows
             if first < end and last > start:
                 yield max(start, first), min(end, last), found
 
@@ -552,9 +564,13 @@ class SealedReader:
 
     def damaged(self, why: str, number: int | None = None) -> DamagedSegment:
         """The error for a batch, or for the whole file."""
-        position, first, end = 0, 0, self.segment.rows
+        position = 0
+        first = 0
+        end = self.segment.rows
         if number is not None:
-            position, first, end = self._blocks[number][0], self._first_row(number), self._end_row(number)
+            position = self._blocks[number][0]
+            first = self._first_row(number)
+            end = self._end_row(number)
         return damaged(self.location, position, (self.segment.base + first, self.segment.base + end), why)
 
 

@@ -80,5 +80,6 @@ def to_mark(batch: Sequenced) -> tuple[bytes, int]:
 def from_mark(producer: bytes, sequence: int) -> Sequenced | None:
     if sequence >= 0:
         return None
-    high, packed = int.from_bytes(producer.ljust(6, b"\0")) ^ 1 << 47, ~sequence
+    high = int.from_bytes(producer.ljust(6, b"\0")) ^ 1 << 47
+    packed = ~sequence
     return Sequenced(high << 15 | packed >> 46, packed >> 31 & 0x7FFF, packed % _WRAP)

@@ -58,7 +58,9 @@ class SnapshotWriter:
         self.file.write(batch.take(pc.arange(0, len(batch))))
 
     def finish(self) -> None:
-        position, firsts, crcs = self.file.append(pa.py_buffer(b"")), [], []
+        position = self.file.append(pa.py_buffer(b""))
+        firsts = []
+        crcs = []
         for page in self._pages():
             self.file.append(page, is_first=False)
             firsts.append(_entries(page)[0])
@@ -121,7 +123,8 @@ class SnapshotIndex:
 
     def _pages(self, file: SealedReader, numbers: Sequence[int]) -> Iterator[tuple[int, Sequence[int]]]:
         def read(group: list[int]) -> tuple[list[int], pa.Buffer]:
-            start, end = group[0] * _PAGE_BYTES, min((group[-1] + 1) * _PAGE_BYTES, 8 * file.segment.rows)
+            start = group[0] * _PAGE_BYTES
+            end = min((group[-1] + 1) * _PAGE_BYTES, 8 * file.segment.rows)
             return group, file.appended(self._position + start, end - start)
 
         groups: list[list[int]] = []

@@ -61,14 +61,17 @@ class Spill:
     def _flush(self) -> None:
         if not self._held:
             return
-        rows, self._held, self._held_bytes = pa.concat_batches(self._held), [], 0
+        rows = pa.concat_batches(self._held)
+        self._held = []
+        self._held_bytes = 0
         if self._file is None:
             self._file, self._schema = _temporary_file(), rows.schema
             weakref.finalize(self, self._file.close)
         groups = self._group_of(rows).cast(pa.uint8())
         order = pc.array_sort_indices(groups)
         for run in groups.take(order).value_counts().to_pylist():
-            data, order = rows.take(order[: run["counts"]]).serialize(), order[run["counts"] :]
+            data = rows.take(order[: run["counts"]]).serialize()
+            order = order[run["counts"] :]
             self._pieces.setdefault(run["values"], []).append((self._file.tell(), len(data), crc32c(data)))
             with files.translated("write a temporary file in TMPDIR,", str(tempfile.tempdir)):
                 while len(data):
@@ -96,14 +99,16 @@ class Spill:
             size += sum(length for spill in spills for _, length, _ in spill._pieces.get(group, ()))
             if size >= PART_BYTES or group == _GROUPS - 1:
                 yield [spill._read(range(first, group + 1)) for spill in spills]
-                first, size = group + 1, 0
+                first = group + 1
+                size = 0
 
 
 class SortedNumbers:
     """Sorts integers in `[low, high)`. A 256th of that range must fit in memory."""
 
     def __init__(self, low: int, high: int, kind: pa.DataType) -> None:
-        start, width = pa.scalar(low, kind), pa.scalar(-((low - high) // _GROUPS), kind)
+        start = pa.scalar(low, kind)
+        width = pa.scalar(-((low - high) // _GROUPS), kind)
         self._spill = Spill(lambda rows: pc.divide(pc.subtract(rows[0], start), width))
 
     def add(self, numbers: pa.Array) -> None:

@@ -79,7 +79,8 @@ def _of_text(column: pa.Array) -> tuple[Any, Any] | None:
     low, high = _min_max(column.view(pa.binary()))
     if low is None:
         return None, None
-    least, most = low.as_py()[:TEXT_BYTES], above(high.as_py())
+    least = low.as_py()[:TEXT_BYTES]
+    most = above(high.as_py())
     return pa.scalar(least, pa.binary()), None if most is None else pa.scalar(most, pa.binary())
 
 
@@ -113,7 +114,8 @@ class Collected:
 
     def metadata(self) -> dict[bytes, bytes] | None:
         """The footer metadata: an Arrow stream with a struct of `low`, `high` and `nulls` per column."""
-        columns, fields = [], []
+        columns = []
+        fields = []
         for field, found in zip(self._fields, self._found, strict=True):
             if any(each is not None for each in found):
                 columns.append([one or (None, None, None) for one in found])

@@ -122,7 +122,8 @@ class StreamReader:
     ) -> None:
         self.path, self.index_path = stream_paths(directory, uuid)
         self.schema = schema
-        self._template, self._thorough = template, thorough
+        self._template = template
+        self._thorough = thorough
         self._given = list(entries) if entries is not None else None
         with files.reading(self.path):
             self._fd = files.open_ro(self.path)
@@ -230,7 +231,8 @@ class StreamReader:
 
     def lowest_ts(self) -> int:
         """Scan the index for the lowest timestamp. Returns NO_TS if there is none or the index is damaged."""
-        lowest, count = [], self.count()
+        lowest = []
+        count = self.count()
         for at in range(0, count, _ENTRIES_AT_ONCE):
             entries, damage = self._entries_before_damage(at, min(at + _ENTRIES_AT_ONCE, count))
             if damage is not None:
@@ -279,7 +281,8 @@ class StreamReader:
             step = min(4 * step, _ENTRIES_AT_ONCE)
             if damage is not None and len(entries) < 2:
                 raise damage
-            before, found = entries[0], entries[1:]
+            before = entries[0]
+            found = entries[1:]
             limit = found[-1].base if found[-1].kind == CLOSE else end
             run = [e for e in found if e.kind == BATCH and e.base < min(end, limit)]
             if not run:
@@ -309,7 +312,8 @@ class StreamReader:
         if self._template is None or known != start or at >= count:
             return [], False
         entries, _ = self._entries_before_damage(at - 1, min(at + _SINGLES, count))
-        before, found = entries[:1], entries[1:]
+        before = entries[:1]
+        found = entries[1:]
         if not found or found[-1].kind == CLOSE:  # closing may have discarded records
             return [], False
         run: list[Entry] = []
@@ -347,7 +351,8 @@ class StreamReader:
                     run[intact], "the bytes do not match their checksum", _damage_end(run, intact, data)
                 )
             yield from self._decode(run, data)
-            before, first = run[-1], last
+            before = run[-1]
+            first = last
 
     def _verify(self, before: Entry, last: Entry, data: pa.Buffer, start: int) -> bool:
         """Whether a run matches its checksum. A read that resumes inside a large message reuses a recent result."""
@@ -363,7 +368,8 @@ class StreamReader:
 
     def _joined(self, run: list[Entry], data: pa.Buffer) -> pa.RecordBatch | None:
         """A run of small messages with several rows each, as one batch. Returns None for any other run, or damage."""
-        size, rows = run[-1].end_position - run[0].position, run[-1].end - run[0].base
+        size = run[-1].end_position - run[0].position
+        rows = run[-1].end - run[0].base
         if len(run) < 4 or rows <= 2 * len(run) or size > len(run) * _JOINED_BYTES:
             return None
         try:
@@ -383,7 +389,8 @@ class StreamReader:
         if (joined := self._joined(run, data)) is not None:
             yield run[0].base, joined
             return
-        template, at = self._template, 0
+        template = self._template
+        at = 0
         raw: bytes | None = None
         origin = run[0].position
         while at < len(run):
@@ -448,7 +455,8 @@ class StreamReader:
         at = self._find(ts, count, lambda e: 1 << 62 if e.kind == CLOSE else e.run_max_ts)
         if at >= count:
             return None
-        entry, last = self.entries(at, at + 1)[0], self.last()
+        entry = self.entries(at, at + 1)[0]
+        last = self.last()
         if entry.kind != BATCH or (last.kind == CLOSE and entry.base >= last.base):  # discarded by a failed sync
             return None
         for base, batch in self.scan(entry.base, entry.end):

@@ -68,11 +68,13 @@ def offsets_of(items: Sequence[Any]) -> bytes:
 
 def _array_buffers(column: pa.Array) -> _Column | None:
     """The buffers of a binary array, or None if it is a slice that starts inside them."""
-    rows, nulls = len(column), column.null_count
+    rows = len(column)
+    nulls = column.null_count
     bits, ends, data = column.buffers()
     if column.offset or ends is None or nulls == rows:
         return _null_column(rows) if nulls == rows else None
-    first, last = _END.unpack_from(ends)[0], _END.unpack_from(ends, 4 * rows)[0]
+    first = _END.unpack_from(ends)[0]
+    last = _END.unpack_from(ends, 4 * rows)[0]
     if first:
         return None
     return nulls, bits[: (rows + 7) // 8] if nulls else b"", ends[: 4 * (rows + 1)], data[:last] if last else b""
@@ -87,7 +89,10 @@ class RowsTemplate:
 
     # Buffers: timestamp 0-1, key 2-4, headers 5-13 (list 5-6, struct 7, name 8-10, value 11-13; empty from 7 on), value 14-16
     # Nodes: timestamp, key, headers list, struct, name, value, then the value column
-    _KEY, _HEADERS_END, _VALUE, _COUNT = 2, 7, 14, 17
+    _KEY = 2
+    _HEADERS_END = 7
+    _VALUE = 14
+    _COUNT = 17
     _NODES = 7
 
     def __init__(self, schema: pa.Schema) -> None:
@@ -96,7 +101,8 @@ class RowsTemplate:
         stamp = pa.Array.from_buffers(schema.field(0).type, 1, [None, pa.py_buffer(bytes(8))])
         headers = pa.nulls(1, schema.field(2).type)
         message = encode(pa.RecordBatch.from_arrays([stamp, byte, headers, byte], schema=schema), 0, 0)
-        head, self._field_at = message.head, message.field_at
+        head = message.head
+        self._field_at = message.field_at
         self._layout = layout = flatbuffers.batch_layout(head)
         if (layout.buffer_count, layout.node_count) != (self._COUNT, self._NODES):
             raise flatbuffers.NotAMessage("pyarrow lays out the columns in an unknown way")
@@ -114,8 +120,10 @@ class RowsTemplate:
         self.head_length = len(head)
         self.layout = crc32c(self._head) or 1
         # One unpack for all that a single row needs: null counts of key and value, and where their bytes are.
-        key_node, value_node = layout.nodes + 16 + 8, layout.nodes + 16 * 6 + 8
-        key_data, value_data = layout.buffers + 16 * (self._KEY + 2), layout.buffers + 16 * (self._VALUE + 2)
+        key_node = layout.nodes + 16 + 8
+        value_node = layout.nodes + 16 * 6 + 8
+        key_data = layout.buffers + 16 * (self._KEY + 2)
+        value_data = layout.buffers + 16 * (self._VALUE + 2)
         pads = (value_data - key_data - 16, key_node - value_data - 16, value_node - key_node - 8)
         if min(pads) < 0:  # flatbuffers grow downwards: pyarrow writes the nodes first, so they come last
             raise flatbuffers.NotAMessage("pyarrow lays out the metadata in an unknown way")
@@ -132,9 +140,12 @@ class RowsTemplate:
         the body.
         """
         sample = self.encode([0], [None if words is None else bytes(8 * words)], [b"v"])
-        head, body, layout = sample.head, b"".join(sample.body), self._layout
+        head = sample.head
+        body = b"".join(sample.body)
+        layout = self._layout
         starts = flatbuffers.buffer_starts(head, layout)
-        key_at, value_at = starts[self._KEY + 2], starts[self._VALUE + 2]
+        key_at = starts[self._KEY + 2]
+        value_at = starts[self._VALUE + 2]
         length_at = layout.buffers + 16 * (self._VALUE + 2) + 8
         key_length_at = layout.buffers + 16 * (self._KEY + 2) + 8
         known_from = [0, layout.body_length + 8, self._field_at + ACTIVE_CHARS, length_at + 8]
@@ -177,7 +188,8 @@ class RowsTemplate:
         """Encode (key, headers, value) with placeholder timestamps. Returns None for headers or sliced columns."""
         names, headers, values = batch.columns
         rows = batch.num_rows
-        key, value = _array_buffers(names), _array_buffers(values)
+        key = _array_buffers(names)
+        value = _array_buffers(values)
         if key is None or value is None or headers.null_count < rows:
             return None
         return self._encode(rows, bytes(8 * rows), 0, 0, key, value)
@@ -185,7 +197,8 @@ class RowsTemplate:
     def encode_columns(self, stamps: Sequence[int] | None, keys: pa.Array | None, values: pa.Array) -> Encoded:
         """Encode unsliced arrays. Omitted keys are null, and omitted timestamps are placeholders."""
         rows = len(values)
-        key, value = _null_column(rows) if keys is None else _array_buffers(keys), _array_buffers(values)
+        key = _null_column(rows) if keys is None else _array_buffers(keys)
+        value = _array_buffers(values)
         assert key is not None
         assert value is not None
         if stamps is None:
@@ -196,13 +209,17 @@ class RowsTemplate:
     def _encode(
         self, rows: int, stamps: Any, low: int, high: int, key: _Column, value: _Column, headers: Headers | None = None
     ) -> Encoded:
-        count, nulls, absent = 0, rows, 0  # headers of all rows, rows without any, headers without a value
+        # headers of all rows, rows without any, headers without a value
+        count = 0
+        nulls = rows
+        absent = 0
         lists: tuple[Any, ...] = bytes((rows + 7) // 8), bytes(4 * (rows + 1))
         if headers is not None:
             pairs = [pair for each in headers if each is not None for pair in each]
             texts = listed([name.encode() for name, _ in pairs])
             absent, *contents = listed([content for _, content in pairs])
-            count, nulls = len(pairs), headers.count(None)
+            count = len(pairs)
+            nulls = headers.count(None)
             # The two empty bitmaps belong to the pairs and their names, which are never null.
             lists = (
                 validity_of(headers, nulls),
@@ -291,8 +308,11 @@ class RowsTemplate:
         """Keys and values of one-row messages of this layout that begin at `positions` of verified bytes."""
         keys: list[bytes | None] = []
         values: list[bytes | None] = []
-        add_key, add_value = keys.append, values.append
-        unpack, row_at, head_length = self._row.unpack_from, self._row_at, self.head_length
+        add_key = keys.append
+        add_value = values.append
+        unpack = self._row.unpack_from
+        row_at = self._row_at
+        head_length = self.head_length
         for position in positions:
             key_at, key_length, value_at, value_length, key_null, value_null = unpack(data, position + row_at)
             body = position + head_length

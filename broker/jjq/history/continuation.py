@@ -34,7 +34,9 @@ _BEFORE_RENAME = 33  # entries of `before_rename`
 _REMOVALS = 128  # entries of `earlier_removals`
 # The parts of a successor's ID after its random beginning: its number in the series plus the tag, a tag for the series, and
 # that number. The first part is for HTTP cursors, which hold only the characters before the tag.
-_SUM, _TAG, _NUMBER = slice(4, 12), slice(12, 24), slice(24, 32)
+_SUM = slice(4, 12)
+_TAG = slice(12, 24)
+_NUMBER = slice(24, 32)
 _NUMBERS = 1 << 32
 
 Removal = Sequence[int]  # a partition, its first removed offset, its floor and its number of removed records
@@ -133,7 +135,8 @@ class Continuation(NamedTuple):
         old: Continuation | Literal["unknown"] | None = "unknown",
     ) -> Moved:
         """Implements `translate` in `access/kept_offsets.py`. `old` is the earlier topic's own continuation."""
-        is_previous, floor = topic_id in self.earlier[-1:], _entry(self.floors, partition)
+        is_previous = topic_id in self.earlier[-1:]
+        floor = _entry(self.floors, partition)
         if topic_id is None or self.keeps_offsets_of(topic_id) or partition >= len(self.floors):
             moved, is_exact = self._with_kept_offsets(topic_id, partition, offset)
             highest = _entry(self.highest_floors, partition)
@@ -158,8 +161,11 @@ class Continuation(NamedTuple):
             if partition < len(self.lowest) and self.lowest[partition] <= offset < self.starts[partition]:
                 return self.starts[partition], offset == self.lowest[partition]
             return offset, True
-        start, lowest, moved = self.starts[partition], self.lowest_of(partition), offset
-        steps, history = self.distance(topic_id) if topic_id else None, self._removals()
+        start = self.starts[partition]
+        lowest = self.lowest_of(partition)
+        moved = offset
+        steps = self.distance(topic_id) if topic_id else None
+        history = self._removals()
         is_exact = False
         if steps is not None and steps <= len(history):
             is_exact = True

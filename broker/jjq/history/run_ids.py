@@ -10,7 +10,9 @@ from typing import NamedTuple
 from jjq.history.queries import QueryRecord
 
 PER_TABLE = ":table:"  # in a writer's name; see engine/write/table_writers.py
-_FIRST, _MICRO_BATCH, _CALL = " jjq.first", " jjq.batch=", " jjq.call="
+_FIRST = " jjq.first"
+_MICRO_BATCH = " jjq.batch="
+_CALL = " jjq.call="
 _QUERY = " jjq.query="
 
 

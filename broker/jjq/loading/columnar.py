@@ -165,7 +165,8 @@ def _arrow(source: Source, file: IO[bytes]) -> Iterator[pa.Table]:
     magic = file.read(len(_ARROW_MAGIC))
     # With a memory map, a batch larger than memory can be sliced without being read.
     content = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if magic else b""
-    buffer, is_file = pa.py_buffer(content), magic == _ARROW_MAGIC
+    buffer = pa.py_buffer(content)
+    is_file = magic == _ARROW_MAGIC
     if is_file and _is_joined(content):
         raise _joined_files(source)
     open_reader = pa.ipc.open_file if is_file else pa.ipc.open_stream

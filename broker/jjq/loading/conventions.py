@@ -174,7 +174,8 @@ class Conventions:
             notify(f"column {'.'.join(path)!r}: {notes.pop(0)}")
 
     def _scan(self, path: ColumnPath) -> None:
-        scans, self.scan_batch = [self.scan_batch], None
+        scans = [self.scan_batch]
+        self.scan_batch = None
         if not self._files_scanned:
             self._files_scanned = True
             scans.append(self.scan_files)

@@ -53,7 +53,8 @@ def find_header(rows: list[Row], matches: list[int]) -> tuple[int, bool]:
     if matches[0] == rows[0].filled and (len(rows[0].cells) >= width or matches[0] == max(matches)):
         return 0, False
     best = matches.index(max(matches))
-    header, above = rows[best], rows[:best]
+    header = rows[best]
+    above = rows[:best]
     is_named = 2 * matches[best] > header.filled and all(_is_title(row, header) for row in above)
     if is_named or (matches[best] == width > 1 and not any(matches[:best])):
         return best, any(_fits_under(row, header, rows[best + 1 :]) for row in above)

@@ -32,7 +32,8 @@ def detect_layout(source: Source, sample: bytes, known: Collection[str]) -> Layo
     """Choose the interpretation that best fits the `known` columns, or else yields rows of equal width."""
     layout = _best_layout(source, sample, known)
     if layout.titles_may_be_data:
-        first, header = layout.titles[0].line, layout.rows[0].line
+        first = layout.titles[0].line
+        header = layout.rows[0].line
         raise source.error(
             first,
             f"the lines above line {header} could be a title or data; use --header-line {header} to omit them, or "
@@ -75,7 +76,8 @@ def _layout(source: Source, sample: bytes, delimiter: str, known: Collection[str
         rows = _sample_rows(sample, dialect, first_line)
     if not rows:
         return Layout(dialect, [], [], (0, 0))
-    index, doubt = 0, False
+    index = 0
+    doubt = False
     if options.no_header:
         agreement = int(len(rows[0].cells) == len(known))
     else:
@@ -99,7 +101,8 @@ def _is_padded(rows: list[Row], known: Collection[str]) -> bool:
 
 
 def _sample_rows(sample: bytes, dialect: Dialect, first_line: int) -> list[Row]:
-    rows, end = [], 0
+    rows = []
+    end = 0
     for line, text in dialect.rows(sample):
         fields = dialect.split(text) if dialect.row.fullmatch(text) else []
         row = Row(line, end, end + len(text), [(each or b"").decode(errors="replace") for each in fields])

@@ -19,7 +19,8 @@ class MergedRows(NamedTuple):
 
 def find_merged_rows(columns: list[pa.Array], delimiter: str) -> MergedRows | None:
     """Return a row with a value whose lines all have the delimiters that rows would have."""
-    separator, per_row = delimiter.encode(), len(columns) - 1
+    separator = delimiter.encode()
+    per_row = len(columns) - 1
     for index, column in enumerate(columns if per_row else ()):
         rows = pc.indices_nonzero(pc.greater_equal(pc.count_substring(column, delimiter), per_row))
         if not len(rows):

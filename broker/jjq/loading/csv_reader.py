@@ -46,7 +46,9 @@ class CsvReader:
     def __init__(
         self, source: Source, known: Collection[str], *, binary: bool = False, inferring: bool = False
     ) -> None:
-        self._source, self._options, self._inferring = source, source.options, inferring
+        self._source = source
+        self._options = source.options
+        self._inferring = inferring
         self._reopen = functools.partial(CsvReader, source, known, binary=binary, inferring=inferring)
         self._final_blank_lines = 0
         self._quoting_is_fixed = source.options.quoting is not None
@@ -79,7 +81,8 @@ class CsvReader:
             self._blanks_are_rows = False
 
     def _read_header(self, known: Collection[str]) -> None:
-        options, source = self._options, self._source
+        options = self._options
+        source = self._source
         if options.no_header and known and not self._inferring:
             names = [name for name in known if name not in source.origin.partitions]
             # Inference numbers the columns, so the dropped ones are not among the topic's.
@@ -102,7 +105,8 @@ class CsvReader:
         self.names = target_names(source, names, known)
 
     def _check_header(self, header: csv_header.Row) -> None:
-        source, line = self._source, header.line
+        source = self._source
+        line = header.line
         if below := csv_header.header_below_comment(header, self._sample):
             raise source.error(
                 line,
@@ -182,7 +186,8 @@ class CsvReader:
         for line, data, dialect in self._runs() if self._width else ():
             if dialect.quoting == "backslash" and self._options.quoting is None:
                 self._source.note("backslashes are read as escapes inside quotes; --quoting overrides this")
-            fast, first = self._parse_fast(data, dialect), 0
+            fast = self._parse_fast(data, dialect)
+            first = 0
             for columns in [fast] if fast else self._parse_rows(data, dialect, line):
                 named = {
                     name: columns[index]
@@ -200,7 +205,8 @@ class CsvReader:
         """Report a quoted value whose lines would be rows of the table if its quotes were ordinary characters."""
         if (found := csv_quotes.find_merged_rows(columns, self.dialect.delimiter)) is None:
             return
-        line, advice = block.line_of(found.row), "use --quoting none if they are rows, or --quoting double if not"
+        line = block.line_of(found.row)
+        advice = "use --quoting none if they are rows, or --quoting double if not"
         problem = f"quotes join {found.lines} lines that look like rows into one"
         if self._inferring and found.lines > 2 and self._options.malformed == "fail":
             raise self._source.error(line, f"{problem}; {advice}")
@@ -209,7 +215,8 @@ class CsvReader:
 
     def _whole_lines(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         """Regroup the content to end at line breaks, and withhold final blank lines and those of --skip-footer."""
-        pending, line = b"", 1
+        pending = b""
+        line = 1
         for chunk in itertools.chain(chunks, [None]):
             if chunk is None:
                 pending += b"" if pending[-1:] in b"\r\n" else b"\n"
@@ -224,7 +231,8 @@ class CsvReader:
                 content = len(pending[:end].rstrip(b"\r\n "))
                 end = last.end() if content and (last := LINE.match(pending, content)) else 0
             if end:
-                data, pending = pending[:end], pending[end:]
+                data = pending[:end]
+                pending = pending[end:]
                 line += count_lines(data)
                 yield data
             if len(pending) > self._options.max_record_bytes + SAMPLE_BYTES:
@@ -234,14 +242,20 @@ class CsvReader:
     def _runs(self) -> Iterator[tuple[int, bytes, Dialect]]:
         """Yield runs of well-formed data rows, each with its first line number."""
         options = self._options
-        data, line, skip_bytes, skip_rows = b"", self._first_line, self._start, options.skip_rows or 0
+        data = b""
+        line = self._first_line
+        skip_bytes = self._start
+        skip_rows = options.skip_rows or 0
         # Looking ahead keeps an unterminated last line in the same batch as the lines before it.
         for chunk, following in itertools.pairwise(itertools.chain(self._chunks, [b""])):
-            data, skip_bytes = data + chunk[skip_bytes:], max(0, skip_bytes - len(chunk))
+            data = data + chunk[skip_bytes:]
+            skip_bytes = max(0, skip_bytes - len(chunk))
             if following and len(data) + len(following) <= options.batch_bytes:
                 continue
             while skip_rows and (row := self.dialect.row.match(data)):
-                data, line, skip_rows = data[row.end() :], line + count_lines(row[0]), skip_rows - 1
+                data = data[row.end() :]
+                line = line + count_lines(row[0])
+                skip_rows = skip_rows - 1
             while data:
                 end = self.dialect.valid_end(data)
                 stop_line = line + count_lines(data[:end]) if following or end < len(data) else line
@@ -258,12 +272,14 @@ class CsvReader:
                 self._quoting_is_fixed = self._quoting_is_fixed or self.dialect.depends_on_quoting(data[:end])
                 if end:
                     yield line, data[:end], self.dialect
-                data, line = data[end:], stop_line
+                data = data[end:]
+                line = stop_line
                 if not malformed:
                     break
                 if options.malformed == "null":
                     yield line, malformed[0], Dialect(self.dialect.delimiter, "none")
-                data, line = data[len(malformed[0]) :], line + 1
+                data = data[len(malformed[0]) :]
+                line = line + 1
 
     def _switch_to_backslashes(self, data: bytes, end: int, line: int) -> bool:
         """Adopt backslash escapes that first appear after the sample, provided that no earlier row would change."""

@@ -25,7 +25,9 @@ class Dialect:
     """A delimiter and a quoting style. In a `padded` file, spaces follow each delimiter."""
 
     def __init__(self, delimiter: str, quoting: str, *, padded: bool = False) -> None:
-        self.delimiter, self.quoting, self.padded = delimiter, quoting, padded
+        self.delimiter = delimiter
+        self.quoting = quoting
+        self.padded = padded
         self.single_byte = len(delimiter.encode()) == 1
         separator = re.escape(delimiter.encode())
         before = b" *+" if padded else b""
@@ -71,7 +73,8 @@ class Dialect:
         position = 0
         while match := self.row.match(data, position) or LINE.match(data, position):
             yield line, match[0]
-            line, position = line + count_lines(match[0]), match.end()
+            line = line + count_lines(match[0])
+            position = match.end()
 
     def split(self, row: bytes, nulls: frozenset[bytes] = frozenset()) -> Fields:
         """Split a well-formed row. Unquoted fields in `nulls` become None."""

@@ -35,7 +35,8 @@ def non_ascii_words(data: bytes, word: bytes = rb"[A-Za-z\x80-\xff]+") -> bytes:
 def other_than_western(data: bytes) -> str | None:
     """Return the likely encoding of some text, or None if it can be read as Windows-1252."""
     words = non_ascii_words(data)
-    sample, is_odd = words[:_SAMPLE_BYTES], _NOT_WESTERN.search(words)
+    sample = words[:_SAMPLE_BYTES]
+    is_odd = _NOT_WESTERN.search(words)
     accents = bytes(byte for byte in sample if byte >= 0xC0)
     if len(accents) < _MIN_ACCENTS and not is_odd:
         return None

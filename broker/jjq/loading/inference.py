@@ -60,7 +60,8 @@ class _Columns:
         self.declared = {field.name: field for field in declared}
         self.profiles: dict[str, Profile] = {}
         self.has_rows = False
-        self._shared, self._bulk = conventions, bulk
+        self._shared = conventions
+        self._bulk = bulk
         self._conventions = Conventions(())  # of the current file
         self._known = set(self.declared)
         self._spellings = {name.lower(): name for name in self.declared}
@@ -205,7 +206,8 @@ class _Columns:
 
 def _without_nulls(field: pa.Field, other: pa.DataType) -> pa.Field:
     """Give the parts that have no type, such as the items of empty lists, their type in `other`, or else text."""
-    is_, kind = pa.types, field.type
+    is_ = pa.types
+    kind = field.type
     if is_.is_null(kind):
         return field.with_type(pa.string()) if is_.is_null(other) else _without_nulls(field.with_type(other), kind)
     if is_.is_struct(kind):

@@ -68,19 +68,28 @@ def document_batches(source: Source, *, verbatim: bool = False) -> Iterator[Docu
 def _scan(source: Source, chunks: Iterator[bytes], limit: int) -> Iterator[Documents]:
     """Yield consecutive values, and the elements of top-level arrays, without reading a whole array."""
     decoder = json.JSONDecoder(parse_int=len, parse_float=len)  # only finds where a document ends
-    text, line, in_array, after_element = "", 1, False, False
+    text = ""
+    line = 1
+    in_array = False
+    after_element = False
     for chunk in itertools.chain(filter(None, chunks), [b""]):
         text += chunk.decode()
-        position, lines, texts = 0, [], []
+        position = 0
+        lines = []
+        texts = []
         while (space := _SPACE.match(text, position)) and (start := space.end()) < len(text):
-            line, position = line + text.count("\n", position, start), start
+            line = line + text.count("\n", position, start)
+            position = start
             if text[start] == ("]" if in_array else "["):
-                in_array, after_element, position = not in_array, False, start + 1
+                in_array = not in_array
+                after_element = False
+                position = start + 1
                 continue
             if after_element:
                 if text[start] != ",":
                     raise source.error(line, "invalid JSON: expected a comma or a closing bracket")
-                after_element, position = False, start + 1
+                after_element = False
+                position = start + 1
                 continue
             try:
                 _, end = decoder.raw_decode(text, start)
@@ -96,7 +105,9 @@ def _scan(source: Source, chunks: Iterator[bytes], limit: int) -> Iterator[Docum
                 break
             lines.append(line)
             texts.append(re.sub(r"[\r\n][ \t\r\n]*", "", text[start:end]).encode())
-            line, position, after_element = line + text.count("\n", start, end), end, in_array
+            line = line + text.count("\n", start, end)
+            position = end
+            after_element = in_array
         text = text[position:]
         if texts:
             yield Documents(lines, texts)

@@ -77,7 +77,8 @@ def _is_open(finding: Finding, source: Source) -> bool:
 
 def _write(directory: Path, finding: Finding) -> Path:
     text = json.dumps(finding)
-    entry, draft = directory / f"{hashlib.sha256(text.encode()).hexdigest()[:32]}.json", directory / uuid.uuid4().hex
+    entry = directory / f"{hashlib.sha256(text.encode()).hexdigest()[:32]}.json"
+    draft = directory / uuid.uuid4().hex
     try:
         directory.mkdir(exist_ok=True)
         draft.write_text(text)

@@ -125,7 +125,8 @@ class Profile:
         is_fraction = pc.match_substring(plain, ".")
         if contains(plain, b"e", b"E"):
             is_fraction = pc.or_(is_fraction, pc.match_substring(plain, "e", ignore_case=True))
-        integers, fractions = plain.filter(pc.invert(is_fraction)), plain.filter(is_fraction)
+        integers = plain.filter(pc.invert(is_fraction))
+        fractions = plain.filter(is_fraction)
         if not (parser.points_are_decimal(printed) and parser.points_are_decimal(fractions)):
             return texts
         if len(integers):
@@ -161,7 +162,8 @@ class Profile:
 
     def _add_digits(self, mantissas: pa.Array, exponents: pa.Array | int) -> None:
         if len(mantissas):
-            points, lengths = pc.find_substring(mantissas, "."), pc.binary_length(mantissas)
+            points = pc.find_substring(mantissas, ".")
+            lengths = pc.binary_length(mantissas)
             digits = pc.if_else(pc.less(points, 0), lengths, points)
             scales = pc.max_element_wise(pc.subtract(pc.subtract(lengths, digits), 1), 0)
             self._digits = max(self._digits, pc.max(pc.add(digits, exponents)).as_py())
@@ -287,7 +289,8 @@ class Profile:
 
     def add_parsed(self, values: pa.Array, parser: ColumnParser) -> bool:
         """Record JSON values that pyarrow read as `json_type`. Return False if they have to pass through `add_json`."""
-        is_, kind = pa.types, values.type
+        is_ = pa.types
+        kind = values.type
         if "text" in self.kinds or values.null_count == len(values):
             return True
         if is_.is_struct(kind):
@@ -320,7 +323,9 @@ class Profile:
         """Report the guesses behind the type of this column and its nested fields."""
         if self._parser is None:
             return
-        kind, examples, column = self._choose(), self._examples, f"column {self._parser.name!r}"
+        kind = self._choose()
+        examples = self._examples
+        column = f"column {self._parser.name!r}"
         keep = f"--column {shlex.quote(self._parser.name)}:string keeps it as text"
         if pa.types.is_nested(kind):
             for each in [*self._fields.values(), *filter(None, [self._items])]:

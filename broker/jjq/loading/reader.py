@@ -86,7 +86,8 @@ def _partition_values(source: Source, schema: pa.Schema, conventions: Convention
     values = {}
     for index, name in names.items():
         if texts[index] is not None:
-            parser, field = ColumnParser(source, conventions, name), schema.field(name)
+            parser = ColumnParser(source, conventions, name)
+            field = schema.field(name)
             values[name] = parser.convert(pa.array([texts[index]], pa.binary()), field.type, rejections.of(field))[0]
             parser.report()
     return values
@@ -101,7 +102,9 @@ class _Rejections:
     """Applies the policy for malformed values to one batch."""
 
     def __init__(self, source: Source, line_of: Callable[[int], int], block: Block | None = None) -> None:
-        self._source, self._line_of, self._block = source, line_of, block
+        self._source = source
+        self._line_of = line_of
+        self._block = block
         self._rows: set[int] = set()
 
     def of(self, field: pa.Field) -> Callable[[int, Exception], None]:
@@ -154,9 +157,11 @@ def _csv(source: Source, schema: pa.Schema, conventions: Conventions, *, plain: 
         _require_known(where, block.columns, schema)
         if source.size is None:
             conventions.scan_batch = functools.partial(evidence.in_blocks, [block])
-        rejections, columns = _Rejections(source, block.line_of, block), {}
+        rejections = _Rejections(source, block.line_of, block)
+        columns = {}
         for name, cells in block.columns.items():
-            parser, field = ColumnParser(source, conventions, name), schema.field(name)
+            parser = ColumnParser(source, conventions, name)
+            field = schema.field(name)
             if is_export and field.type == pa.binary():  # an export quotes empty text, so an empty field is null
                 exported.check_cells(source, block, name)
                 columns[name] = cells
@@ -168,7 +173,8 @@ def _csv(source: Source, schema: pa.Schema, conventions: Conventions, *, plain: 
 
 def _json_values(source: Source, key: str | None) -> Iterator[pa.Table]:
     for batch in json_reader.document_batches(source, verbatim=True):
-        values, keys = [], []
+        values = []
+        keys = []
         for line, text, document in json_reader.parse(source, batch):
             values.append(text)
             if key is not None:
@@ -204,9 +210,12 @@ def _json_rows(source: Source, schema: pa.Schema, conventions: Conventions) -> I
                 if not source.options.spark_rules:
                     raise source.error(line, describe_unknown(unknown, schema.names))
                 source.note(f"fields that the topic lacks are not loaded, such as {unknown[0]!r}")
-        rejections, columns = _Rejections(source, [line for line, _ in rows].__getitem__), []
+        rejections = _Rejections(source, [line for line, _ in rows].__getitem__)
+        columns = []
         for field in schema:
-            parser, reject, kind = ColumnParser(source, conventions, field.name), rejections.of(field), field.type
+            parser = ColumnParser(source, conventions, field.name)
+            reject = rejections.of(field)
+            kind = field.type
             values = []
             for index, (_, row) in enumerate(rows):
                 try:

@@ -172,7 +172,8 @@ class Source:
             chunks = self.chunks()
             head = next(chunks, b"")
             if self.size is None:
-                self._first, self._pending = head, chunks
+                self._first = head
+                self._pending = chunks
             text = head[:4096].lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").replace(b"\0", b"")
             if head.startswith(b"PAR1"):
                 self.file_format = "parquet"
@@ -204,7 +205,8 @@ class Source:
     def chunks(self) -> Iterator[bytes]:
         """Yield the decompressed content. Data from a pipe is yielded as it arrives."""
         if self._pending is not None:
-            pending, self._pending = self._pending, None
+            pending = self._pending
+            self._pending = None
             yield self._first
             yield from pending
             return
@@ -262,7 +264,8 @@ class _RawReader(io.RawIOBase):
     """Reads a file at its own position, or whatever a pipe has available. `head` holds the first bytes."""
 
     def __init__(self, fd: int, start: int | None) -> None:
-        self._fd, self._start = fd, start
+        self._fd = fd
+        self._start = start
         self.consumed = 0
         self._ended = False
         self.head = self._read(1 << 16)
@@ -276,7 +279,8 @@ class _RawReader(io.RawIOBase):
         return len(data)
 
     def read(self, size: int = -1) -> bytes:
-        data, self.head = bytearray(self.head[:size]), self.head[size:]
+        data = bytearray(self.head[:size])
+        self.head = self.head[size:]
         while len(data) < size and not self._ended:
             if data and self._start is None and not self._has_data():
                 break

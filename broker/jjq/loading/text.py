@@ -22,7 +22,8 @@ _SIGNATURES = (
 
 def read_ahead(chunks: Iterator[bytes], enough: Callable[[bytes], object]) -> tuple[bytes, Iterator[bytes]]:
     """Return the start of the content, and an iterator that still yields all of it."""
-    parts, head = [], b""
+    parts = []
+    head = b""
     for chunk in chunks:
         parts.append(chunk)
         head += chunk
@@ -43,10 +44,12 @@ def utf8_chunks(source: Source, *, binary: bool = False) -> Iterator[bytes]:
         yield from chunks
         return
     decoder = codecs.getincrementaldecoder(encoding or "utf-8")()
-    line, started = 1, False
+    line = 1
+    started = False
     for chunk in itertools.chain(filter(None, chunks), [b""]):
         if chunk and encoding in (None, "utf-8") and chunk.isascii() and not decoder.getstate()[0]:
-            line, started = line + chunk.count(b"\n"), True
+            line = line + chunk.count(b"\n")
+            started = True
             yield chunk
             continue
         try:
@@ -67,7 +70,8 @@ def utf8_chunks(source: Source, *, binary: bool = False) -> Iterator[bytes]:
             encoding = "utf-8"
         if text:
             data = (text if started else text.removeprefix("\ufeff")).encode()
-            line, started = line + data.count(b"\n"), True
+            line = line + data.count(b"\n")
+            started = True
             yield data
 
 
@@ -83,7 +87,8 @@ def _require_western(source: Source, line: int, data: bytes) -> None:
 
 def line_blocks(source: Source, chunks: Iterator[bytes], limit: int) -> Iterator[tuple[int, list[bytes]]]:
     """Yield (first line number, lines) as input arrives. Raises RecordTooLarge for a line over `limit`."""
-    number, rest = 1, bytearray()
+    number = 1
+    rest = bytearray()
     for data in chunks:
         end = data.rfind(b"\n")
         if end >= 0:

@@ -94,7 +94,9 @@ def _format_order(date_format: str) -> str:
 
 
 def _order(match: re.Match[str], formats: Sequence[str], column: DateOrder) -> str:
-    first, second, separator = int(match["day"]), int(match["month"]), match["separator"]
+    first = int(match["day"])
+    second = int(match["month"])
+    separator = match["separator"]
     # A format with slashes says nothing about dates with points.
     declared = {_format_order(each) for each in formats if (each[2:3] == ".") == (separator == ".")} - {""}
     if len(declared) == 1:

@@ -41,7 +41,9 @@ class ColumnParser:
     """Interprets the values of one column of a file."""
 
     def __init__(self, source: Source, conventions: Conventions, *path: str) -> None:
-        self.source, self.conventions, self.options = source, conventions, source.options
+        self.source = source
+        self.conventions = conventions
+        self.options = source.options
         self.path: ColumnPath = path
         self.name = ".".join(path)
         self._marks = DECIMAL_MARKS.get(self.options.decimal or "", ".,")
@@ -156,7 +158,8 @@ class ColumnParser:
 
     def build(self, values: list[Any], kind: pa.DataType, reject: Callable[[int, Exception], None]) -> pa.Array:
         """Build a column under the same rules as pushed rows."""
-        schema, rows = pa.schema([(self.name, kind)]), [{self.name: value} for value in values]
+        schema = pa.schema([(self.name, kind)])
+        rows = [{self.name: value} for value in values]
         with contextlib.suppress(SchemaMismatch):
             return rows_to_table(rows, schema).column(0).combine_chunks()
         for index, row in enumerate(rows):
@@ -214,7 +217,8 @@ class ColumnParser:
         return fitted(text, kind)
 
     def from_json(self, value: Any, kind: pa.DataType) -> Any:
-        is_, spark = pa.types, self.options.spark_rules
+        is_ = pa.types
+        spark = self.options.spark_rules
         if value is None:
             return None
         if is_.is_string(kind):

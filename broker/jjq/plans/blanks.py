@@ -21,7 +21,8 @@ def checking_nan(
 ) -> Iterator[pa.Table]:
     """Warns of columns that had NaN, and now have nulls but no NaN."""
     floats = {field.name for field in schema if pa.types.is_floating(field.type)}
-    with_nulls, with_nan = set[str](), set[str]()
+    with_nulls = set[str]()
+    with_nan = set[str]()
     for table in tables:
         names = floats.intersection(table.schema.names)
         with_nulls.update(name for name in names if table[name].null_count)

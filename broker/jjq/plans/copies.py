@@ -60,9 +60,11 @@ class Records(NamedTuple):
 
     def read(self, names: Iterable[str], where: Filter | None = None) -> Iterator[pa.RecordBatch]:
         """At least these columns and metadata columns. `where` only skips the files that have no match."""
-        scan, log = self._scan(names), LogAccess(self.topic, False)
+        scan = self._scan(names)
+        log = LogAccess(self.topic, False)
         parts = self.plan(where) if self.parts is None else self.parts
-        done, total = 0, sum(part.rows_in(piece) for part in parts for piece in part.pieces)
+        done = 0
+        total = sum(part.rows_in(piece) for part in parts for piece in part.pieces)
         for batch in read_parts(log, [part.only(part.pieces) for part in parts], *scan.selection(), SEALED_BATCH_BYTES):
             yield batch
             done += len(batch)
@@ -102,11 +104,14 @@ def stage_records(
     """Stages rows with those of the `CARRIED` columns that they have, and adds the result to `files`."""
     keeps_times = topic.config.timestamps == "producer" or topic.name.startswith(DRAFT)
     with contextlib.ExitStack() as stack:
-        stage, size, previous = stack.enter_context(new_stage()), 0, None
+        stage = stack.enter_context(new_stage())
+        size = 0
+        previous = None
         for partition, rows in (run for batch in batches for run in by_partition(batch)):
             if partition != previous and size > _STAGE_BYTES:  # a stage buffers rows for each of its partitions
                 files += stage.finish()
-                stage, size = stack.enter_context(new_stage()), 0
+                stage = stack.enter_context(new_stage())
+                size = 0
             given = {name: rows[name] for name in rows.schema.names if rows[name].null_count < len(rows)}
             stage.write(
                 topic,
@@ -117,7 +122,8 @@ def stage_records(
                 timestamps=given.get("_timestamp") if keeps_times else None,
                 merge_schema=merge_schema,
             )
-            size, previous = size + rows.nbytes, partition
+            size = size + rows.nbytes
+            previous = partition
         files += stage.finish()
 
 

@@ -126,14 +126,17 @@ class Correction:
 
         With `is_lazy`, the rows are still being computed, perhaps from this topic.
         """
-        name, may_be_overtaken = self.topic.name, is_lazy and not self.topic.key and where.predicate != ALL_ROWS
+        name = self.topic.name
+        may_be_overtaken = is_lazy and not self.topic.key and where.predicate != ALL_ROWS
         with losing_as_conflict(name), holding(self.store, name) if may_be_overtaken else contextlib.nullcontext():
             self._overwrite(tables, where, key, progress, is_lazy)
 
     def _overwrite(
         self, tables: Iterable[pa.Table], where: Filter, key: str | None, progress: Progress, is_lazy: bool
     ) -> None:
-        store, topic = self.store, self.topic.pinned()  # a load of other rows may replace it
+        # a load of other rows may replace it
+        store = self.store
+        topic = self.topic.pinned()
         may_read_later = is_lazy and self._provenance.source != "itself"  # otherwise their read point is known
         check_may_overwrite(topic, self.point, self._provenance)
         warn_of_unknown_trim(topic, self.point)
@@ -166,7 +169,8 @@ class Correction:
 
     def _as_records(self, table: pa.Table, key: str | None) -> pa.Table:
         """Gives new rows the columns that `stage_records` takes."""
-        topic, names = self.topic, table.schema.names
+        topic = self.topic
+        names = table.schema.names
         check_arrays(names, table.columns)
         given = {name: table[name] for name in names if name in METADATA_TYPES}
         carried = {"keys": None if topic.key else given.get("_key"), "headers": given.get("_headers")}

@@ -61,7 +61,8 @@ def _matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.Table
     snapshots = topic.table_snapshots() if any(each.start for each in offsets) else []
     bases = {each.partition for each in snapshots if each.is_base}
     starts = {each.partition: _first_current(point, each, each.partition in bases) for each in offsets}
-    scan, log = Scan(topic, starts, point.ends, columns, metadata, current=True), LogAccess(topic, False)
+    scan = Scan(topic, starts, point.ends, columns, metadata, current=True)
+    log = LogAccess(topic, False)
     parts = planning.retry_for_new_bases(topic, lambda: planning.plan(scan, log))
     if stored := {path[0]: path[0] for path in paths(where)}:  # look up keys, and skip batches without a match
         parts = [part.only(part.pieces) for part in divide(topic, parts, Filter(where, stored), math.inf)]

@@ -38,7 +38,9 @@ from jjq.plans.repeating import losing_as_conflict
 from jjq.plans.target import WriteStore, topic_at
 from jjq.scans.latest import partition_runs
 
-_OFFSET, _IS_DELETE = "offset", "is_delete"  # the first columns of a scratch topic; the others have numbers
+# the first columns of a scratch topic; the others have numbers
+_OFFSET = "offset"
+_IS_DELETE = "is_delete"
 _FIXED = ("_key", "_timestamp", "_partition", "_offset")
 
 
@@ -101,7 +103,8 @@ class EditRecords(WritePlan):
         batch: WriterBatch | None = None,
         admitted: Sequence[Admitted] = (),
     ) -> Commit:
-        point, topic = self.read_at, topic_at(store, self.read_at)
+        point = self.read_at
+        topic = topic_at(store, self.read_at)
         if edits := sum(Admitted.joined(admitted).edit_counts):
             if self.refusal is not None:  # a repeat may update the rows that its first commit appended
                 return skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), self.refusal)
@@ -136,7 +139,9 @@ class EditRecords(WritePlan):
     def _copy(
         self, store: WriteStore, plan: Swap, records: Records, partitions: list[int], copies: list[StagedFile]
     ) -> None:
-        topic, scratch, tally = records.topic, store.topic(str(self.scratch)), plan.tally(store)
+        topic = records.topic
+        scratch = store.topic(str(self.scratch))
+        tally = plan.tally(store)
         pending: dict[int | None, _Edits] = {partition: _Edits(scratch, partition) for partition in partitions}
 
         def changed() -> Iterator[Offsets]:
@@ -147,7 +152,8 @@ class EditRecords(WritePlan):
 
         if is_compacted(topic):
             _check_deletes(records, scratch)
-        rewrite, send = functools.partial(self._edited, pending), functools.partial(tally.send, records)
+        rewrite = functools.partial(self._edited, pending)
+        send = functools.partial(tally.send, records)
         copy_records(store, plan.draft, records, copies, changed(), rewrite, before_fill=send)
         if any(edits.peek() for edits in pending.values()):
             raise Precondition.NOT_TRIMMED.failed(topic.name)

@@ -16,7 +16,8 @@ from jjq.plans.target import WriteStore
 
 # The engine stores the mode HOLD for a draft with this schema, so that retention does not wait for it.
 # An older broker takes it for a correction's draft.
-HOLD, HOLD_SCHEMA = "hold", pa.schema({"held_for_a_load": pa.bool_()})
+HOLD = "hold"
+HOLD_SCHEMA = pa.schema({"held_for_a_load": pa.bool_()})
 
 
 def hold(store: WriteStore, name: str) -> str | None:

@@ -61,11 +61,13 @@ def _current_rows(topic: Topic, keys: pa.ChunkedArray, columns: list[str]) -> An
 
 
 def _in_chunks(batches: Iterable[pa.RecordBatch]) -> Iterable[pa.Table]:
-    held, count = [], 0
+    held = []
+    count = 0
     for batch in batches:
         held.append(batch)
         if (count := count + len(batch)) >= _SCAN_ROWS:
             yield pa.Table.from_batches(held)
-            held, count = [], 0
+            held = []
+            count = 0
     if held:
         yield pa.Table.from_batches(held)

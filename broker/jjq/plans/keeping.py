@@ -22,7 +22,9 @@ from jjq.scans.dividing import Divided
 
 Offsets = tuple[int, pa.Array]  # a partition, and ascending offsets in it
 Item = TypeVar("Item")
-_REQUEST_PARTS, _REQUEST_BYTES = 2000, 8 << 30  # so that no request to a broker runs for long
+# so that no request to a broker runs for long
+_REQUEST_PARTS = 2000
+_REQUEST_BYTES = 8 << 30
 _log = logging.getLogger("jjq.topic")
 
 
@@ -42,7 +44,8 @@ def copy_records(
     `rewrite` gets at least the segments with a `changed` offset, in several calls but in order within each partition.
     `before_fill` gets the number of copied rows by partition, while the draft is still empty.
     """
-    parts, target = records.plan(), store.topic(draft)
+    parts = records.plan()
+    target = store.topic(draft)
     can_keep = store.backend.features().keeps_segments and not records.current
     keeps_age = keeps_age and can_keep and store.backend.features().keeps_ages
     if not keeps_age and target.config.retention_us is not None:
@@ -51,12 +54,15 @@ def copy_records(
             visible_name(draft),
         )
     touched = _touched(parts, changed) if can_keep else {piece for part in parts for piece in part.pieces}
-    done, total = 0, sum(part.rows_in(piece) for part in parts for piece in part.pieces if piece in touched)
+    done = 0
+    total = sum(part.rows_in(piece) for part in parts for piece in part.pieces if piece in touched)
 
     def report(rows: int, *_: object) -> None:
         records.progress(done + rows, total, counted(done + rows, "row"))
 
-    ordered, staged, origins = list[StagedFile | Slice](), len(files), dict[str, int]()
+    ordered = list[StagedFile | Slice]()
+    staged = len(files)
+    origins = dict[str, int]()
     group = functools.partial(age_group, target.config if keeps_age else None)
     for kept, runs in passes([part.pieces for part in parts], lambda piece: group(piece) if piece in touched else None):
         ordered += kept
@@ -118,7 +124,8 @@ def _touched(parts: Sequence[Divided], changed: Iterable[Offsets]) -> set[Slice]
     touched = {piece for part in parts for piece in part.pieces if piece.start < part.log_start}
     by_partition = {part.part.rows.partition: part.pieces for part in parts}
     for partition, offsets in changed:
-        pieces, at = by_partition.get(partition, ()), 0
+        pieces = by_partition.get(partition, ())
+        at = 0
         while at < len(offsets):
             index = bisect.bisect_right(pieces, offsets[at].as_py(), key=lambda piece: piece.end)
             if index == len(pieces):
@@ -133,11 +140,13 @@ def _requests(ordered: Sequence[StagedFile | Slice]) -> Iterator[list[StagedFile
     by_partition: dict[int, list[StagedFile | Slice]] = {}
     for part in ordered:
         by_partition.setdefault(part.partition, []).append(part)
-    request, size = list[StagedFile | Slice](), 0
+    request = list[StagedFile | Slice]()
+    size = 0
     for part in (part for turn in itertools.zip_longest(*by_partition.values()) for part in turn if part is not None):
         if len(request) == _REQUEST_PARTS or size > _REQUEST_BYTES:
             yield request
-            request, size = [], 0
+            request = []
+            size = 0
         request.append(part)
         size += part.bytes if isinstance(part, Slice) else 0
     yield request

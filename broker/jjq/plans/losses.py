@@ -97,7 +97,8 @@ def _lost_metadata(topic: Topic, where: Predicate, rows: Provenance) -> dict[str
     """Describe each metadata column that has values in the replaced rows, but not in the new ones."""
     words = {"_timestamp": "timestamps", "_key": "record keys", "_headers": "headers"}
     derived = {"_key", *["_timestamp"] * (topic.config.timestamps == "broker")} if topic.key else set()
-    absent, lost = sorted(words.keys() - rows.metadata - derived), set[str]()
+    absent = sorted(words.keys() - rows.metadata - derived)
+    lost = set[str]()
     for batch in _replaced(topic, where, rows, absent) if absent else ():
         lost.update(name for name in absent if _has_values(batch[name]))
         if len(lost) == len(absent):
@@ -116,7 +117,8 @@ def _replaced(topic: Topic, where: Predicate, rows: Provenance, names: list[str]
             yield from Records.at(topic, rows.read_at or ReadPoint.of(topic)).matching(filter_of(where), names)
         except (DataLoss, DamagedSegment):
             used = {*names, *filter_of(where).stored}
-            columns, metadata = sorted(used - METADATA_TYPES.keys()), sorted(used & METADATA_TYPES.keys())
+            columns = sorted(used - METADATA_TYPES.keys())
+            metadata = sorted(used & METADATA_TYPES.keys())
             remaining = topic.read(
                 columns=columns, metadata=metadata, on_data_loss="skip", latest_by_key=bool(topic.key)
             )

@@ -50,9 +50,11 @@ def has_later_match(topic: Topic, point: ReadPoint, where: Predicate) -> bool:
 
 
 def _has_match(topic: Topic, spans: Sequence[Sequence[int]], where: Predicate) -> bool:
-    starts, ends = {p: start for p, start, _ in spans}, {p: end for p, _, end in spans}
+    starts = {p: start for p, start, _ in spans}
+    ends = {p: end for p, _, end in spans}
     used = {"_partition", *(path[0] for path in paths(where))}  # a keyed topic's rows always have DELETED
-    columns, metadata = sorted(used - METADATA_TYPES.keys()), sorted(used & METADATA_TYPES.keys())
+    columns = sorted(used - METADATA_TYPES.keys())
+    metadata = sorted(used & METADATA_TYPES.keys())
     try:
         with topic.read(starts, ends, columns, metadata, partitions=list(starts)) as records:
             rows = (batch.filter(pc.invert(batch[DELETED])) for batch in records) if topic.key else records

@@ -52,7 +52,9 @@ def copy_remaining(
     dated: Sequence[pa.RecordBatch] = (),
 ) -> int:
     """Give the draft the records that do not match, as `copy_records` does. Returns how many match."""
-    topic, searched, removed = records.topic, records._replace(progress=no_progress), 0
+    topic = records.topic
+    searched = records._replace(progress=no_progress)
+    removed = 0
     pending = _sorted_by_partition(topic, dated)
     appended: dict[int | None, pa.Table] = {}
     if tally.keeps_offsets:

@@ -101,7 +101,8 @@ class WritePlan(abc.ABC):
         self, store: WriteStore, topic: Topic, records: Iterable[pa.Table], progress: Progress = no_progress
     ) -> Commit:
         """Admit, stage and commit records in this process. They have the columns that `stage_records` takes."""
-        files, admitted = list[StagedFile](), list[Admitted]()
+        files = list[StagedFile]()
+        admitted = list[Admitted]()
         with self.aborting(store, files):
             stage_records(store.stage, topic, self._admitting(topic, records, admitted), files)
             return self.commit(store, files, None, admitted)
@@ -199,7 +200,8 @@ class ChangeRows(WritePlan):
             label = Change("delete", sum(file.rows for file in files)) if only_deletes else self.change
             return commit_files(store, files, batch, self.read_at, label)
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
-        point, rows = self.read_at or ReadPoint.of(topic), Admitted.joined(admitted)
+        point = self.read_at or ReadPoint.of(topic)
+        rows = Admitted.joined(admitted)
         if (error := self._collision(topic, point, rows)) is not None:
             return skip_if_repeated(store, files, batch, point, error)
         if self.replaces is None:
@@ -222,7 +224,8 @@ class ChangeRows(WritePlan):
             advice = "match that row and update it" if self.may_delete else f"set the property {APPEND_ONLY} to false"
         else:
             written = pa.chunked_array(rows.keys, pa.binary()).cast(pa.large_binary())
-            key, advice = find_collision(topic, point, written, self.replaces), "include that row in the condition"
+            key = find_collision(topic, point, written, self.replaces)
+            advice = "include that row in the condition"
         if key is None:
             return None
         return InvalidArgument(
@@ -289,7 +292,8 @@ class Swap(WritePlan):
     def write(
         self, store: WriteStore, topic: Topic, records: Iterable[pa.Table], progress: Progress = no_progress
     ) -> Commit:
-        files, admitted = list[StagedFile](), list[Admitted]()
+        files = list[StagedFile]()
+        admitted = list[Admitted]()
         with self.aborting(store, files):
             rows, is_partial = self._admitting(topic, records, admitted), self.replaces != ALL_ROWS
             if self.brings_times:
@@ -334,7 +338,8 @@ class Swap(WritePlan):
         """Calls `run` with this plan and, if its copy must be repeated, with one that has a new draft."""
         if self.read_at is None:
             return run(self)
-        attempts, name = itertools.count(), visible_name(self.draft)
+        attempts = itertools.count()
+        name = visible_name(self.draft)
 
         def attempt(point: ReadPoint) -> Result:
             if not next(attempts):
@@ -377,7 +382,8 @@ class Swap(WritePlan):
         # A correction has committed its copies. Its new rows must follow the records that the swap carries over.
         in_swap = [file for file in files if self.continues or not is_hidden(file.topic)]
         filled = store.commit([] if self.continues else [file for file in files if is_hidden(file.topic)])
-        draft, expected = store.topic(self.draft), None
+        draft = store.topic(self.draft)
+        expected = None
         spans = filled.positions.get(self.draft, {})
         if self.read_at is not None:
             offsets = tuple(PartitionOffsets(p, 0, *place) for p, place in enumerate(self.read_at.places))

@@ -59,7 +59,8 @@ def _matching(topic: Topic, point: ReadPoint, where: Predicate) -> Iterator[pa.T
 
 def _same_rows(before: Iterator[pa.Table], after: Iterator[pa.Table], accepts_appends: bool) -> bool:
     """The two sides may be divided differently. A column that was added in between must be null."""
-    old, new = next(before, None), next(after, None)
+    old = next(before, None)
+    new = next(after, None)
     while old and new:
         if accepts_appends and new["_partition"][0] != old["_partition"][0]:
             new = next(after, None)
@@ -67,7 +68,8 @@ def _same_rows(before: Iterator[pa.Table], after: Iterator[pa.Table], accepts_ap
         count = min(len(old), len(new))
         if not all(map(_same_values, conform(old[:count], new.schema).columns, new[:count].columns)):
             return False
-        old, new = old[count:] or next(before, None), new[count:] or next(after, None)
+        old = old[count:] or next(before, None)
+        new = new[count:] or next(after, None)
     return not old and (accepts_appends or not new)
 
 

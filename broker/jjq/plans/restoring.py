@@ -46,11 +46,16 @@ class Restore:
 
     def __init__(self, correction: Correction, time: Any, version: Any = None, *, is_revert: bool = False) -> None:
         """A revert undoes a load even if older records have expired since."""
-        self._store, self._topic, self._point = correction.store, correction.topic, correction.point
-        self._operation, self._when = "revert" if is_revert else "restore", _parse(self._topic, time, version)
+        self._store = correction.store
+        self._topic = correction.topic
+        self._point = correction.point
+        self._operation = "revert" if is_revert else "restore"
+        self._when = _parse(self._topic, time, version)
         self._removed: int | None = None  # the rows that `run` removes, unless it replaces all
         past = self._locate()
-        self.source, self.ends, self._places = past.topic, past.ends, past.places
+        self.source = past.topic
+        self.ends = past.ends
+        self._places = past.places
         self._config = self._earlier_config()
         if isinstance(self._when, At):
             _check_time(self._topic, past, self._when.us)
@@ -81,7 +86,8 @@ class Restore:
     @functools.cached_property
     def forgotten(self) -> str:
         """Describes what the source knows and its copy would not, if there is anything."""
-        source, subject = self.source, f"a {self._operation} of topic {self._topic.name!r} forgets"
+        source = self.source
+        subject = f"a {self._operation} of topic {self._topic.name!r} forgets"
         if self.forgotten_deletes:
             return (
                 f"{subject} {counted(self.forgotten_deletes, 'delete')} from before its history, so a late change with "
@@ -100,7 +106,8 @@ class Restore:
             return
         check_may_change(self._topic)
         self.warn_of_forgotten()
-        store, files = self._store, list[StagedFile]()
+        store = self._store
+        files = list[StagedFile]()
         plan = self._begin_swap() if self.replaces_topic else ChangeRows(self._point)
         with plan.aborting(store, files):
             if isinstance(plan, Swap):
@@ -129,7 +136,8 @@ class Restore:
 
     def _earlier_config(self) -> TopicConfig:
         """The current settings, except for those that a replacement has changed since the source was current."""
-        topic, source = self._topic, self.source
+        topic = self._topic
+        source = self.source
         if source is topic:
             return topic.config
         if self._operation == "revert":  # as if the source itself had returned
@@ -151,9 +159,11 @@ class Restore:
 
     def definition(self) -> tuple[str, pa.Schema | None, dict[str, Any]]:
         """Returns the mode, columns and settings of a draft for the earlier state."""
-        topic, source = self._topic, self.source
+        topic = self._topic
+        source = self.source
         schema = without_deleted(source.schema) if source.key else source.schema
-        mode, settings = "overwrite", {}
+        mode = "overwrite"
+        settings = {}
         if self._config != topic.config or (schema is None) != (topic.schema is None):
             mode = "replace"
             for name, value in self._config.to_dict().items():
@@ -180,7 +190,9 @@ class Restore:
 
     def _reversed_changes(self, progress: Progress) -> Iterator[pa.RecordBatch]:
         """For each key that has changed, its earlier row or else a delete."""
-        topic, now, restored = self._topic, self._point.ends, list[pa.Array]()
+        topic = self._topic
+        now = self._point.ends
+        restored = list[pa.Array]()
         changed = topic.read(self.ends, now, [], ["_key"]).read_all()["_key"].unique()
         earlier = rebatch(self._earlier_rows(changed, progress), _CHUNK_BYTES)
         for batch in earlier:

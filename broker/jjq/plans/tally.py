@@ -14,7 +14,9 @@ from jjq.plans.copies import Records
 
 class Tally:
     def __init__(self, draft: Topic, point: ReadPoint, is_strict: bool) -> None:
-        self._draft, self._point, self._is_strict = draft, point, is_strict
+        self._draft = draft
+        self._point = point
+        self._is_strict = is_strict
         self._parts = [Copied(end, 0) for end, _ in point.places]
         self.keeps_offsets = draft.row.swap.keeps_offsets
         self.is_only_marked = draft.row.swap.is_only_marked
@@ -46,7 +48,8 @@ class Tally:
     def send(self, records: Records, rows: Counter[int]) -> None:
         if self._draft.row.swap.mode != CORRECT:
             return
-        parts, bases = [], records.topic._bases()
+        parts = []
+        bases = records.topic._bases()
         for part, bounds in zip(self._parts, records.topic.offsets(), strict=False):
             count = rows[bounds.partition]
             # The copy closes the gaps between the rows of a base, and retention may have passed the read point.

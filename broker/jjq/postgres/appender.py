@@ -83,9 +83,15 @@ class PostgresAppender:
         followers: Followers,
         lifecycle: Lifecycle,
     ) -> None:
-        self._driver, self._tails, self._definitions, self._backlog = driver, tails, definitions, backlog
-        self._metadata, self._sink, self._lifecycle = metadata, sink, lifecycle
-        self._notifications, self._followers = notifications, followers
+        self._driver = driver
+        self._tails = tails
+        self._definitions = definitions
+        self._backlog = backlog
+        self._metadata = metadata
+        self._sink = sink
+        self._lifecycle = lifecycle
+        self._notifications = notifications
+        self._followers = followers
         self.partitions: OnFirstUse[tuple[str, int], _PartitionAppender] = OnFirstUse(self._partition)
         self.after_fork()
 
@@ -124,14 +130,16 @@ class PostgresAppender:
             try:
                 if small:
                     self._submit(topic_id, _Push(small, partition_count, sum(each.size for _, each in small)))
-                    attempted, partition_count = large, 0
+                    attempted = large
+                    partition_count = 0
                 if large:
                     self._append_objects(topic_id, large, partition_count)
             except JjqError as error:
                 for _, request in attempted:
                     request.error = error if request.offset < 0 else None
                 raise
-            requests, partition_count = later, 0
+            requests = later
+            partition_count = 0
 
     def append_topics(self, writes: Sequence[TopicAppend]) -> None:
         def append(write: TopicAppend) -> None:
@@ -148,7 +156,8 @@ class PostgresAppender:
         small: list[tuple[int, Request]] = []
         large: list[tuple[int, Append]] = []
         later: list[tuple[int, Request]] = []
-        has_large, has_later = set(), set()
+        has_large = set()
+        has_later = set()
         for partition, request in requests:
             is_large = request.size > INLINE_BYTES and not self._definitions.of(topic_id).is_ephemeral
             if partition in has_later or (partition in has_large and not is_large):
@@ -191,7 +200,8 @@ class PostgresAppender:
 
     def _writable(self, topic_id: str) -> Definition:
         """Raises TopicDeleted if the topic was replaced or renamed."""
-        definition, metadata = self._definitions.of(topic_id), self._metadata.of(topic_id)
+        definition = self._definitions.of(topic_id)
+        metadata = self._metadata.of(topic_id)
         if definition.row.name != metadata.written_as or is_replaced(definition.row.name):
             self._definitions.forget(topic_id)  # the cached name may be the outdated one
             definition = self._definitions.of(topic_id)
@@ -208,19 +218,22 @@ class PostgresAppender:
             if isinstance(each, Append) and each.producer
         }
         for name, offset, timestamp in self._driver.rows("receipts", ids=list(tagged)) if tagged else ():
-            tagged[name].offset, tagged[name].timestamp = offset, timestamp
+            tagged[name].offset = offset
+            tagged[name].timestamp = timestamp
         if all(request.offset < 0 for _, request in push.requests):
             push.error = MorePartitions()
         return push.error is None
 
     def _send(self, definition: Definition, pushes: list[_Push], may_roll: bool) -> None:
         """Appends in one statement. Requests stay unwritten if the definition is stale or a segment has filled up."""
-        topic, by_partition = definition.row, dict[int, list[Request]]()
+        topic = definition.row
+        by_partition = dict[int, list[Request]]()
         for push in pushes:
             for partition, request in push.requests:
                 if request.offset < 0:
                     by_partition.setdefault(partition, []).append(request)
-        batches, bodies = list[_Batch](), bytearray()
+        batches = list[_Batch]()
+        bodies = bytearray()
         for partition, requests in sorted(by_partition.items()):
             encoded = encode_all(requests, self._metadata.of(topic.id), topic.schema_version)
             for group, message in zip(*encoded, strict=True):
@@ -236,9 +249,12 @@ class PostgresAppender:
             "resendable": [batch.receipt for batch in batches if batch.message.producer],
             "batches": [_describe(batch, bodies) for batch in batches],
         }
-        sent_at, appended, unread = time.monotonic(), set(), set()
+        sent_at = time.monotonic()
+        appended = set()
+        unread = set()
         sent = self._statements.send(fields, bodies)
-        reply, new = sent["reply"], set(sent["new"])
+        reply = sent["reply"]
+        new = set(sent["new"])
         for batch, result in zip(batches, reply["results"], strict=True):
             if result and not _refuse(batch.requests[0], result):
                 is_new = reply["current"] and (not batch.message.producer or batch.receipt in new)
@@ -257,13 +273,15 @@ class PostgresAppender:
 
     def _hand_over(self, definition: Definition, batch: _Batch, sent_at: float) -> bool:
         """Gives a committed batch to its partition's follower. Returns False if readers must get it from the store."""
-        topic, first = definition.row, batch.requests[0]
+        topic = definition.row
+        first = batch.requests[0]
         if (follower := self._followers.get(topic.id, batch.partition)) is None:
             return False
         message = batch.message.stamped(first.timestamp) if first.stamps is None else batch.message
         if len(data := b"".join((message.head, *message.body))) > MAX_BYTES:
             return False
-        metadata, version = self._metadata.of(topic.id), topic.schema_version
+        metadata = self._metadata.of(topic.id)
+        version = topic.schema_version
         try:
             recent = RecentBatch(first.offset, message.rows, data, len(data), metadata, version)
         except JjqError:  # a failover drops the cached schemas, but a committed append must not fail
@@ -275,10 +293,13 @@ class PostgresAppender:
 
     def _append_objects(self, topic_id: str, requests: list[tuple[int, Append]], partition_count: int) -> None:
         requests = sorted(requests, key=lambda each: each[0])
-        topic, staged = self._metadata.of(topic_id).row(), list[StagedFile]()
+        topic = self._metadata.of(topic_id).row()
+        staged = list[StagedFile]()
         self._metadata.of(topic_id).check_writable(topic)
         ends = self._tails.ends(topic_id, [partition for partition, _ in requests])
-        described, counts, writer = [], list[int](), None
+        described = []
+        counts = list[int]()
+        writer = None
         try:
             for (partition, request), end in zip(requests, ends, strict=True):
                 writer = PartitionWriter(self._sink, topic, partition, None, staged)
@@ -326,8 +347,11 @@ class PostgresAppender:
 
 def _describe(batch: _Batch, bodies: bytearray) -> dict[str, object]:
     """Adds a batch's message to `bodies`, and returns its entry for the SQL function `append_batches`."""
-    message, first = batch.message, batch.requests[0]
-    body, stamps, at = b"".join((message.head, *message.body)), first.stamps, len(bodies)
+    message = batch.message
+    first = batch.requests[0]
+    body = b"".join((message.head, *message.body))
+    stamps = first.stamps
+    at = len(bodies)
     bodies += body
     return {
         "partition": batch.partition,
@@ -363,7 +387,9 @@ class _PartitionAppender:
     """Implements `PartitionAppender`."""
 
     def __init__(self, appender: PostgresAppender, topic_id: str, partition: int) -> None:
-        self._appender, self._topic_id, self._partition = appender, topic_id, partition
+        self._appender = appender
+        self._topic_id = topic_id
+        self._partition = partition
 
     def append(self, request: Request) -> None:
         self._appender.append(self._topic_id, ((self._partition, request),), request.partition_count)

@@ -17,7 +17,9 @@ class PostgresBulkReads:
     """Implements `BulkReads`."""
 
     def __init__(self, driver: PostgresDriver, tails: Tails, metadata: TopicCache) -> None:
-        self._driver, self._tails, self._metadata = driver, tails, metadata
+        self._driver = driver
+        self._tails = tails
+        self._metadata = metadata
 
     def cover(self, ranges: Sequence[tuple[str, OffsetRange]]) -> tuple[list[Coverage | None], dict[str, str]]:
         rows = self._tails.cover_all(ranges)

@@ -39,8 +39,12 @@ class Commits:
         backlog: Backlog,
         notify: Callable[[str], None],
     ) -> None:
-        self._driver, self._catalog, self._metadata = driver, catalog, metadata
-        self._definitions, self._backlog, self._notify = definitions, backlog, notify
+        self._driver = driver
+        self._catalog = catalog
+        self._metadata = metadata
+        self._definitions = definitions
+        self._backlog = backlog
+        self._notify = notify
 
     def commit(self, batch: CommitBatch) -> Committed:
         """See `SegmentSink.commit`. The caller has checked that the uploaded files exist."""
@@ -88,12 +92,14 @@ class Commits:
     def _send(self, batch: CommitBatch, staged: Sequence[StagedFile], altered: Sequence[TopicRow] = ()) -> Committed:
         staged = sorted(staged, key=lambda file: (file.topic_id, file.partition))  # stable, so files keep their order
         inline_topics = {file.topic_id for file in staged if isinstance(file, StagedRows)}
-        transaction, writer = uuid.uuid4().hex, {}
+        transaction = uuid.uuid4().hex
+        writer = {}
         if batch.writer is not None:
             writer = dict(zip(("id", "batch", "query"), batch.writer, strict=True))
             writer |= {"run": batch.run_id, "forget_up_to": batch.writer[1] - KEPT_BATCHES}
         while True:
-            definitions, bodies = {topic_id: self._definitions.of(topic_id) for topic_id in inline_topics}, bytearray()
+            definitions = {topic_id: self._definitions.of(topic_id) for topic_id in inline_topics}
+            bodies = bytearray()
             files = [self._describe(file, definitions, bodies) for file in staged]
             reply = self._driver.call(
                 "commit_files",
@@ -120,14 +126,17 @@ class Commits:
         entry: dict[str, object] = {name: getattr(file, name) for name in _FIELDS} | {"path": _path(file)}
         if not isinstance(file, StagedRows):
             return entry | {"key": staged_key(file)}
-        metadata, version = self._metadata.of(file.topic_id), definitions[file.topic_id].row.schema_version
+        metadata = self._metadata.of(file.topic_id)
+        version = definitions[file.topic_id].row.schema_version
         rows = decode_rows(file, metadata)
         if file.schema_version < version:  # if it is newer, the definition is stale and the statement says so
-            schema, given = metadata.physical(version), dict(zip(rows.schema.names, rows.columns, strict=True))
+            schema = metadata.physical(version)
+            given = dict(zip(rows.schema.names, rows.columns, strict=True))
             columns = [as_version(given.get(field.name, pa.nulls(len(rows))), field) for field in schema]
             rows = pa.RecordBatch.from_arrays(columns, schema=schema)
         message = encode(rows, file.min_ts, file.max_ts)
-        body, at = b"".join((message.head, *message.body)), len(bodies)
+        body = b"".join((message.head, *message.body))
+        at = len(bodies)
         bodies += body
         return entry | {"at": at, "length": len(body), "crc": crc32c(body)}
 

@@ -64,7 +64,8 @@ class PostgresCoordinator:
 
     def __init__(self, driver: PostgresDriver) -> None:
         self._driver = driver
-        self.heartbeats, self.notifications = Heartbeats(driver), Notifications(driver)
+        self.heartbeats = Heartbeats(driver)
+        self.notifications = Notifications(driver)
 
     def listener(self, follow: Callable[[], bool], channel: int | None, topic_list: bool) -> DatabaseListener:
         return DatabaseListener(self.notifications, follow, [f"channel {channel}", *["topics"] * topic_list])

@@ -17,7 +17,8 @@ class PostgresCopier:
     """Implements `SegmentCopier`."""
 
     def __init__(self, driver: PostgresDriver, bucket: Bucket) -> None:
-        self._driver, self._bucket = driver, bucket
+        self._driver = driver
+        self._bucket = bucket
 
     def copy(self, source_id: str, wanted: Sequence[KeptFile]) -> list[KeptFile]:
         copies = [file for file in wanted if packs.part_of(file.source.key) is None] + self._whole_packs(wanted)

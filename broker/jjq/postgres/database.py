@@ -28,7 +28,9 @@ from jjq.postgres.url import DatabaseUrl
 Result = TypeVar("Result")
 
 # SQLSTATE codes raised by the functions in schema.sql
-NEW_SERVER, NEW_FORMAT, NEW_STORE = "JQ001", "JQ002", "JQ003"
+NEW_SERVER = "JQ001"
+NEW_FORMAT = "JQ002"
+NEW_STORE = "JQ003"
 _TRANSIENT = ("08", "25P03", "40", "53300", "57P")  # lost connections, deadlocks, restarts
 # A failed login has no SQLSTATE. These are the words of PostgreSQL, PgBouncer and Supavisor.
 _NO_SLOT = re.compile(
@@ -46,7 +48,9 @@ _KEEPALIVES = {
     "tcp_user_timeout": "tcp_user_timeout",
 }
 _CLOCK_STEP_US = 500_000
-_POOL_WAIT_S, _BUSY_POOL_WAIT_S = 0.25, 3.0  # between a waiting caller's checks for a failure to connect
+# between a waiting caller's checks for a failure to connect
+_POOL_WAIT_S = 0.25
+_BUSY_POOL_WAIT_S = 3.0
 MIN_REPLY_S = 12.0  # a statement may have to wait until a frozen client has lost its locks
 _inherited: list[object] = []  # pools of parent processes, which must be neither used nor closed
 
@@ -163,7 +167,8 @@ class Database:
             return self._pools[reserved][0]
 
     def _acquire(self, reserved: bool, loan: _Loan) -> Connection:
-        asked, earlier = time.monotonic(), self.connector.failure
+        asked = time.monotonic()
+        earlier = self.connector.failure
         wait_s = _POOL_WAIT_S
         while True:
             served = self._served[reserved]
@@ -173,7 +178,8 @@ class Database:
             except (PoolTimeout, PoolClosed):
                 loan.pool = None
             else:
-                connection.loan, connection.reply_s = loan, self.reply_s
+                connection.loan = loan
+                connection.reply_s = self.reply_s
                 if connection.opened_at > self._distrusted_at:
                     self._served[reserved] += 1
                     return connection
@@ -188,7 +194,8 @@ class Database:
 
     def release(self, connection: Connection) -> None:
         """Returns a connection to the pool, and rolls back its transaction if it has one."""
-        loan, connection.loan = connection.loan, None
+        loan = connection.loan
+        connection.loan = None
         try:
             if connection.pgconn.transaction_status != psycopg.pq.TransactionStatus.IDLE:
                 with contextlib.suppress(psycopg.Error):
@@ -220,9 +227,16 @@ class Database:
         With `keep`, the caller releases the connection after a success. With `writes`, an error has the outcome
         "unknown" if an attempt may have taken effect. `reserved` uses a connection outside the pool.
         """
-        backoff, deadline, stale, sent, reconnected = None, 0.0, self.url.pool_size, False, False
+        backoff = None
+        deadline = 0.0
+        stale = self.url.pool_size
+        sent = False
+        reconnected = False
         while True:
-            connection, loan, kept, started = None, _Loan(), False, time.monotonic()
+            connection = None
+            loan = _Loan()
+            kept = False
+            started = time.monotonic()
             try:
                 connection = self._acquire(reserved, loan)
                 result = work(connection)
@@ -230,7 +244,8 @@ class Database:
                 return result
             except psycopg.Error as error:
                 if backoff is None:
-                    backoff, deadline = Backoff(0.02, 1.0, jitter=True), started + self.url.retry_s
+                    backoff = Backoff(0.02, 1.0, jitter=True)
+                    deadline = started + self.url.retry_s
                 broken = connection is not None and connection.broken
                 sent = sent or (writes and (broken or isinstance(error, Unconfirmed)))
                 if self._distrust(error):
@@ -252,7 +267,8 @@ class Database:
             time.sleep(backoff.next())
 
     def translate(self, error: psycopg.Error, *, unknown: bool = False) -> JjqError:
-        location, state = self.url.location, error.sqlstate
+        location = self.url.location
+        state = error.sqlstate
         reason = " ".join((error.diag.message_primary or str(error)).split())
         message = f"cannot use the store at {location}: {reason}"
         if unknown:

@@ -33,7 +33,9 @@ class Definitions:
     """Caches definitions until a write finds one stale."""
 
     def __init__(self, driver: PostgresDriver, catalog: Catalog, tails: Tails) -> None:
-        self._driver, self._catalog, self._tails = driver, catalog, tails
+        self._driver = driver
+        self._catalog = catalog
+        self._tails = tails
         self._known: dict[str, Definition] = {}
 
     def of(self, topic_id: str) -> Definition:
@@ -43,7 +45,8 @@ class Definitions:
         found = self._driver.row("definition", topic_id=topic_id)
         if found is None:
             raise self._catalog.deleted(topic_id)
-        row, (lineage, tag) = topic_row(found), found[-2:]
+        row = topic_row(found)
+        (lineage, tag) = found[-2:]
         self._tails.note_lineage(lineage)
         config = TopicConfig.from_dict(row.config)
         fields = {
@@ -65,7 +68,8 @@ class Backlog:
     """Keeps the database from filling up when no process runs maintenance or the bucket is unavailable."""
 
     def __init__(self, driver: PostgresDriver) -> None:
-        self._driver, self.limit = driver, driver.database.url.max_backlog_bytes
+        self._driver = driver
+        self.limit = driver.database.url.max_backlog_bytes
         self.may_have_grown = True  # set whenever a write starts a segment
         self.maintain: Callable[[], list[str]] = list
         self.is_scheduled: Callable[[], bool] = bool

@@ -44,7 +44,8 @@ _SERVER = "SELECT id, server_identity(tableoid), current_setting('transaction_re
 _USE_INDEXES = "set_config('enable_seqscan', 'off', true) || set_config('jit', 'off', true)"
 # A frozen client keeps its locks for IDLE_MS. Its other sessions leave the queue for each of the two locks within
 # QUEUE_MS, instead of taking the lock in turn and keeping it as long again.
-IDLE_MS, QUEUE_MS = 8000, 1000
+IDLE_MS = 8000
+QUEUE_MS = 1000
 _log = logging.getLogger("jjq.shared")
 
 
@@ -65,7 +66,8 @@ class Transaction:
     """
 
     def __init__(self, database: Database, connection: Connection) -> None:
-        self._database, self.connection = database, connection
+        self._database = database
+        self.connection = connection
         self.proofs: list[tuple[str, dict[str, Any]]] = []  # the reads in `replication.PROOFS` that found rows
         connection.reply_s = 2 * database.reply_s  # these statements get only one attempt
 
@@ -111,7 +113,8 @@ class Transaction:
 
     def _results(self, name: str, values: Iterable[dict[str, Any]], suffix: str = "") -> Iterator[psycopg.Cursor[Row]]:
         """Yields a cursor at the result of each execution in turn. Not for `replication.PROOFS`."""
-        text, remaining = sql.query(self._database.url.schema, name) + suffix, map(_adapted, values)
+        text = sql.query(self._database.url.schema, name) + suffix
+        remaining = map(_adapted, values)
         while some := list(itertools.islice(remaining, _STATEMENTS_AT_ONCE)):
             cursor = self.send(text, *some)
             yield cursor
@@ -133,10 +136,13 @@ class PostgresDriver:
     """Implements `Driver`. All commits are durable, because clients outlive a crash of the server."""
 
     def __init__(self, database: Database, *, read_only: bool) -> None:
-        self.database, self.read_only = database, read_only
-        self.schema, self._location = database.url.schema, database.url.location
+        self.database = database
+        self.read_only = read_only
+        self.schema = database.url.schema
+        self._location = database.url.location
         self.store_id = ""
-        self._scope, self._is_channel = 0, False
+        self._scope = 0
+        self._is_channel = False
         self._enclosing = _Enclosing()
         self._additions = set(sql.ADDITIONS)  # those that the store may lack; shared with scoped drivers
 
@@ -327,13 +333,15 @@ class PostgresDriver:
         if (tx := self._enclosing.transaction) is not None:
             yield tx
             return
-        receipt, committing = uuid.uuid4().hex, False
+        receipt = uuid.uuid4().hex
+        committing = False
         begin = functools.partial(self.database.call, functools.partial(self._begin_write, receipt), keep=True)
         # A channel has many more consumers than the pool has connections.
         connection = queue_for((self.database, self._scope)).wait(begin) if self._is_channel else begin()
         try:
             yield Transaction(self.database, connection)
-            committing, connection.reply_s = True, self.database.reply_s
+            committing = True
+            connection.reply_s = self.database.reply_s
             if connection.execute("COMMIT").statusmessage == "COMMIT":
                 return
             failure: psycopg.Error = psycopg.Error("the transaction was rolled back")

@@ -42,7 +42,8 @@ class Heartbeat:
     """A lock or membership. It ends when it is closed or garbage collected. Implements `Lock` and `Membership`."""
 
     def __init__(self, owner: Heartbeats, holder: str) -> None:
-        self._owner, self._holder = owner, holder
+        self._owner = owner
+        self._holder = holder
 
     def update(self, body: object) -> None:
         """Replaces the JSON value that other processes see."""

@@ -25,7 +25,9 @@ class InlineReader:
     """Raises FileNotFoundError if the segment was dropped, or DamagedSegment."""
 
     def __init__(self, driver: PostgresDriver, uuid: str, schema: pa.Schema) -> None:
-        self._driver, self._uuid, self._schema = driver, uuid, schema
+        self._driver = driver
+        self._uuid = uuid
+        self._schema = schema
 
     def scan(self, start: int, end: int, *, thorough: bool = False) -> Batches:
         """Yields verified, untrimmed batches that cover `[start, end)`, each with its first offset.

@@ -32,8 +32,12 @@ class PostgresHousekeeping:
     writes_to_bucket = True
 
     def __init__(self, driver: PostgresDriver, catalog: Catalog, cold: ColdStore, run: MaintenanceRun) -> None:
-        self._driver, self._catalog, self._cold = driver, catalog, cold
-        self._report, self._now, self._stop = run.report, run.now, run.stop
+        self._driver = driver
+        self._catalog = catalog
+        self._cold = cold
+        self._report = run.report
+        self._now = run.now
+        self._stop = run.stop
         self._grace_us = run.grace_us
         self._unpacker = Unpacker(driver, catalog, cold, run)
 
@@ -65,7 +69,8 @@ class PostgresHousekeeping:
     def compactable(
         self, partitions: Sequence[tuple[PartitionRow, TopicConfig]], *, bucket_is_down: bool
     ) -> Iterable[Compactable]:
-        rows, wanted = {}, []
+        rows = {}
+        wanted = []
         for row, config in partitions:
             if not (config.ephemeral or bucket_is_down or row.start_offset == row.end_offset):
                 rows[row.topic_id, row.partition] = row
@@ -148,7 +153,9 @@ class PostgresInspection:
     catalog_advice = "Check the database. Repair cannot rebuild it, and restoring a backup loses all later writes"
 
     def __init__(self, driver: PostgresDriver, report: VerifyReport) -> None:
-        self._driver, self._report, self.catalog_location = driver, report, driver.database.url.location
+        self._driver = driver
+        self._report = report
+        self.catalog_location = driver.database.url.location
 
     def check_catalog(self) -> bool:
         self._report.notes += filter(None, [failover_warning(self._driver)])

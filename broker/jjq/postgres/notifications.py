@@ -39,7 +39,9 @@ class DatabaseListener(Listener):
 
     def __init__(self, notifications: Notifications, follow: Callable[[], object], subjects: Iterable[str]) -> None:
         super().__init__(lambda: None)
-        self._notifications, self._follow, self.subjects = notifications, follow, frozenset(subjects)
+        self._notifications = notifications
+        self._follow = follow
+        self.subjects = frozenset(subjects)
         self.is_notified = True  # callers need not poll, because `sleep` returns early
 
     def arm(self) -> int:
@@ -61,7 +63,8 @@ class Notifications:
     """Sends and receives for one open store. Each thread starts on demand and exits when it has no work."""
 
     def __init__(self, driver: PostgresDriver) -> None:
-        self._driver, self._database = driver, driver.database
+        self._driver = driver
+        self._database = driver.database
         self._channel = f"jjq_{driver.store_id}"
         # Gets a topic's ID, or None for all, and the partitions that were appended to, or None for any change.
         self.on_change: Callable[[str | None, Collection[int] | None], None] = lambda *_: None
@@ -116,7 +119,8 @@ class Notifications:
     def _flush(self) -> None:
         with self._send_mutex, contextlib.suppress(JjqError):
             with self._mutex:
-                subjects, self._pending = self._pending, {}
+                subjects = self._pending
+                self._pending = {}
                 self._has_pending.clear()
             if payloads := [_payload(self._origin, *each) for each in subjects.items()]:
                 self._driver.rows("notify", channel=self._channel, payloads=payloads)
@@ -168,7 +172,8 @@ class Notifications:
                     alarm.setblocking(False)
                     self._alarm = alarm
                     self._receive_on(connection, alarms)
-            self._alarm, self.poll_s = None, _POLL_S
+            self._alarm = None
+            self.poll_s = _POLL_S
             self._changed_locks.clear()
             self._wake()
             for lock in self._open_locks():
@@ -185,7 +190,8 @@ class Notifications:
         events = select.poll()
         for source in (connection, alarms):
             events.register(source, select.POLLIN)
-        session, is_listening = None, False
+        session = None
+        is_listening = False
         while self._is_needed() or self._changed_locks:
             while received:
                 self._dispatch(*received.popleft())

@@ -28,7 +28,9 @@ class PostgresObjects:
     keeps_local_copy = False
 
     def __init__(self, driver: PostgresDriver, uploads: UploadCatalog, bucket: Bucket) -> None:
-        self._driver, self._uploads, self._bucket = driver, uploads, bucket
+        self._driver = driver
+        self._uploads = uploads
+        self._bucket = bucket
 
     def location(self, digest: str) -> str:
         return self._bucket.objects().location(self._uploads.live(digest) or object_key(digest, ""))
@@ -50,7 +52,8 @@ class PostgresObjects:
     def _keep(self, upload: Upload) -> None:
         """Uploads an object, unless an intact copy exists."""
         digest = upload.digest
-        objects, key = self._bucket.objects(), object_key(digest, uuid.uuid4().hex)
+        objects = self._bucket.objects()
+        key = object_key(digest, uuid.uuid4().hex)
         with contextlib.suppress(JjqError):
             self.open(digest).close()
             return

@@ -30,7 +30,8 @@ from jjq.storage.bucket.object_store import ObjectStore
 NONCE = "nonce"  # key in the bucket
 RENEW_US = 600_000_000  # far below the time for which objects outlive their records
 _RECORD = Meta.OWNERSHIP.key()
-_KEPT_NONCES, _KEPT_ADDRESSES = 16, 64
+_KEPT_NONCES = 16
+_KEPT_ADDRESSES = 64
 _STATE = f"SELECT (SELECT value FROM meta WHERE key = '{_RECORD}'), now_us(), "  # noqa: S608 - a constant
 _STARTED = "extract(epoch FROM pg_postmaster_start_time())::text"
 

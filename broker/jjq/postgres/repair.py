@@ -26,7 +26,8 @@ def repair(url: str, progress: Progress | None) -> RepairReport:
 
 
 def _repair(storage: PostgresStorage, progress: Progress | None) -> RepairReport:
-    catalog, topics = storage.catalog, storage.catalog.topics()
+    catalog = storage.catalog
+    topics = storage.catalog.topics()
     report = RepairReport(
         storage.lifecycle.location, None, len(topics), len(catalog.writers()), len(catalog.subscribers())
     )
@@ -43,7 +44,9 @@ def _repair(storage: PostgresStorage, progress: Progress | None) -> RepairReport
 def _repair_partition(
     storage: PostgresStorage, files: PostgresSegments, report: RepairReport, meter: ProgressMeter
 ) -> None:
-    catalog, key, prefix = storage.catalog, (files.topic.id, files.partition), NO_TS
+    catalog = storage.catalog
+    key = (files.topic.id, files.partition)
+    prefix = NO_TS
     for segment in catalog.segments(*key)[1]:
         if segment.kind != LOST:
             report.segments += 1
@@ -104,7 +107,8 @@ def _ranges(files: PostgresSegments, segment: Segment) -> Iterator[tuple[int, in
     """Splits a segment into (start, end, whether the range is intact)."""
     start = segment.base
     while start < segment.end:
-        read, resume = start, segment.end
+        read = start
+        resume = segment.end
         try:
             for base, batch in files.scan_range(segment, start, segment.end):
                 read = base + batch.num_rows
@@ -118,7 +122,8 @@ def _ranges(files: PostgresSegments, segment: Segment) -> Iterator[tuple[int, in
 
 def _quarantine(storage: PostgresStorage, segment: Segment) -> str:
     """Copies a segment's bytes to a key that collection never deletes, and returns its location."""
-    objects, key = storage.cold.objects(), f"quarantine/{segment.uuid}.{segment.kind}"
+    objects = storage.cold.objects()
+    key = f"quarantine/{segment.uuid}.{segment.kind}"
     if segment.key is not None:
         with storage.bucket.downloaded(segment.key, segment.uuid) as path:
             objects.put_file(key, path)

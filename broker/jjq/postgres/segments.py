@@ -32,8 +32,13 @@ class PostgresSegments:
         topic: TopicRow,
         partition: int,
     ) -> None:
-        self._driver, self._tails, self._source, self._cold = driver, tails, source, functools.cache(cold)
-        self._metadata, self.topic, self.partition = metadata, topic, partition
+        self._driver = driver
+        self._tails = tails
+        self._source = source
+        self._cold = functools.cache(cold)
+        self._metadata = metadata
+        self.topic = topic
+        self.partition = partition
 
     def location(self, segment: Segment) -> str:
         return self._source.location(segment)

@@ -83,11 +83,13 @@ class SharedAppends:
 
     def _send_together(self, parts: list[_Part]) -> None:
         if len(parts) == 1:
-            parts[0].result, parts[0].offset = self._send_alone(parts[0]), 0
+            parts[0].result = self._send_alone(parts[0])
+            parts[0].offset = 0
             return
         parts = sorted(parts, key=lambda part: part.fields["definition"]["id"])  # all processes lock in this order
         for part in parts:  # if this thread is interrupted, the others send their parts again
-            part.offset, part.may_be_written = 0, True
+            part.offset = 0
+            part.may_be_written = True
         try:
             reply = self._driver.call(
                 "append_topics",

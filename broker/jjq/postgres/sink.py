@@ -30,7 +30,9 @@ class Bucket:
     """Moves sealed files between temporary directories and object storage."""
 
     def __init__(self, driver: PostgresDriver, cold: ColdStore) -> None:
-        self._driver, self.objects, self._recent_objects = driver, cold.objects, cold.recent_objects
+        self._driver = driver
+        self.objects = cold.objects
+        self._recent_objects = cold.recent_objects
         self._temporary = Path(tempfile.gettempdir())
         self._directories: dict[str, scratch.Scratch] = {}
         _clean_up_once()
@@ -66,7 +68,8 @@ class Bucket:
         groups = packs.groups(staged)
         parts = {old.uuid: new for each in groups for old, new in zip(each, packs.as_parts(each), strict=True)}
         stored = [parts.get(file.uuid, file) for file in staged]
-        keys, sizes = _keys(stored), [file.length for file in stored]
+        keys = _keys(stored)
+        sizes = [file.length for file in stored]
         rows = {"keys": list(keys.values()), "subjects": list(keys), "sizes": sizes}
         if not parts or not self._driver.rows("begin_packed_uploads", **rows)[0][0]:
             self.upload(_keys(staged))
@@ -101,7 +104,8 @@ class Bucket:
     def downloaded(self, key: str, name: str) -> Iterator[Path]:
         """Yields a temporary copy of an object. Raises FileNotFoundError or StoreError."""
         with scratch.Scratch() as directory:
-            path, recent = Path(directory, name), self._recent_objects()
+            path = Path(directory, name)
+            recent = self._recent_objects()
 
             def download(objects: ObjectStore) -> None:
                 source = objects.open(key)
@@ -127,7 +131,8 @@ class PostgresSink:
     takes_rows = True
 
     def __init__(self, bucket: Bucket, commits: Commits) -> None:
-        self._bucket, self._commits = bucket, commits
+        self._bucket = bucket
+        self._commits = commits
 
     def location(self, topic_id: str, partition: int) -> Path:
         return Path(tempfile.gettempdir())
@@ -161,7 +166,8 @@ class PostgresSink:
         """Compares the lengths. The commit itself checks that each upload is still pending."""
         if not (staged := [file for file in staged if not isinstance(file, StagedRows)]):
             return
-        objects, keys = self._bucket.objects(), _keys(staged)
+        objects = self._bucket.objects()
+        keys = _keys(staged)
         sizes = objects.sizes(keys.values())
         for file in staged:
             if sizes[keys[file.uuid]] != file.length:

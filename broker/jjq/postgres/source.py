@@ -64,7 +64,11 @@ class PostgresSource:
         cold: ColdStore,
         bulk: PostgresBulkReads,
     ) -> None:
-        self._driver, self._tails, self._topic_id, self._metadata, self._cold = driver, tails, topic_id, metadata, cold
+        self._driver = driver
+        self._tails = tails
+        self._topic_id = topic_id
+        self._metadata = metadata
+        self._cold = cold
         self.bulk = bulk
 
     def offsets(self, partitions: Sequence[int]) -> list[PartitionOffsets]:
@@ -96,7 +100,8 @@ class PostgresSource:
             return
         if clock <= ts:
             [(_, running)] = self._driver.rows("clock_and_writers")
-        pauses, deadline = Backoff(0.001, 0.1), time.monotonic() + _WRITES_S
+        pauses = Backoff(0.001, 0.1)
+        deadline = time.monotonic() + _WRITES_S
         while running:
             if time.monotonic() > deadline:
                 raise StoreError(
@@ -119,7 +124,8 @@ class PostgresSource:
         ]
 
     def open_sealed(self, partition: int, segment: Segment) -> SealedReader:
-        schema, objects = self._metadata.physical(segment.schema_version), self._cold.recent_objects()
+        schema = self._metadata.physical(segment.schema_version)
+        objects = self._cold.recent_objects()
         try:
             return ColdReader(objects, segment, schema)
         except (FileNotFoundError, ObjectStoreUnavailable):

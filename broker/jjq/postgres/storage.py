@@ -67,10 +67,13 @@ class PostgresStorage:
         except BaseException:
             self.database.close()
             raise
-        catalog, notify = self.catalog, self.coordinator.notify_topic
+        catalog = self.catalog
+        notify = self.coordinator.notify_topic
         self.metadata = metadata = TopicCache(catalog)
-        self._tails, self._backlog = Tails(driver, catalog, metadata), Backlog(driver)
-        self._bulk, notifications = PostgresBulkReads(driver, self._tails, metadata), self.coordinator.notifications
+        self._tails = Tails(driver, catalog, metadata)
+        self._backlog = Backlog(driver)
+        self._bulk = PostgresBulkReads(driver, self._tails, metadata)
+        notifications = self.coordinator.notifications
         self.followers = Followers(lambda own: PostgresWatch(own, self._tails, self._bulk, metadata, notifications))
         definitions = Definitions(driver, catalog, self._tails)
         commits = Commits(driver, catalog, metadata, definitions, self._backlog, notify)
@@ -158,7 +161,8 @@ class PostgresStorage:
         return False  # a copy of the database deletes no object until it is adopted
 
     def set_maintainer(self, maintain: Callable[[], list[str]], is_scheduled: Callable[[], bool]) -> None:
-        self._backlog.maintain, self._backlog.is_scheduled = maintain, is_scheduled
+        self._backlog.maintain = maintain
+        self._backlog.is_scheduled = is_scheduled
 
     def set_cold_store(self, url: object, *, adopt: bool) -> None:
         self.cold.configure(url, adopt=adopt)

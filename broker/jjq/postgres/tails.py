@@ -29,7 +29,9 @@ class Tails:
     """The methods for one topic raise TopicDeleted."""
 
     def __init__(self, driver: PostgresDriver, catalog: Catalog, metadata: TopicCache) -> None:
-        self._driver, self._catalog, self._metadata = driver, catalog, metadata
+        self._driver = driver
+        self._catalog = catalog
+        self._metadata = metadata
         self._lineage = 0
 
     def note_lineage(self, lineage: int) -> None:
@@ -71,9 +73,11 @@ class Tails:
 
     def followed(self, keys: Sequence[Key]) -> list[Tail | None]:
         """See `LogWatch.check`. The tag is the topic's name with the tag of its `Definition`."""
-        (topic_ids, partitions), found = map(array, zip(*keys, strict=True)), {}
+        (topic_ids, partitions) = map(array, zip(*keys, strict=True))
+        found = {}
         for row in self._driver.rows("followed_partitions", topic_ids=topic_ids, partitions=partitions):
-            end, (topic_id, name, count, tag) = self._end(row), row[_END_COLUMNS:]
+            end = self._end(row)
+            (topic_id, name, count, tag) = row[_END_COLUMNS:]
             found[topic_id, row[0]] = Tail(end.offsets, name, count, (name, tag), end.active)
         return list(map(found.get, keys))
 

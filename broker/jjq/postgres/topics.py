@@ -20,7 +20,10 @@ class PostgresTopics:
     """Implements `Topics`."""
 
     def __init__(self, driver: PostgresDriver, catalog: Catalog, tails: Tails, notify: Callable[[str], None]) -> None:
-        self._driver, self._catalog, self._tails, self._notify = driver, catalog, tails, notify
+        self._driver = driver
+        self._catalog = catalog
+        self._tails = tails
+        self._notify = notify
 
     def create(self, row: TopicRow) -> bool:
         return self._catalog.add_topic(row, BOOT_ID, NO_TS)
@@ -69,7 +72,9 @@ class _TopicLock:
     """Implements `TopicLock`."""
 
     def __init__(self, driver: PostgresDriver, catalog: Catalog, topic_id: str) -> None:
-        self._driver, self._catalog, self._topic_id = driver, catalog, topic_id
+        self._driver = driver
+        self._catalog = catalog
+        self._topic_id = topic_id
 
     def close_active(self, reason: str) -> None:
         self._driver.call("close_tails", topic_id=self._topic_id, due=None)

@@ -42,7 +42,10 @@ def _wait_us(topic: TopicRow, grace_us: int | None) -> int:
 
 class Unpacker:
     def __init__(self, driver: PostgresDriver, catalog: Catalog, cold: ColdStore, run: MaintenanceRun) -> None:
-        self._driver, self._catalog, self._cold, self._run = driver, catalog, cold, run
+        self._driver = driver
+        self._catalog = catalog
+        self._cold = cold
+        self._run = run
 
     def unpack(self, topics: Sequence[TopicRow]) -> None:
         """Copies each part that is due to an object of its own, and swaps the copy in as compaction would."""
@@ -50,7 +53,8 @@ class Unpacker:
         limits = {topic.id: now - _wait_us(topic, self._run.grace_us) for topic in topics}
         moves = []
         for topic_id, partition, *row in self._driver.rows("parts_to_unpack", limits=json.dumps(limits)):
-            part, name = Segment(*row), uuid.uuid4().hex
+            part = Segment(*row)
+            name = uuid.uuid4().hex
             copy = replace(part, uuid=name, key=segment_key(topic_id, partition, name))
             moves.append(_Move(topic_id, partition, part, copy))
         for start in range(0, len(moves), _AT_ONCE):
@@ -59,7 +63,8 @@ class Unpacker:
             self._move(self._cold.objects(), moves[start : start + _AT_ONCE])
 
     def _move(self, objects: ObjectStore, moves: Sequence[_Move]) -> None:
-        found, contents = objects.get_many(str(each.part.key) for each in moves), {}
+        found = objects.get_many(str(each.part.key) for each in moves)
+        contents = {}
         for each in moves:
             data = found[str(each.part.key)]
             if data is not None and (len(data), crc32c(data)) == (each.part.length, each.part.crc):
@@ -68,7 +73,8 @@ class Unpacker:
                 location = objects.location(str(each.part.key))
                 self._run.report.errors.append(f"{location} is missing or damaged; run `jjq repair`")
         intact = [each for each in moves if each.copy.key in contents]
-        keys, subjects = list(contents), [each.copy.uuid for each in intact]
+        keys = list(contents)
+        subjects = [each.copy.uuid for each in intact]
         try:
             self._driver.rows("begin_uploads", keys=keys, subjects=subjects, sizes=list(map(len, contents.values())))
             objects.put_many(contents)

@@ -39,7 +39,8 @@ class DatabaseUrl:
                 "(@ as %40, / as %2F, ? as %3F), or set PGPASSWORD"
             )
         base, _, query = url.partition("?")
-        own, passed = dict(_OWN_OPTIONS), []
+        own = dict(_OWN_OPTIONS)
+        passed = []
         known = {each.keyword.decode() for each in psycopg.pq.Conninfo.get_defaults()} | {"ssl"}
         for option in filter(None, query.split("&")):
             name, _, value = option.partition("=")

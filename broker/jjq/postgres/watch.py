@@ -31,7 +31,10 @@ class PostgresWatch:
         metadata: TopicCache,
         notifications: Notifications,
     ) -> None:
-        self._followers, self._tails, self._bulk, self._metadata = followers, tails, bulk, metadata
+        self._followers = followers
+        self._tails = tails
+        self._bulk = bulk
+        self._metadata = metadata
         self._notifications = notifications
         notifications.on_change = self._changed
 

@@ -31,7 +31,8 @@ class WatchSession:
     """A listening connection's part in the queues. Others tell from its advisory lock whether it is still open."""
 
     def __init__(self, connection: Connection, schema: str) -> None:
-        self._cursor, self._schema = psycopg.ClientCursor(connection), schema
+        self._cursor = psycopg.ClientCursor(connection)
+        self._schema = schema
         self._holder = uuid.uuid4().hex
         self.channel = f"jjq_watch_{self._holder}"
         self._cursor.execute(f"{sql.query(schema, 'begin_watching')}; LISTEN {self.channel}", {"holder": self._holder})
@@ -55,14 +56,19 @@ class QueuedWatchLock:
     schedules_checks = True
 
     def __init__(self, subject: str, wake: Callable[[], None], on_change: Callable[[QueuedWatchLock], None]) -> None:
-        self.subject, self._wake, self._on_change = subject, wake, on_change
+        self.subject = subject
+        self._wake = wake
+        self._on_change = on_change
         self._mutex = threading.RLock()  # never held during I/O
         self._is_wanted = self._must_leave = self.is_closed = False
         self._reset(is_granted=True)
 
     def _reset(self, *, is_granted: bool) -> None:
         """Until a process knows of another, and whenever it has no connection, it watches."""
-        self._member, self._position, self._renew_at = "", 0, math.inf  # without a row, the member is empty
+        # without a row, the member is empty
+        self._member = ""
+        self._position = 0
+        self._renew_at = math.inf
         self._is_granted = self._is_alone = is_granted
 
     @property
@@ -91,12 +97,15 @@ class QueuedWatchLock:
             if self._is_wanted:
                 self._is_wanted = False
                 if not self._is_alone:
-                    self._must_leave, self._is_granted = True, False
+                    self._must_leave = True
+                    self._is_granted = False
                     self._on_change(self)
 
     def close(self) -> None:
         with self._mutex:
-            self.is_closed, self._is_wanted, self._is_alone = True, False, False
+            self.is_closed = True
+            self._is_wanted = False
+            self._is_alone = False
             self._on_change(self)
 
     # In the listening thread
@@ -105,11 +114,13 @@ class QueuedWatchLock:
         """Joins or leaves the queue, or renews the row. Returns whether the caller must then call `wake`."""
         with self._mutex:
             leaves = self._must_leave or not (self._is_wanted or self._is_alone)
-            former, self._must_leave = self._member if leaves else "", False
+            former = self._member if leaves else ""
+            self._must_leave = False
             if former:
                 self._reset(is_granted=False)
             if is_new := self._is_wanted and not self._member:
-                self._member, self._position = uuid.uuid4().hex, 1
+                self._member = uuid.uuid4().hex
+                self._position = 1
             is_due = monotonic() >= self.renew_at
         if former or is_new or is_due:  # a process that was alone may have let its row expire
             position, length = session.move(self.subject, former, self._member, is_new or self._is_alone)
@@ -140,7 +151,8 @@ class QueuedWatchLock:
 
     def disconnect(self) -> None:
         with self._mutex:
-            was_granted, self._must_leave = self._is_granted, False
+            was_granted = self._is_granted
+            self._must_leave = False
             self._reset(is_granted=True)
         if not was_granted:
             self._wake()

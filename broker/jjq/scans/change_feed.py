@@ -38,7 +38,8 @@ from jjq.scans.reading import base_ends, check_base_stays, in_order_of, read_par
 from jjq.scans.scan import Part, Scan
 from jjq.scans.source import LogAccess, TableSource
 
-CHANGE_TYPE, INSERT = "_change_type", "insert"
+CHANGE_TYPE = "_change_type"
+INSERT = "insert"
 
 
 def feed_schema(user: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
@@ -93,11 +94,14 @@ def _with_positions(scan: Scan, log: LogAccess, first: int | None, last: int | N
 
 def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> pa.RecordBatchReader:
     """Plans a scan that has `changes`, or the versions from `first` to `last` of it, and returns its rows."""
-    topic, log, asked = scan.topic, LogAccess(scan.topic, scan.skip), scan.metadata or ()
+    topic = scan.topic
+    log = LogAccess(scan.topic, scan.skip)
+    asked = scan.metadata or ()
     topic.refresh()
     check_feed(topic)
     check_commit_columns(topic, asked)
-    is_point, scan = isinstance(scan.end, ReadPoint), _with_positions(scan, log, first, last)
+    is_point = isinstance(scan.end, ReadPoint)
+    scan = _with_positions(scan, log, first, last)
     if scan.columns is not None:
         scan = replace(scan, columns=[name for name in scan.columns if name != CHANGE_TYPE])
     if scan.metadata is not None:
@@ -140,15 +144,20 @@ def read_feed(
     log: LogAccess, parts: Sequence[Part], user: pa.Schema, metadata: Sequence[str], target_bytes: int
 ) -> Iterator[pa.RecordBatch]:
     """The rows of parts of distinct partitions, in `feed_schema`. Changes between a part's spans may be included."""
-    topic, schema = log.topic, feed_schema(user, metadata)
+    topic = log.topic
+    schema = feed_schema(user, metadata)
     request = TableRead((), user, tuple(metadata) or ("_offset",), log.skip, target_bytes=target_bytes)
     parts = [each for each in parts if each.rows.spans]
     if not topic.key:
         yield from _inserts(read_parts(log, parts, user, request.metadata, target_bytes), schema)
         return
-    moved, bases, changes = base_ends(topic, parts), [], []
+    moved = base_ends(topic, parts)
+    bases = []
+    changes = []
     for part in parts:
-        rows, edge, last = part.rows, part.base_end or 0, part.rows.spans[-1][1]
+        rows = part.rows
+        edge = part.base_end or 0
+        last = part.rows.spans[-1][1]
         if part.first == rows.start and moved.get(rows.partition, math.inf) <= last:
             edge = moved[rows.partition]  # no other part has rows that the newer base replaces
             check_base_stays(log, part, edge)

@@ -44,11 +44,13 @@ class Divided:
 
     def only(self, pieces: Sequence[Slice]) -> Part:
         """The part for consecutive pieces, of which the first and last may have been cut."""
-        part, spans = self.part, spans_of(pieces)
+        part = self.part
+        spans = spans_of(pieces)
         if part.rows.keys is not None:
             return part
         first = spans[0][0] if spans else part.rows.end
-        is_first, log = not self.pieces or first == self.pieces[0].start, part.log
+        is_first = not self.pieces or first == self.pieces[0].start
+        log = part.log
         if log is not None and not (part.current and self.is_sequenced):  # any later record can replace a current row
             log = intersect(log, [(first, part.rows.end)] if part.current else spans)
         return replace(part, rows=part.rows._replace(spans=spans), log=log, is_first=is_first)
@@ -78,7 +80,8 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
     columns = [name_of(path) for path in leaf_paths(topic.select(None)) if path in filtered]
     outlined = [each.uuid for each in snapshots.values() if columns or each.length > split_bytes]
     outlines = topic.snapshot_outlines(outlined, columns) if outlined else {}
-    tails, found = _tails(topic, [each for each in parts if each.log is None], snapshots), []
+    tails = _tails(topic, [each for each in parts if each.log is None], snapshots)
+    found = []
     logs = kept = [
         tails[part.rows.partition] if part.log is None else intersect(part.log, part.rows.spans) for part in parts
     ]
@@ -87,7 +90,8 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
             kept = where.prune_all(logs, topic.reader)
     for part, log, tail in zip(parts, logs, kept, strict=True):
         edge = (log[0].start if log else part.rows.end) if part.log is None else part.base_end or 0
-        batches, head = _Batches(), _stand_in(topic, part.rows, part.first, edge)
+        batches = _Batches()
+        head = _stand_in(topic, part.rows, part.first, edge)
         if head.start < head.end:
             snapshot = snapshots.get(head.partition)
             batches.add(head, snapshot, outlines.get(snapshot.uuid) if snapshot else None, columns)
@@ -107,7 +111,8 @@ def _guiding_snapshots(topic: TableSource, parts: Sequence[Part]) -> dict[int, T
 
     Its `length` is the size by which reads are planned, which may exceed that of its file.
     """
-    by_partition, found = {each.rows.partition: each for each in parts}, {}
+    by_partition = {each.rows.partition: each for each in parts}
+    found = {}
     for each, size in topic.sized_snapshots() if parts else ():
         if (part := by_partition.get(each.partition)) is not None and each.end <= part.rows.end:
             is_timely = part.rows.before is None or each.max_ts < part.rows.before
@@ -146,7 +151,8 @@ class _Batches:
         for (start, end), (_, rows, bounds) in zip(itertools.pairwise(edges), outline, strict=True):
             if start < end:
                 piece = replace(whole, start=start, end=end, bytes=length * rows // max(1, total))
-                self.bounds[piece], self.counts[start] = dict(zip(columns, bounds, strict=True)), rows
+                self.bounds[piece] = dict(zip(columns, bounds, strict=True))
+                self.counts[start] = rows
 
     def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
         def may_hold(piece: Slice, test: Test) -> bool:

@@ -30,7 +30,8 @@ from jjq.scans.scan import Scan
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import At, parse_for
 
-COMMIT_VERSION, COMMIT_TIMESTAMP = "_commit_version", "_commit_timestamp"
+COMMIT_VERSION = "_commit_version"
+COMMIT_TIMESTAMP = "_commit_timestamp"
 COMMIT_TYPES = {COMMIT_VERSION: pa.int64(), COMMIT_TIMESTAMP: TIMESTAMP}
 COMMIT_SOURCES = ("_partition", "_offset", "_timestamp")  # the metadata from which those columns are computed
 MAX_PAGE = 1024
@@ -83,7 +84,8 @@ def with_closed_end(scan: Scan, *, is_point: bool, shows_versions: bool, by_vers
     """
     topic = scan.topic
     asked = set(parse_for(scan.end, topic.partitions, "end", now := topic._source.now_us()).values())
-    position, resolve = scan.end, functools.partial(resolve_skipping_loss, topic) if scan.skip else topic.resolve
+    position = scan.end
+    resolve = functools.partial(resolve_skipping_loss, topic) if scan.skip else topic.resolve
     with contextlib.suppress(*[DamagedSegment] * scan.skip):
         position = resolve_times(topic, position, end=True)
     ends = resolve(position, end=True, partitions=range(topic.partitions))
@@ -158,7 +160,8 @@ def check_version_order(first: int | None, last: int | None) -> None:
 
 def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
     """Return where a version's changes begin. This also works for the next version, before it exists."""
-    topic, number = log.topic, check_version(number, "the starting version")
+    topic = log.topic
+    number = check_version(number, "the starting version")
     newest = topic._log.feed_versions(ANY_VERSION, 0).before
     if newest is None or number > newest.number + 1:  # otherwise the end of the read decides where a version ends
         newest = topic._log.feed_versions(ANY_VERSION, 0, record=True).before
@@ -211,7 +214,8 @@ def _continues(topic: TableSource, version: FeedVersion | None) -> bool:
 
 def ending_offsets(log: LogAccess, number: int) -> dict[int, int]:
     """Where the changes of a version end. A version that does not exist yet means the latest."""
-    topic, number = log.topic, check_version(number, "the ending version")
+    topic = log.topic
+    number = check_version(number, "the ending version")
     last, later, _ = topic._log.feed_versions(number, 1)
     if not later and (last is None or last.number < number):
         last, later, _ = topic._log.feed_versions(number, 1, record=True)
@@ -223,7 +227,9 @@ def ending_offsets(log: LogAccess, number: int) -> dict[int, int]:
 
 
 def _not_kept(topic: TableSource, what: str, reason: str, hint: Hint | None = _SKIP) -> DataLoss:
-    starts, earliest, previous = {at.partition: at.start for at in topic.offsets()}, None, None
+    starts = {at.partition: at.start for at in topic.offsets()}
+    earliest = None
+    previous = None
     for before, later, _ in _pages(topic, starts, with_times=True):
         previous = before
         for version in later:
@@ -254,7 +260,8 @@ class _Steps:
     """A value for each offset of a partition, which never falls."""
 
     def __init__(self) -> None:
-        self._offsets, self._values = [0], [0]
+        self._offsets = [0]
+        self._values = [0]
 
     def add(self, offset: int, value: int) -> None:
         """Sets the value from an offset on. Offsets must be added in order."""
@@ -276,8 +283,11 @@ class CommitColumns:
     """The version and time of the changes in some ranges of offsets. Raises DataLoss if a version was dropped."""
 
     def __init__(self, log: LogAccess, ranges: Mapping[int, tuple[int, int]]) -> None:
-        self._log, self._ranges, topic = log, ranges, log.topic
-        self._versions, self._times = dict[int, _Steps](), dict[int, _Steps]()
+        self._log = log
+        self._ranges = ranges
+        topic = log.topic
+        self._versions = dict[int, _Steps]()
+        self._times = dict[int, _Steps]()
         self._is_stamped = topic.config.timestamps == "broker"
         if ranges and not self._load():
             topic._log.feed_versions(ANY_VERSION, 0, record=True)
@@ -286,9 +296,11 @@ class CommitColumns:
 
     def _load(self) -> bool:
         """Returns whether the versions cover the ranges."""
-        topic, reached = self._log.topic, {p: start for p, (start, _) in self._ranges.items()}
+        topic = self._log.topic
+        reached = {p: start for p, (start, _) in self._ranges.items()}
         self._versions, self._times = ({p: _Steps() for p in reached} for _ in range(2))
-        times, inexact = [(p, 0, history.visible_from(topic.row)) for p in reached], dict[int, int]()
+        times = [(p, 0, history.visible_from(topic.row)) for p in reached]
+        inexact = dict[int, int]()
         for page in _pages(topic, reached, with_times=True):
             times += page.commit_times
             for version in page.later:
@@ -311,7 +323,8 @@ class CommitColumns:
 
     def add_to(self, rows: pa.RecordBatch) -> pa.RecordBatch:
         """`rows` must have the `COMMIT_SOURCES`, and each partition's rows together and in order."""
-        runs, empty = list(latest.partition_runs(rows)), pa.array([], pa.int64())
+        runs = list(latest.partition_runs(rows))
+        empty = pa.array([], pa.int64())
         versions, times = (
             pa.concat_arrays([empty, *(steps[p].at(own["_offset"]) for p, own in runs)])
             for steps in (self._versions, self._times)

@@ -27,14 +27,16 @@ def read_filtered(topic: TableSource, request: TableRead, sql: str) -> Iterator[
     stored = {each.name: each for each in output_schema(topic.select(None), tuple(METADATA_TYPES))}
     fields = stored | {each.name: each for each in request.user}
     predicate = parse_where(sql, fields)
-    used, names = sorted({path[0] for path in paths(predicate)}), [*request.user.names, *request.metadata]
+    used = sorted({path[0] for path in paths(predicate)})
+    names = [*request.user.names, *request.metadata]
     # A predicate is exact only for the request's types, so a column that was widened since cannot be pruned.
     where = Filter(predicate, {name: name for name in used if fields[name].type == stored[name].type})
     needed = dict.fromkeys((*names, *used))
     user = narrowed([fields[name] for name in needed if name not in METADATA_TYPES], zip(names), paths(predicate))
     metadata = tuple(name for name in needed if name in METADATA_TYPES)
     if request.records:
-        log, ranges = LogAccess(topic, request.skip), [each for each in request.parts if each.spans]
+        log = LogAccess(topic, request.skip)
+        ranges = [each for each in request.parts if each.spans]
         logs = log.slices([(each, each.spans[0][0], each.end) for each in ranges])
         parts = [Part(topic.id, each, False, log=own) for each, own in zip(ranges, logs, strict=True)]
         pieces = [piece for each in divide(topic, parts, where, math.inf) for piece in each.pieces]

@@ -136,7 +136,8 @@ def warn_of_late_changes(topic: TopicState, reason: str) -> None:
 def warn_of_inexact_feed(topic: TopicState, start: Any) -> None:
     """Warns of positions at which consecutive reads of a feed can miss changes."""
     starts = parse_for(start, topic.partitions, "start", topic._source.now_us()).values()
-    replaced, named = topic.row.swap.last_replaced_at, topic.row.named_at
+    replaced = topic.row.swap.last_replaced_at
+    named = topic.row.named_at
     if replaced and any(isinstance(at, int) and at > 0 for at in starts):
         _log.warning(
             "topic %r was corrected or replaced at %s, so offsets from before then give the wrong changes; %s",
@@ -179,7 +180,8 @@ def is_first_load(topic: TableSource, since: int | None = None) -> bool:
 
 def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) -> None:
     """Raises DataLoss if `start` is a time, and rows were removed after it without delete records."""
-    starts, since = parse_for(start, topic.partitions, "start", topic._source.now_us()), topic.row.swap.last_replaced_at
+    starts = parse_for(start, topic.partitions, "start", topic._source.now_us())
+    since = topic.row.swap.last_replaced_at
     check_rollbacks(topic, starts.values())
     early = [at.us for at in starts.values() if isinstance(at, At) and at.us <= since]
     if since and early and not is_first_load(topic, min(early)):
@@ -212,7 +214,8 @@ def check_history(
     """
     resolved = functools.cache(resolve_start)
     now = topic._source.now_us()
-    starts, ends = parse_for(start, topic.partitions, "start", now), parse_for(end, topic.partitions, "end", now)
+    starts = parse_for(start, topic.partitions, "start", now)
+    ends = parse_for(end, topic.partitions, "end", now)
     emptied = topic.row.config.get(EMPTIED) or {"at": 0, "offsets": first_starts(topic.row)}
     for each in offsets:
         asked = starts.get(each.partition, Edge.EARLIEST)
@@ -220,7 +223,8 @@ def check_history(
             asked is Edge.EARLIEST or (isinstance(asked, At) and resolved()[each.partition] <= each.start)
         ):
             continue
-        first, last = dict(enumerate(emptied["offsets"])).get(each.partition, 0), ends.get(each.partition)
+        first = dict(enumerate(emptied["offsets"])).get(each.partition, 0)
+        last = ends.get(each.partition)
         if (isinstance(last, At) and last.us < emptied["at"]) or (isinstance(last, int) and last < first):
             first = 0
         if first < each.start and last != 0:

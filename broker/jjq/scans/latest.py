@@ -67,7 +67,8 @@ def read_before(times: Mapping[int, int], read: Read) -> Read:
     """A `Read` that leaves out the records at or after their partition's time."""
     if not times:
         return read
-    partitions, limits = pa.array(times.keys(), pa.int32()), pa.array(times.values(), pa.int64())
+    partitions = pa.array(times.keys(), pa.int32())
+    limits = pa.array(times.values(), pa.int64())
 
     def earlier(slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
         for batch in read(slices, user, tuple(dict.fromkeys((*metadata, "_partition", "_timestamp")))):
@@ -106,13 +107,15 @@ def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> N
             while len(keys := winners(changes, HELD_BYTES)[0]):
                 yield own[0].partition, keys
 
-    strays, origins = [], []
+    strays = []
+    origins = []
     for partition, keys in distinct_keys():
         strays.append(keys.filter(pc.not_equal(partition_of_each(keys, topic.partitions, 0), partition)))
         origins.append(pa.repeat(partition, len(strays[-1])))
     if not any(map(len, strays)):
         return
-    wanted, origin = pa.concat_arrays(strays), pa.concat_arrays(origins)
+    wanted = pa.concat_arrays(strays)
+    origin = pa.concat_arrays(origins)
     for partition, keys in distinct_keys():
         twice = pc.and_(pc.is_in(wanted, keys), pc.not_equal(origin, partition))
         if (i := pc.index(twice, True).as_py()) >= 0:
@@ -184,9 +187,11 @@ def _read_held(
 ) -> Iterator[pa.RecordBatch]:
     """A `Read` of one partition's batches in memory."""
     for batch in batches:
-        numbers, chosen = numbers_of(batch.column("_offset")), batch.select([*user.names, *metadata])
+        numbers = numbers_of(batch.column("_offset"))
+        chosen = batch.select([*user.names, *metadata])
         for each in slices:
-            first, last = bisect.bisect_left(numbers, each.start), bisect.bisect_left(numbers, each.end)
+            first = bisect.bisect_left(numbers, each.start)
+            last = bisect.bisect_left(numbers, each.end)
             if first < last:
                 yield chosen.slice(first, last - first)
 
@@ -289,7 +294,8 @@ def rows_at(offsets: pa.Array, batches: Iterable[pa.RecordBatch]) -> Iterator[pa
     numbers = numbers_of(offsets)
     for batch in batches:
         own = batch.column("_offset")
-        start, end = own[0].as_py(), own[-1].as_py() + 1
+        start = own[0].as_py()
+        end = own[-1].as_py() + 1
         first, last = _between(numbers, start, end)
         if last - first == end - start == len(own):
             yield batch

@@ -41,7 +41,8 @@ class _Tail:
     """The winning change of each key in a tail, and which of those lose to the snapshot."""
 
     def __init__(self, topic: TopicState, changes: latest.Changes) -> None:
-        self._sequence_by, self._changes = topic.config.sequence_by, changes
+        self._sequence_by = topic.config.sequence_by
+        self._changes = changes
         self._key = "_key" if (column := integer_key(topic)) is None else column.name
         self._beaten: list[pa.Array] = []
 
@@ -83,12 +84,14 @@ def integer_key(topic: TopicState) -> pa.Field | None:
 
 
 def chunks(batches: Iterable[pa.RecordBatch], most_bytes: int) -> Iterator[pa.Table]:
-    held, room = [], most_bytes
+    held = []
+    room = most_bytes
     for batch in batches:
         held.append(batch)
         if (room := room - batch.get_total_buffer_size()) <= 0:
             yield pa.Table.from_batches(held)
-            held, room = [], most_bytes
+            held = []
+            room = most_bytes
     if held:
         yield pa.Table.from_batches(held)
 
@@ -124,7 +127,9 @@ def merged(
         rows = latest.records_at(offsets, wanted, read, user, metadata)
         return (_erase_deletes(topic, each) for each in rows) if for_snapshot else rows
 
-    wanted, rivals, column = intersect(tail, spans), spans, integer_key(topic)
+    wanted = intersect(tail, spans)
+    rivals = spans
+    column = integer_key(topic)
     if file is not None and topic.config.sequence_by and wanted:  # a row outside the spans can beat a change inside
         is_covered = spans[0][0] <= file.snapshot.start and file.snapshot.end <= spans[0][1]
         rivals = spans if is_covered else [(file.snapshot.start, file.snapshot.end)]
@@ -140,12 +145,14 @@ def merged(
             surviving.add(offsets)
         for offsets in surviving:
             if file is not None:
-                low, high = offsets[0].as_py(), offsets[-1].as_py() + 1
+                low = offsets[0].as_py()
+                high = offsets[-1].as_py() + 1
                 inside = [(max(start, low), min(end, high)) for start, end in spans if start < high and low < end]
                 yield from latest.rows_at(offsets, file.rows(inside, user, metadata))
             yield from from_tail(offsets)
         return
-    changes, kept = _Tail(topic, held), kept_keyless()
+    changes = _Tail(topic, held)
+    kept = kept_keyless()
     if file is not None:
         yield from changes.unreplaced(file.rows(spans, user, metadata))
         if rivals != spans:

@@ -84,9 +84,12 @@ class Past(Generic[Source]):
         """Raises DataLoss if there is a gap. `action` continues "the topic cannot be"."""
         if self.gap is None:
             return self
-        name, asked, earliest = self.topic.name, 0, 0
+        name = self.topic.name
+        asked = 0
+        earliest = 0
         if self.gap is Gap.EXPIRED:
-            asked, earliest = self.offsets[self.partition].end, self.offsets[self.partition].start
+            asked = self.offsets[self.partition].end
+            earliest = self.offsets[self.partition].start
         raise self.loss or DataLoss(
             f"topic {name!r} cannot be {action}, because it {self.gap.value}; `jjq topic versions {name}` shows the "
             "versions that can be read",
@@ -200,7 +203,8 @@ def find_gap(
 
     Returns the offsets of that state, and the first gap with its partition.
     """
-    offsets, found = [], dict[Gap, int]()
+    offsets = []
+    found = dict[Gap, int]()
     # Records that moved to a base are not lost.
     starts = (history.emptied_at(row, at.partition) if has_bases(row.config) else at.start for at in now)
     if removed is not None and removed < sum(starts):
@@ -316,7 +320,8 @@ def _at_offsets(topic: Source, given: Mapping[Any, int]) -> Past[Source]:
     named = {int(partition): offset for partition, offset in given.items() if offset >= 0 and str(partition).isdigit()}
     if any(named.values()) and topic.row.swap.last_replaced_at:
         _check_offsets_are_own(topic, named)
-    ends, now = topic.resolve(given, end=True), topic.offsets()
+    ends = topic.resolve(given, end=True)
+    now = topic.offsets()
     starts = [history.emptied_at(topic.row, at.partition) if has_bases(topic.row.config) else at.start for at in now]
     if any(named.values()) and all(offset <= starts[partition] for partition, offset in named.items()):
         return Past(topic, gap=Gap.TRIMMED)

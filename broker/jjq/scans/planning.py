@@ -68,15 +68,18 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
 
 def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int, TablePart], dict[int, TableSnapshot]]:
     """Resolves the positions, and checks that the history reaches them. Also returns the bases that the scan includes."""
-    topic, own = scan.topic, set(chosen)
+    topic = scan.topic
+    own = set(chosen)
     # An undeclared key may also be in a partition that was not chosen.
     needed = range(topic.partitions) if scan.current and not topic.key else chosen
     resolve = functools.partial(resolve_skipping_loss, topic) if scan.skip else topic.resolve
     times = latest.end_times(topic, scan.end) if scan.current else {}
-    is_earliest, asked = history.is_earliest(topic, scan.start), parse_for(scan.end, topic.partitions, "end")
+    is_earliest = history.is_earliest(topic, scan.start)
+    asked = parse_for(scan.end, topic.partitions, "end")
     late = [p for p in needed if not is_earliest(p)]
     bounded = [p for p in needed if p not in times and asked.get(p, Edge.LATEST) is not Edge.LATEST]
-    start_at, end_at = scan.start, scan.end
+    start_at = scan.start
+    end_at = scan.end
     if scan.changes:
         with contextlib.suppress(*[DamagedSegment] * scan.skip):  # then the timestamps of the intact records decide
             end_at = feed_commits.resolve_times(topic, end_at, end=True)
@@ -87,11 +90,14 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
         offsets = topic.offsets()
         lineages = {each.partition: each.lineage for each in offsets}
     except DamagedSegment:  # without `skip`, resolving raises this again if the partition is needed
-        lows, highs = resolve("earliest", partitions=needed), resolve("latest", end=True, partitions=needed)
-        offsets, lineages = [PartitionOffsets(p, lows[p], highs[p], 0) for p in needed], {}
+        lows = resolve("earliest", partitions=needed)
+        highs = resolve("latest", end=True, partitions=needed)
+        offsets = [PartitionOffsets(p, lows[p], highs[p], 0) for p in needed]
+        lineages = {}
     topic.refresh()  # its columns now hold every record before the ends
     bases = topic._bases() if (scan.current or scan.with_base) and any(each.start for each in offsets) else {}
-    starts, ends = history.table_starts(offsets, bases.values()), {each.partition: each.end for each in offsets}
+    starts = history.table_starts(offsets, bases.values())
+    ends = {each.partition: each.end for each in offsets}
     if scan.current:
         history.check_replaced(topic, asked.values())
         history.check_bases(topic, [each for p, each in bases.items() if p in own], scan.start, scan.end)
@@ -113,7 +119,8 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
     ranges = {}
     for p in needed:
         end, lineage = scan.ends.get(p) or (lasts.get(p, ends[p]), lineages.get(p))
-        first, end = firsts.get(p, starts[p]), min(end, lasts.get(p, end))
+        first = firsts.get(p, starts[p])
+        end = min(end, lasts.get(p, end))
         # With `sequence_by`, a record before the start can still beat a later one.
         start = min(first, starts[p]) if scan.current and topic.config.sequence_by else first
         ranges[p] = TablePart(p, start, end, lineage, ((first, end),) if first < end else (), times.get(p))
@@ -133,7 +140,8 @@ def _warn_of_feed_start(scan: Scan, offsets: Sequence[PartitionOffsets], firsts:
 def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
     """Raises DataLoss if earlier values have expired, or rows were removed without deletes since a time in the scan."""
     history.check_feed_start(scan.topic, scan.start, [each.partition for each in tables])
-    topic, now = scan.topic, scan.topic._source.now_us()
+    topic = scan.topic
+    now = scan.topic._source.now_us()
     ends = parse_for(scan.end, topic.partitions, "end", now).values()
     history.check_replaced(topic, ends)
     history.check_rollbacks(topic, ends)
@@ -176,7 +184,8 @@ def omitted_base_rows(topic: TableSource, start: Any, partitions: Iterable[int] 
     if not (bases := {each.partition: each for each in topic._log.snapshots() if each.is_base}):
         return 0
     topic.catch_up()
-    asked, rows = parse_for(start, topic.partitions, "start", topic._source.now_us()), 0
+    asked = parse_for(start, topic.partitions, "start", topic._source.now_us())
+    rows = 0
     for p in bases.keys() if partitions is None else bases.keys() & set(partitions):
         at = asked.get(p, Edge.EARLIEST)
         if at is Edge.EARLIEST or (isinstance(at, At) and at.us <= bases[p].max_ts):
@@ -210,7 +219,8 @@ def refuse_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int
 
 def stream_starts(log: LogAccess, start: Any, partitions: Iterable[int]) -> dict[int, int]:
     """The first offset of the table, in the partitions where a stream begins with the rows of a base."""
-    found, is_earliest = log.topic._bases(), history.is_earliest(log.topic, start)
+    found = log.topic._bases()
+    is_earliest = history.is_earliest(log.topic, start)
     bases = [found[p] for p in partitions if p in found]
     try:
         history.check_bases(log.topic, bases, start, "latest")
@@ -224,7 +234,8 @@ def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bo
 
     A stream that is further on would miss the deletes in a base, so planning its log reports the loss.
     """
-    topic, bases = log.topic, log.topic._bases()
+    topic = log.topic
+    bases = log.topic._bases()
     ranges = [each for each in ranges if _base_end(topic, each, bases) is not None]
     if not current:
         return _with_first_deletes(log, _of_records(log, ranges, bases))
@@ -234,10 +245,14 @@ def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bo
 
 def _with_first_deletes(log: LogAccess, parts: list[Part]) -> list[Part]:
     """Sets `deletes_from`, which tells a task how far a base may move while it reads."""
-    topic, marker = log.topic, latest.with_marker(log.topic, pa.schema([]))
+    topic = log.topic
+    marker = latest.with_marker(log.topic, pa.schema([]))
     if not marker.names:
         return [replace(each, deletes_from=each.rows.end) for each in parts]
-    name, found, unsure, room = marker.names[0], {}, [], _CHECKED_BYTES
+    name = marker.names[0]
+    found = {}
+    unsure = []
+    room = _CHECKED_BYTES
     column = Column((name,), marker.types[0])
     is_delete = Filter(OneOf(column, (True,)) if topic.key else IsNull(column), {name: name})
     try:

@@ -95,9 +95,12 @@ def _from_log(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iter
 
 def _records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iterator[pa.RecordBatch]:
     """The rows of the bases, and then the records after them. A read that a base overtakes continues in that base."""
-    names, access, has_failed = [*request.user.names, *request.metadata], log.strict(), False
+    names = [*request.user.names, *request.metadata]
+    access = log.strict()
+    has_failed = False
     request = request._replace(metadata=tuple(dict.fromkeys((*request.metadata, "_partition", "_offset"))))
-    left, ends = {each.rows.partition: each for each in parts}, base_ends(log.topic, parts)
+    left = {each.rows.partition: each for each in parts}
+    ends = base_ends(log.topic, parts)
     while True:
         left |= {p: _with_base(log, left[p], end, is_forced=has_failed) for p, end in ends.items()}
         try:
@@ -146,7 +149,8 @@ def _with_base(log: LogAccess, part: Part, end: int, *, is_forced: bool) -> Part
     the read stays on the records for as long as their files remain.
     """
     check_base_stays(log, part, end)
-    first, last = max(part.first, part.base_end or 0), min(end, part.rows.spans[-1][1] if part.rows.spans else 0)
+    first = max(part.first, part.base_end or 0)
+    last = min(end, part.rows.spans[-1][1] if part.rows.spans else 0)
     if not part.is_first and max(first, part.deletes_from) < last:
         if not is_forced:
             return part
@@ -159,7 +163,8 @@ def _with_base(log: LogAccess, part: Part, end: int, *, is_forced: bool) -> Part
 def _bases_and_logs(
     log: LogAccess, parts: Sequence[Part], ends: Mapping[int, int], request: TableRead
 ) -> Iterator[pa.RecordBatch]:
-    wanted, slices = [], []
+    wanted = []
+    slices = []
     for each in parts:
         edge = each.base_end or 0
         if spans := tuple((first, min(last, edge)) for first, last in each.rows.spans if first < edge):
@@ -204,7 +209,8 @@ def read_latest(
     for field in filter(None, (latest.integer_key(topic), latest.sequence_field(topic))):
         columns = columns if field.name in columns.names else columns.append(field)
     chosen = itertools.groupby(slices if candidates is None else candidates, lambda each: each.partition)
-    spans, stored = {p: spans_of(own) for p, own in chosen}, tuple(dict.fromkeys((*metadata, "_offset")))
+    spans = {p: spans_of(own) for p, own in chosen}
+    stored = tuple(dict.fromkeys((*metadata, "_offset")))
     for own, read_own in latest.by_partition(slices, read, columns, (*metadata, "_key")):
         report = functools.partial(erased_keys.report_keyless, topic, own, read, skip=skip_keyless)
         rows = merged(topic, None, own, read_own, spans.get(own[0].partition, ()), marked, stored, on_keyless=report)
@@ -217,9 +223,11 @@ def lookup(
 ) -> tuple[list[bytes], pa.Schema, list[pa.RecordBatch]]:
     """The distinct record keys, the chosen columns and the current rows."""
     topic.refresh()
-    wanted, user = row_keys.record_keys(topic, keys), latest.table_columns(topic, columns)
+    wanted = row_keys.record_keys(topic, keys)
+    user = latest.table_columns(topic, columns)
     while topic.key and topic._log.reads_tables(skip=False):
-        row, request = topic.row, TableRead(planning.lookup_parts(topic, wanted), user, metadata, skip)
+        row = topic.row
+        request = TableRead(planning.lookup_parts(topic, wanted), user, metadata, skip)
         try:
             return wanted, user, list(topic.read_table(request))
         except (DataLoss, SchemaMismatch):
@@ -227,7 +235,8 @@ def lookup(
             if topic.row == row:  # otherwise the topic has just been emptied or widened
                 raise
             user = latest.table_columns(topic, columns)
-    stored, values = list(dict.fromkeys((*metadata, "_key"))), pa.array(wanted, pa.binary())
+    stored = list(dict.fromkeys((*metadata, "_key")))
+    values = pa.array(wanted, pa.binary())
     with open_scan(Scan(topic, columns=user.names, metadata=stored, current=True, skip=skip))[1] as rows:
         found = [each.filter(pc.is_in(each["_key"], values)).select([*user.names, *metadata]) for each in rows]
     return wanted, latest.table_columns(topic, user.names), found

@@ -53,7 +53,8 @@ class Scan:
 
     def selection(self) -> tuple[pa.Schema, tuple[str, ...]]:
         """The columns and metadata of the result."""
-        topic, metadata = self.topic, self.topic._metadata_of(self.metadata)
+        topic = self.topic
+        metadata = self.topic._metadata_of(self.metadata)
         if self.changes or (self.current and not self.deletes):
             return latest.table_columns(topic, self.columns), metadata
         return topic.select(topic._with_deleted(self.columns)), metadata

@@ -57,8 +57,10 @@ class TableSource(TopicState):
 
         With `topic_id`, it is for another topic of the same table.
         """
-        handle, row = copy.copy(self), replace(self.row, id=topic_id or self.id, name=visible_name(self.name))
-        handle._is_pinned, handle._first_row = True, None
+        handle = copy.copy(self)
+        row = replace(self.row, id=topic_id or self.id, name=visible_name(self.name))
+        handle._is_pinned = True
+        handle._first_row = None
         if row.id == self.id:
             handle._row = row
         else:
@@ -76,7 +78,8 @@ class TableSource(TopicState):
         return self._log.for_topic(row) if (row := self.successor_row()) else self._log
 
     def _move_to_successor(self) -> None:
-        log, old = self._log, self._row
+        log = self._log
+        old = self._row
         if (row := self.successor_row()) is None:
             return
         if self._switches == "to consume" and row.numbered_by != old.numbered_by:
@@ -138,7 +141,8 @@ class TableSource(TopicState):
 
     def stay(self) -> Self:
         """Keeps this handle from switching to a successor. Its offsets are then those of its current topic."""
-        self._switches, self._first_row = "never", None
+        self._switches = "never"
+        self._first_row = None
         return self
 
     def _on_one_topic(
@@ -163,7 +167,8 @@ class TableSource(TopicState):
     def _with_all_partitions(self, plan: Callable[[], Result]) -> Result:
         """Plans a read again if that finds new partitions, since it may have only a part of a commit to those."""
         while True:
-            count, result = self.partitions, plan()
+            count = self.partitions
+            result = plan()
             if self.partitions == count:
                 return result
 
@@ -213,7 +218,8 @@ class LogAccess:
     """Plans and reads a topic's records. With `skip`, it logs lost and damaged ones instead of raising an error."""
 
     def __init__(self, topic: TableSource, skip: bool) -> None:
-        self.topic, self.skip = topic, skip
+        self.topic = topic
+        self.skip = skip
 
     def strict(self) -> LogAccess:
         """The same access without `skip`."""

@@ -22,7 +22,8 @@ def member_of(
     if (cluster := cluster_of(store)) is None:
         yield
         return
-    broker_id, started_at = uuid.uuid4().hex, store_time_us(store)
+    broker_id = uuid.uuid4().hex
+    started_at = store_time_us(store)
     urls = {
         each.name: each.url(settings.advertised_host, each.advertised_port(settings, port), tls=settings.tls)
         for each, port in ports.items()

@@ -26,7 +26,8 @@ class RequestMemory:
     """Thread-safe."""
 
     def __init__(self, limit: int) -> None:
-        self.limit, self.used = limit, 0
+        self.limit = limit
+        self.used = 0
         self._shortage: tuple[float, float | None] = 0.0, None  # the seconds of earlier ones, and this one's start
         self._mutex = threading.Lock()
         self._waiting: dict[Hold, Callable[[], object]] = {}  # oldest first; empty unless `_overdrawing` is set
@@ -90,7 +91,9 @@ class Hold:
     """
 
     def __init__(self, memory: RequestMemory) -> None:
-        self._memory, self.size, self.is_closed = memory, 0, False
+        self._memory = memory
+        self.size = 0
+        self.is_closed = False
         self.restart_clock()
 
     @property
@@ -134,7 +137,8 @@ class Hold:
         """Wait until it may continue. After a cancellation, call `settle` or `close`."""
         if self.has_room:
             return
-        loop, admitted = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        admitted = asyncio.Event()
 
         def wake() -> None:
             with contextlib.suppress(RuntimeError):  # the loop is closed

@@ -62,7 +62,8 @@ class Broker:
         Without `has_children`, all work stays in this process, whatever the settings say.
         """
         self._has_children = has_children
-        self.settings, self._ended = settings, ended
+        self.settings = settings
+        self._ended = ended
         self._store: Store | None = None
         self._servers: dict[str, ProtocolServer] = {}
         self._membership = contextlib.ExitStack()
@@ -115,7 +116,8 @@ class Broker:
         return self._store
 
     def _start(self, server: ProtocolServer, protocol: Protocol) -> int:
-        name, wanted = protocol.name, protocol.port(self.settings)
+        name = protocol.name
+        wanted = protocol.port(self.settings)
         try:
             port = server.start()
         except OSError as error:
@@ -136,7 +138,8 @@ class Broker:
         """Finish requests within `stop_grace_s` and close the store. Idempotent."""
         self._membership.close()
         within = self.settings.stop_grace_s
-        servers, self._servers = self._servers.values(), {}
+        servers = self._servers.values()
+        self._servers = {}
         threads = [
             threading.Thread(target=_stop, args=(each, within), name="jjq-stop", daemon=True) for each in servers
         ]
@@ -146,7 +149,8 @@ class Broker:
             thread.join(within + _STOP_EXTRA_S)
             if thread.is_alive():
                 log.error("a protocol server did not stop in time; closing the store anyway")
-        store, self._store = self._store, None
+        store = self._store
+        self._store = None
         if store is not None:
             store.close()
 

@@ -67,10 +67,12 @@ class SharedCore:
                 _place(thread, cores, is_confined=False)
 
     def _run(self) -> None:
-        used, is_stopped = time.process_time(), False
+        used = time.process_time()
+        is_stopped = False
         while not is_stopped:
             is_stopped = self._stop.wait(_TICK_S)
-            before, used = used, time.process_time()
+            before = used
+            used = time.process_time()
             batches = dict.copy(_batches)
             _batches.clear()
             writers = set(batches) if sum(batches.values()) >= _MIN_BATCHES else set()

@@ -41,7 +41,10 @@ class TcpServer(ABC, Generic[Connection, Session]):
     """It cannot be restarted. `ended` is called if it exits unexpectedly."""
 
     def __init__(self, name: str, port: int, settings: ServerSettings, ended: Callable[[], object]) -> None:
-        self._name, self.port, self._settings, self._ended = name, port, settings, ended
+        self._name = name
+        self.port = port
+        self._settings = settings
+        self._ended = ended
         self._sessions: dict[Connection, Session] = {}  # oldest first
         self._tasks: set[asyncio.Task[None]] = set()
         self._grace: Future[float] = Future()  # set by `stop`
@@ -73,7 +76,8 @@ class TcpServer(ABC, Generic[Connection, Session]):
 
     def stop(self, grace: float) -> None:
         """Give received requests `grace` seconds to finish."""
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         if thread is not None:
             self._grace.set_result(grace)
             thread.join()
@@ -110,7 +114,8 @@ class TcpServer(ABC, Generic[Connection, Session]):
             await asyncio.wait(self._tasks, timeout=grace)
 
     def _connected(self, connection: Connection) -> None:
-        transport, limit = connection.transport, self._settings.max_connections
+        transport = connection.transport
+        limit = self._settings.max_connections
         peer = transport.get_extra_info("peername")
         if peer is None or self._grace.done():
             transport.abort()

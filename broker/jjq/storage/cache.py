@@ -70,7 +70,8 @@ class _Entry:
         return before - self.batch_bytes
 
     def evict(self) -> None:
-        self.file, self.batch_bytes = None, 0
+        self.file = None
+        self.batch_bytes = 0
         self.batches.clear()
 
     def active_bytes(self) -> int | None:
@@ -85,7 +86,9 @@ class Access:
     """
 
     def __init__(self, hot: HotStore, *, keeps: bool, parts: int = 0) -> None:
-        self._hot, self._keeps, self._parts = hot, keeps, parts
+        self._hot = hot
+        self._keeps = keeps
+        self._parts = parts
         self.missed = False
 
     def file(self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]) -> File:

@@ -71,7 +71,8 @@ class Cluster:
     """One process's view of the brokers. Thread-safe."""
 
     def __init__(self, registry: Registry, receipts: Receipts) -> None:
-        self._registry, self.receipts = registry, receipts
+        self._registry = registry
+        self.receipts = receipts
         self.own_id: str | None = None  # set if this process is a broker
         self.own_url: str | None = None  # this process's Flight URL, if it is a broker
         self.end_session: Callable[[str], object] = lambda _: None  # called for sessions that any broker has retired

@@ -35,12 +35,23 @@ class Context:
     """The resources of an open store. It closes `storage`. Thread-safe, and usable in forked children."""
 
     def __init__(self, storage: Storage, hot: HotStore) -> None:
-        self.storage, self.hot, self._lifecycle = storage, hot, storage.lifecycle
-        self.id, self.identity, self.boot_id = storage.id, storage.identity, storage.boot_id
-        self.location, self.read_only = self._lifecycle.location, self._lifecycle.read_only
-        self.catalog, self.coordinator, self.cluster = storage.catalog, storage.coordinator, storage.cluster
-        self.cold, self.objects, self.sink = storage.cold, storage.objects, storage.sink
-        self.logs, self.metadata, self.now_us = storage.appender.partitions, storage.metadata.of, storage.now_us
+        self.storage = storage
+        self.hot = hot
+        self._lifecycle = storage.lifecycle
+        self.id = storage.id
+        self.identity = storage.identity
+        self.boot_id = storage.boot_id
+        self.location = self._lifecycle.location
+        self.read_only = self._lifecycle.read_only
+        self.catalog = storage.catalog
+        self.coordinator = storage.coordinator
+        self.cluster = storage.cluster
+        self.cold = storage.cold
+        self.objects = storage.objects
+        self.sink = storage.sink
+        self.logs = storage.appender.partitions
+        self.metadata = storage.metadata.of
+        self.now_us = storage.now_us
         self.followers = storage.followers
         self.handles: weakref.WeakSet[Handle] = weakref.WeakSet()
         self.scheduler: Worker | None = None
@@ -153,13 +164,15 @@ class Context:
 
         def follow() -> bool:
             self.check_open()
-            own, keys = reference(), partitions()
+            own = reference()
+            keys = partitions()
             assert own is not None
             is_notified = self.followers.follow(own, keys)
             return is_notified if partitions() == keys else follow()
 
         listener = self.coordinator.listener(follow, channel, topic_list)
-        reference, listener.on_close = weakref.ref(listener), self.followers.leave
+        reference = weakref.ref(listener)
+        listener.on_close = self.followers.leave
         self._listeners.add(listener)
         return listener
 

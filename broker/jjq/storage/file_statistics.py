@@ -83,7 +83,8 @@ class FileStatistics:
     """Finds the statistics of one topic's files. Thread-safe."""
 
     def __init__(self, driver: Driver, physical: Callable[[int], pa.Schema], *, is_remote: bool) -> None:
-        self._driver, self._is_remote = driver, is_remote
+        self._driver = driver
+        self._is_remote = is_remote
         self._copied = functools.cache(lambda version: copied_columns(physical(version)))
         self._has = functools.lru_cache(1024)(lambda version, name: _has_field(physical(version), name))
         self._remembered: dict[tuple[str, str], Bounds | None] = {}  # by file and column
@@ -114,7 +115,8 @@ class FileStatistics:
         def read_footer(piece: Slice) -> None:
             assert piece.segment is not None
             with contextlib.suppress(FileNotFoundError):  # just compacted; the read will replan
-                file, uuid = open_file(piece.partition, piece.segment), piece.segment.uuid
+                file = open_file(piece.partition, piece.segment)
+                uuid = piece.segment.uuid
                 for name in names:
                     found[uuid][name] = self._remembered[uuid, name] = file.column_bounds(name)
 
@@ -137,7 +139,8 @@ class FileStatistics:
         return known
 
     def _query(self, wanted: Sequence[tuple[str, str]]) -> list[tuple[Any, ...]]:
-        uuids, names = {uuid for uuid, _ in wanted}, {name for _, name in wanted}
+        uuids = {uuid for uuid, _ in wanted}
+        names = {name for _, name in wanted}
         if len(uuids) <= FEW_FILES:
             return []
         if self._is_remote:

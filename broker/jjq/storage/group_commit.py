@@ -44,7 +44,8 @@ class GroupCommit(Generic[Request]):
     """Groups the concurrent requests for one log: a partition of a directory, or a topic of a shared store."""
 
     def __init__(self, mutex: _Mutex, max_size: int | None = None) -> None:
-        self._mutex, self._max_size = mutex, max_size
+        self._mutex = mutex
+        self._max_size = max_size
         self._lock = threading.Lock()  # guards `_open` and the members of groups
         self._open: _Group[Request] | None = None
 

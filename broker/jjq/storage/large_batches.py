@@ -37,14 +37,17 @@ class LargeBatches:
     """
 
     def __init__(self, budget_bytes: int) -> None:
-        self._budget, self._mutex = budget_bytes, threading.Lock()
+        self._budget = budget_bytes
+        self._mutex = threading.Lock()
         self._pieces: OrderedDict[_Piece, tuple[pa.RecordBatch, float]] = OrderedDict()  # least recently used first
         self.bytes = 0
-        self._spilled, self._downloads = SpilledBatches(), threading.Semaphore(_DOWNLOADS)
+        self._spilled = SpilledBatches()
+        self._downloads = threading.Semaphore(_DOWNLOADS)
 
     def has(self, file: SealedReader, number: int, columns: Columns | None) -> bool:
         """Whether a batch can be read up to its end without the file."""
-        uuid, last = file.segment.uuid, file.offsets_of(number)[1] - 1
+        uuid = file.segment.uuid
+        last = file.offsets_of(number)[1] - 1
         return (uuid, number, columns) in self._spilled or self._find(uuid, columns, last) is not None
 
     def rows(
@@ -56,7 +59,9 @@ class LargeBatches:
         All other readers share one piece.
         """
         first, end = file.offsets_of(number)
-        uuid, whole, may_spill = file.segment.uuid, None, log is not None and isinstance(file, ColdReader)
+        uuid = file.segment.uuid
+        whole = None
+        may_spill = log is not None and isinstance(file, ColdReader)
 
         def cached() -> tuple[int, pa.RecordBatch] | None:
             return self._find(uuid, columns, start) or self._spilled.piece((uuid, number, columns), start)
@@ -67,10 +72,13 @@ class LargeBatches:
                     if may_spill and cached():  # another consumer was first
                         continue
                     whole = file.batch(number, columns) if whole is None else whole
-                    size, found = whole.get_total_buffer_size(), (first, whole)
+                    size = whole.get_total_buffer_size()
+                    found = (first, whole)
                     room = max(_SMALLEST_BYTES, min(size // parts, self._share()))
                     if may_spill and room < size and self._spilled.add((uuid, number, columns), log, first, whole):
-                        whole, found, may_spill = None, None, False
+                        whole = None
+                        found = None
+                        may_spill = False
                         continue
                 if room < size and log is not None:  # a copy, because a slice would hold all of the batch
                     found = start, pa.concat_batches([whole.slice(start - first, len(whole) * room // size + 1)])

@@ -20,7 +20,9 @@ class Upload:
         self, path: Path, fd: int, keep: Callable[[Upload], None], admit: Callable[[int], None] | None = None
     ) -> None:
         self._admit = admit  # raises an error if a chunk of this size does not fit
-        self.path, self.fd, self._keep = path, fd, keep
+        self.path = path
+        self.fd = fd
+        self._keep = keep
         self._hash = hashlib.sha256()
         self.size = 0
 

@@ -17,7 +17,8 @@ class PinnedState:
     def __init__(
         self, catalog: Catalog, topic_id: str, ranges: Sequence[OffsetRange], covered: Sequence[Coverage]
     ) -> None:
-        self._catalog, self._topic_id = catalog, topic_id
+        self._catalog = catalog
+        self._topic_id = topic_id
         self._covered: dict[int, list[tuple[OffsetRange, Coverage]]] = {}
         for wanted, found in zip(ranges, covered, strict=True):
             self._covered.setdefault(wanted.partition, []).append((wanted, found))

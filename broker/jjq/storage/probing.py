@@ -19,7 +19,8 @@ _SAMPLE_BATCHES = 4  # after this many batches, probing stops if most of them ha
 
 def matching(slices: Sequence[Slice], probe: Probe, open_file: OpenFile) -> list[Slice]:
     """Drop the sealed batches that have no match. Missing and damaged files stay, and are left to the read."""
-    search, found = _Search(probe), {}
+    search = _Search(probe)
+    found = {}
     for piece, opened in read_ahead(list(filter(is_worth_probing, slices)), open_file, search.columns_ahead):
         with contextlib.suppress(FileNotFoundError, DamagedSegment):
             found[piece] = [piece.part(*span) for span in search.spans(piece, opened())]
@@ -32,7 +33,8 @@ class _Search:
     """Finds the batches with a match. It fetches only a sample until that shows that probing saves work."""
 
     def __init__(self, probe: Probe) -> None:
-        self._probe, self._output = probe, output_schema(*probe.tested)
+        self._probe = probe
+        self._output = output_schema(*probe.tested)
         self._tried = self._kept = 0
 
     @property
@@ -41,7 +43,8 @@ class _Search:
 
     def _columns_in(self, file: SealedReader) -> layout.Columns:
         """The tested columns if they have at most half of the wanted bytes, and otherwise none."""
-        tested, wanted = columns_of(file.schema, *self._probe.tested), columns_of(file.schema, *self._probe.wanted)
+        tested = columns_of(file.schema, *self._probe.tested)
+        wanted = columns_of(file.schema, *self._probe.wanted)
         cost, total = (sum(end - start for start, end in file.ranges(0, each)) for each in (tested, wanted))
         return tested if tested and 2 * cost <= total else ()
 
@@ -51,7 +54,8 @@ class _Search:
 
     def spans(self, piece: Slice, file: SealedReader) -> list[tuple[int, int]]:
         found: list[tuple[int, int]] = []
-        at, numbers = piece.start, file.batches_in(piece.start, piece.end)
+        at = piece.start
+        numbers = file.batches_in(piece.start, piece.end)
         if columns := self._columns_in(file):
             sample = numbers[: max(0, _SAMPLE_BATCHES - self._tried)]
             for stop in (min(piece.end, file.offsets_of(sample[-1])[1]) if sample else at, piece.end):

@@ -60,9 +60,12 @@ class LogReader:
     """Reads the partitions of one topic. Thread-safe."""
 
     def __init__(self, storage: Storage, topic_id: str, topic: str, cache: SegmentCache) -> None:
-        self.topic_id, self.topic, self.source = topic_id, topic, storage.source(topic_id, topic)
+        self.topic_id = topic_id
+        self.topic = topic
+        self.source = storage.source(topic_id, topic)
         self.live = self.source.live
-        self._catalog, self._metadata = storage.catalog, storage.metadata.of(topic_id)
+        self._catalog = storage.catalog
+        self._metadata = storage.metadata.of(topic_id)
         self._counted_bytes = storage.counted_bytes
         self._cache = cache  # the default
         self._cold = storage.cold.objects  # called only for segments that have a key
@@ -155,7 +158,8 @@ class LogReader:
         # Asked last, so that the answer has every commit that the search saw.
         if by_commit and (pending := pending_at(self._catalog.driver, self.topic_id, ts, as_of=as_of)):
             for i, bounds in enumerate(self.source.offsets(partitions)):
-                first, stamped = pending.get(bounds.partition), found[i]
+                first = pending.get(bounds.partition)
+                stamped = found[i]
                 if first is not None and first < (bounds.end if stamped is None else stamped):
                     found[i] = max(first, bounds.start)
         return found
@@ -237,7 +241,8 @@ class LogReader:
         skip_lost: bool,
         cold: Callable[[], ObjectStore],
     ) -> list[Slice]:
-        (partition, start, end), (offsets, segments) = wanted, found
+        (partition, start, end) = wanted
+        (offsets, segments) = found
         if (
             lineage is not None
             and (offsets.lineage > lineage or end > offsets.end)
@@ -264,7 +269,8 @@ class LogReader:
         url = cold().url if any(each.key for each in segments) else None
         sizes = self._counted_bytes(self.topic_id, partition, segments)
         for segment, size in zip(segments, sizes, strict=True):
-            first, last = max(start, segment.base), min(end, segment.end)
+            first = max(start, segment.base)
+            last = min(end, segment.end)
             if first >= last:
                 continue
             if segment.kind == LOST:
@@ -306,7 +312,8 @@ class LogReader:
 
     def plan_intact(self, ranges: Iterable[OffsetRange]) -> dict[int, list[Slice]]:
         """Plans the partitions that have lost nothing together, if that saves round trips."""
-        wanted, found = [each for each in ranges if each.start < each.end] if self.is_remote else [], {}
+        wanted = [each for each in ranges if each.start < each.end] if self.is_remote else []
+        found = {}
         reader = self.pinned(wanted)
         for each in wanted:
             with contextlib.suppress(DataLoss):
@@ -416,7 +423,8 @@ class LogReader:
         output = output_schema(user, metadata)
 
         def projected() -> Iterator[pa.RecordBatch]:
-            reader, used = self.origin, cache or self._cache
+            reader = self.origin
+            used = cache or self._cache
             planned = self._with_segments(slices)
             files = read_ahead(planned, reader._opener(planned, used), lambda f: columns_of(f.schema, user, metadata))
             for (each, file), stream in zip(files, self._fetched(planned), strict=True):
@@ -434,7 +442,8 @@ class LogReader:
         unplanned = [OffsetRange(each.partition, each.start, each.end) for each in slices if each.segment is None]
         if not self.is_remote or len(unplanned) < 2:
             return slices
-        reader, found = self.pinned(unplanned), []
+        reader = self.pinned(unplanned)
+        found = []
         for each in slices:
             parts = [each]
             if each.segment is None:
@@ -521,7 +530,8 @@ class LogReader:
             segment = plan[0].segment
             assert segment is not None
             stop = min(plan[0].end, each.end)
-            batches, stream = stream or self._open_and_scan(each, segment, at, stop, user, metadata, cache, file), None
+            batches = stream or self._open_and_scan(each, segment, at, stop, user, metadata, cache, file)
+            stream = None
             try:
                 for base, batch in batches:
                     first, last = max(base, at), min(base + batch.num_rows, stop)

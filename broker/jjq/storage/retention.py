@@ -45,10 +45,12 @@ def expired(
     except for the `weighting`.
     """
     weighed = list(_weighed(segments, weighting, config))
-    counts, sizes = [count or 0 for count, _ in weighed], [size for _, size in weighed]
+    counts = [count or 0 for count, _ in weighed]
+    sizes = [size for _, size in weighed]
     if weighed and active_bytes is None and weighed[-1][0] is None:
         counts[-1] = 1  # it has no successor yet
-    count, size = (active_bytes is not None) + sum(counts), (active_bytes or 0) + sum(sizes)
+    count = (active_bytes is not None) + sum(counts)
+    size = (active_bytes or 0) + sum(sizes)
     for index, oldest in enumerate(segments):
         size -= sizes[index]
         if not (
@@ -69,7 +71,10 @@ def _weighed(
 
     Pieces count once they add up to a full segment, so frequent changes cannot stop expiry.
     """
-    first, rows, size, ends = None, 0, 0, [weight.end for weight in weighting.weights]
+    first = None
+    rows = 0
+    size = 0
+    ends = [weight.end for weight in weighting.weights]
     for segment in segments:
         # Compaction may have merged several weighted segments, also with others.
         own = weighting.weights[bisect.bisect_right(ends, segment.base) : bisect.bisect_right(ends, segment.end)]
@@ -77,7 +82,9 @@ def _weighed(
         if sum(w.end - max(w.base, segment.base) for w in own if w.segments is not None) == segment.rows:
             yield own[-1].segments or int(any(weight.segments for weight in own)), length
             continue
-        first, rows, size = first or segment, rows + segment.rows, size + segment.length
+        first = first or segment
+        rows = rows + segment.rows
+        size = size + segment.length
         is_piece = (
             segment.end in weighting.closed_early
             and size < config.segment_bytes
@@ -86,7 +93,9 @@ def _weighed(
         )
         yield 0 if segment.kind == LOST else None if is_piece else 1, length
         if not is_piece:
-            first, rows, size = None, 0, 0
+            first = None
+            rows = 0
+            size = 0
 
 
 def inherit(
@@ -96,7 +105,10 @@ def inherit(
 
     Only rows beyond those removed count as appended bytes. `added_rows` is their number in the whole topic.
     """
-    weighed, counts, sizes, pieces = list(_weighed(old, weighting, config)), [0] * len(new), [0] * len(new), set()
+    weighed = list(_weighed(old, weighting, config))
+    counts = [0] * len(new)
+    sizes = [0] * len(new)
+    pieces = set()
     last_counted = max((index for index, (count, _) in enumerate(weighed) if count), default=-1)
     for index, (heir, (count, size)) in enumerate(zip(_heirs(old, new), weighed, strict=True)):
         if heir >= 0:
@@ -124,7 +136,8 @@ def _heirs(old: Sequence[Segment], new: Sequence[Segment]) -> Iterator[int]:
     new_times = list(itertools.accumulate((segment.appended_at for segment in new), max))
     old_times = list(itertools.accumulate((segment.appended_at for segment in reversed(old)), min))[::-1]
     for time, group in itertools.groupby(old_times):  # the files of one commit have the same time
-        count, first = len(list(group)), bisect.bisect_left(new_times, time)
+        count = len(list(group))
+        first = bisect.bisect_left(new_times, time)
         copies = min(count, bisect.bisect_right(new_times, time) - first)
         yield from [first - 1] * (count - copies)
         yield from range(first, first + copies)

@@ -36,12 +36,18 @@ class SegmentWriter:
         level: int,
     ) -> None:
         config = TopicConfig.from_dict(partition.topic.config)
-        self._sink, self._locate = sink, partition.location
-        self._topic_id, self._partition = partition.topic.id, partition.partition
-        self._schema, self._version = metadata.physical(first.schema_version), first.schema_version
-        self._compression, self._max_bytes = config.compression, config.segment_bytes
+        self._sink = sink
+        self._locate = partition.location
+        self._topic_id = partition.topic.id
+        self._partition = partition.partition
+        self._schema = metadata.physical(first.schema_version)
+        self._version = first.schema_version
+        self._compression = config.compression
+        self._max_bytes = config.segment_bytes
         self._batch_size = BatchSize(partition.topic, config)
-        self._base, self._prefix, self._level = first.base, prefix_max_ts, level
+        self._base = first.base
+        self._prefix = prefix_max_ts
+        self._level = level
         self._writer: SealedWriter | None = None
         self._created: list[str] = []
         self._inputs: list[Segment] = []
@@ -67,7 +73,8 @@ class SegmentWriter:
     @staticmethod
     def persist(writers: Sequence[SegmentWriter]) -> None:
         """Makes the outputs of several writers of one store durable together."""
-        sink, rewrites = writers[0]._sink, [each.rewrite for each in writers]
+        sink = writers[0]._sink
+        rewrites = [each.rewrite for each in writers]
         with files.translated("rewrite segments in", sink.location(rewrites[0].topic_id, rewrites[0].partition)):
             for writer, segments in zip(writers, sink.persist_rewrites(rewrites), strict=True):
                 writer.segments = segments

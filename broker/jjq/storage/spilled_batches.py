@@ -47,7 +47,8 @@ class SpilledBatches:
 
     def add(self, batch: BatchId, log: Hashable, first: int, rows: pa.RecordBatch) -> bool:
         """Stores the rows from the offset `first` on. Returns False if the disk cache has no room for them."""
-        key, size = uuid.uuid4().hex, rows.get_total_buffer_size()
+        key = uuid.uuid4().hex
+        size = rows.get_total_buffer_size()
         step = len(rows) * _PIECE_BYTES // max(size, 1) + 1
         # Copies, because older versions of pyarrow write some slices wrongly; see `shifted_arrays`.
         pieces = (pa.concat_batches([rows.slice(at, step), rows[:0]]).serialize() for at in range(0, len(rows), step))

@@ -34,10 +34,14 @@ class PartitionWriter:
         done: list[StagedFile],
         config: TopicConfig | None = None,
     ) -> None:
-        self._sink, self.topic, self.partition = sink, topic, partition
+        self._sink = sink
+        self.topic = topic
+        self.partition = partition
         self._config = config or TopicConfig.from_dict(topic.config)
-        self._owner, self._done = owner, done
-        self.schema_version, self._schema = topic.schema_version, physical(topic.schema)
+        self._owner = owner
+        self._done = done
+        self.schema_version = topic.schema_version
+        self._schema = physical(topic.schema)
         self._batch_size = BatchSize(topic, self._config)
         self._held: list[pa.RecordBatch] = []
         self._held_bytes = 0
@@ -54,7 +58,9 @@ class PartitionWriter:
             self._flush()
 
     def _flush(self) -> None:
-        held, self._held, self._held_bytes = self._held, [], 0
+        held = self._held
+        self._held = []
+        self._held_bytes = 0
         for batch in self._batch_size.cut(held):
             with self._translated():
                 if self._writer is None:
@@ -89,9 +95,12 @@ class PartitionWriter:
 
     def finish_in_memory(self) -> None:
         """Like `finish` if no file was started, but the rows become part of their description."""
-        held, self._held, self._held_bytes = self._held, [], 0
+        held = self._held
+        self._held = []
+        self._held_bytes = 0
         if held and len(batch := pa.concat_batches(held)):
-            data, topic = batch.serialize().to_pybytes(), self.topic
+            data = batch.serialize().to_pybytes()
+            topic = self.topic
             identity = topic.id, topic.name, self.partition, uuid.uuid4().hex
             contents = len(batch), len(data), crc32c(data), 0, self.schema_version
             self._done.append(StagedRows(*identity, *contents, *_time_range(batch), data))

@@ -22,7 +22,8 @@ class TopicMetadata:
     """One topic's metadata. Schema versions are immutable, so they are cached."""
 
     def __init__(self, catalog: Catalog, topic_id: str) -> None:
-        self._catalog, self._topic_id = catalog, topic_id
+        self._catalog = catalog
+        self._topic_id = topic_id
         self.written_as: str | None = None  # the name under which this process appends
         self.drafted_version = 0  # of the schema, when this process last began to replace the topic
         self.is_marked = False  # its table is known to keep its offsets for readers that hold their own
@@ -59,7 +60,8 @@ class TopicMetadata:
 
         After a rename, only this append fails. Later ones compare their handle's name with `written_as` first.
         """
-        known, self.written_as = self.written_as or row.name, row.name
+        known = self.written_as or row.name
+        self.written_as = row.name
         check_named(row.id, row.name, known)
         return row
 

@@ -383,7 +383,8 @@ class Store(AsyncClosing, HidesInternals):
         Raises TopicNotFound if none is kept, TopicInUse, or, without `force`, CommitConflict if the topic has gained
         records since it was swapped in, or if a copy would forget deletes or missing keys.
         """
-        backend, before = self._open(write=True), None
+        backend = self._open(write=True)
+        before = None
         with contextlib.suppress(TopicNotFound, Forbidden):  # the revert reports these
             before = backend.topic(check_name(name, "topic")).config
         topic = backend.revert_topic(self, name, flag(force, "force"))
@@ -707,7 +708,8 @@ class Store(AsyncClosing, HidesInternals):
         InvalidArgument if the new table would lose or undo anything in the present one. It raises TopicInUse if the table
         has consumers or other pipes, InvalidArgument if a record stops the rebuild, and StoreError if that is delayed.
         """
-        pipes, wait = self._pipes(write=True), flag(wait, "wait")
+        pipes = self._pipes(write=True)
+        wait = flag(wait, "wait")
         created = {each.name: each.created_at for each in pipes.all()}
         pipes.rebuild(check_name(name, "pipe"), settings_as_text(settings), flag(accept_loss, "accept_loss"))
         while (pipe := self.pipe(name)).rebuild and wait:
@@ -995,7 +997,8 @@ class Store(AsyncClosing, HidesInternals):
 
     def cold_status(self) -> dict[str, Any]:
         """The `cold` part of `stats`, with the bytes of each topic. An embedded store also checks the bucket now."""
-        stats, names = self.stats(), ("name", "local_bytes", "cold_bytes", "backlog_bytes", "backlog_files")
+        stats = self.stats()
+        names = ("name", "local_bytes", "cold_bytes", "backlog_bytes", "backlog_files")
         cold = stats.get("cold", {"url": None})  # older brokers have none
         topics = [{name: each.get(name) for name in names} for each in stats["topics"]]
         return {**cold, "warning": self.backend.check_cold_store() or cold.get("warning"), "topics": topics}

@@ -32,7 +32,8 @@ def share(divisor: int) -> int:
 
 def in_groups(partitions: Sequence[Item], action: Callable[[Sequence[Item]], object]) -> None:
     """Call `action` for consecutive groups of partitions. The groups of all threads fit in the pool of writers."""
-    thread, start = threading.get_ident(), 0
+    thread = threading.get_ident()
+    start = 0
     try:
         while start < len(partitions):
             _group_sizes[thread] = 0

@@ -272,12 +272,14 @@ def lock(fd: int, *, shared: bool = False, wait: bool = True) -> bool:
     return True
 
 
-_FRONT, _LEAVE_FRONT = platform.byte_lock(0), platform.byte_lock(0, F_UNLCK)
+_FRONT = platform.byte_lock(0)
+_LEAVE_FRONT = platform.byte_lock(0, F_UNLCK)
 # `set_lock(fd, FREE)` unlocks. It has no Python wrapper, which could be interrupted on entry and leave the lock held.
 set_lock: Callable[[int, int], None]
 FREE: int
 if AVAILABLE:
-    set_lock, FREE = fcntl.flock, fcntl.LOCK_UN
+    set_lock = fcntl.flock
+    FREE = fcntl.LOCK_UN
 
 
 def lock_fairly(fd: int) -> None:

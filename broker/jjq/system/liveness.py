@@ -30,7 +30,8 @@ class _LockedFile:
         return True
 
     def close(self) -> None:
-        fd, self.fd = self.fd, -1
+        fd = self.fd
+        self.fd = -1
         if fd >= 0:
             files.close(fd)
 
@@ -68,7 +69,8 @@ class LivenessLock:
 
     def close(self, *, remove: bool) -> None:
         """End the lock. In a forked child, `remove=False` leaves the parent's lock in place."""
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is None:
             return
         file.paths.pop(self.path, None)

@@ -178,7 +178,8 @@ class _Watcher:
     def read_always(self) -> None:
         """Start a thread that reads events on behalf of coroutines."""
         with self._mutex:
-            begun, self._reads_always = self._reads_always, True
+            begun = self._reads_always
+            self._reads_always = True
         if not begun:
             threading.Thread(target=self._run, name="jjq-wake", daemon=True).start()
 
@@ -233,7 +234,9 @@ class FileWatch:
     """Calls `wake` after a write to one file, in the thread that reads events. `path` is empty if it watches none."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        self.wake, self.path, self._number = wake, "", -1
+        self.wake = wake
+        self.path = ""
+        self._number = -1
 
     def move(self, path: Path | None) -> bool:
         """Watches this file instead, or none. Returns False if it cannot."""
@@ -319,7 +322,8 @@ class Listener:
 
     def wait(self, over: Callable[[], bool], seconds: float) -> None:
         """Wait until `over` returns true. It is checked on each `wake` or `recheck`."""
-        gate, until = threading.Lock(), time.monotonic() + seconds
+        gate = threading.Lock()
+        until = time.monotonic() + seconds
         gate.acquire()
         try:
             self._gates.add(gate)
@@ -352,7 +356,8 @@ class Listener:
         import asyncio  # imported lazily to keep `import jjq` fast
 
         loop = asyncio.get_running_loop()
-        woken, thread = loop.create_future(), threading.get_ident()
+        woken = loop.create_future()
+        thread = threading.get_ident()
 
         def end() -> None:
             if not woken.done():

@@ -127,7 +127,8 @@ def open_descriptors() -> list[int]:
 
 def processes_using(path: Path) -> dict[int, str]:
     """Names, by ID, of the visible processes that have a file open. This process counts if it has it open twice."""
-    name, found = os.path.realpath(path), {}
+    name = os.path.realpath(path)
+    found = {}
     for process in Path("/proc").glob("[0-9]*") if LINUX else ():
         with contextlib.suppress(OSError):
             links = sum(linked_paths((each.path,)) == (name,) for each in os.scandir(process / "fd"))
@@ -147,12 +148,14 @@ def file_system(path: Path) -> str:
 
 def type_at(where: str, mounts: str) -> str:
     """Looks up a resolved path in the kernel's mount table."""
-    best, kind = "", ""
+    best = ""
+    kind = ""
     for line in mounts.splitlines():
         _, point, name, *_ = line.split(" ")
         point = re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), point)
         if (where == point or where.startswith(point.rstrip("/") + "/")) and len(point) >= len(best):
-            best, kind = point, name
+            best = point
+            kind = name
     return kind
 
 

@@ -29,7 +29,8 @@ def range_options(clause: Mapping[str, Any]) -> dict[str, str]:
         )
     if "unit" not in clause:
         return {}
-    start, end = clause["start"], clause["end"]
+    start = clause["start"]
+    end = clause["end"]
     if clause["unit"] == "time":
         times = {"startingtimestamp": start + (not clause["includes_start"])}
         times |= {} if end is None else {"endingtimestamp": end + clause["includes_end"]}

@@ -39,7 +39,9 @@ from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.rows import METADATA_TYPES, Rows
 
 # These bound the driver's work: the orders of one scan, the rows of a limit, and the batches to read for each.
-_MAX_ORDERS, _MAX_ROWS, _MAX_BATCHES = 8, 100_000, 32
+_MAX_ORDERS = 8
+_MAX_ROWS = 100_000
+_MAX_BATCHES = 32
 _OVERLAPPING_BATCHES = 8  # reading more batches with overlapping values would hardly improve the cutoff
 
 
@@ -86,7 +88,8 @@ class _Search:
     """Finds the cutoff of one order."""
 
     def __init__(self, topic: Topic, rows: Rows, first: FirstRows, parts: Sequence[Divided]) -> None:
-        self._topic, self._first = topic, first
+        self._topic = topic
+        self._first = first
         self._parts = {own.part.rows.partition: own for own in parts if own.pieces}
         self._column = comparable(first.column, {field.name: field for field in rows.schema})
         top, *nested = self._column.path
@@ -94,7 +97,8 @@ class _Search:
         self._rows = _only(rows, self._column)
 
     def cutoff(self) -> Predicate | None:
-        first, by_partition = self._first, dict[int, list[tuple[int, int]]]()
+        first = self._first
+        by_partition = dict[int, list[tuple[int, int]]]()
         for batch in self._best(self._batches()):
             by_partition.setdefault(batch.partition, []).append((batch.start, batch.end))
         found = itertools.chain(*overlapped(lambda item: self._read(*item), by_partition.items()))
@@ -111,7 +115,9 @@ class _Search:
         """Yield the batches of the snapshots, and those of the most promising files of the log."""
         if self._name == "_offset":
             for partition, own in self._parts.items():
-                start, end, limit = own.pieces[0].start, own.pieces[-1].end, self._first.limit
+                start = own.pieces[0].start
+                end = own.pieces[-1].end
+                limit = self._first.limit
                 start, end = (
                     (max(start, end - limit), end) if self._first.descending else (start, min(end, start + limit))
                 )
@@ -140,10 +146,12 @@ class _Search:
 
     def _best(self, candidates: Iterable[_Candidate]) -> list[_Candidate]:
         """Take the first candidates until they have enough rows, and then a few whose values overlap theirs."""
-        descending, limit = self._first.descending, self._first.limit
+        descending = self._first.descending
+        limit = self._first.limit
         known = [one for one in candidates if one.bounds.low is not None and one.bounds.high is not None]
         known.sort(key=lambda one: one.bounds.high if descending else one.bounds.low, reverse=descending)
-        chosen, rows = list[_Candidate](), 0
+        chosen = list[_Candidate]()
+        rows = 0
         for candidate in known[:_MAX_BATCHES]:
             low, high, nulls, count = candidate.bounds
             overlaps = any(other.bounds.low < high and low < other.bounds.high for other in chosen)
@@ -154,7 +162,8 @@ class _Search:
         return chosen
 
     def _read(self, partition: int, spans: Sequence[tuple[int, int]]) -> list[pa.Array]:
-        own, converter = self._parts[partition], Converter(self._rows, self._topic)
+        own = self._parts[partition]
+        converter = Converter(self._rows, self._topic)
         parts = [own.only(pieces)] if (pieces := intersect(own.pieces, spans)) else []
         stored = read_parts(
             LogAccess(self._topic, False), parts, converter.user, converter.metadata, SEALED_BATCH_BYTES

@@ -96,7 +96,8 @@ def _partition_clause(request: CatalogRequest) -> str:
 
 
 def create(request: CatalogRequest) -> dict[str, Any] | None:
-    name, arguments = name_of(request), _with_properties(_arguments(request), _provider(request))
+    name = name_of(request)
+    arguments = _with_properties(_arguments(request), _provider(request))
     if view_of(request, None) is not None:
         return None
     try:
@@ -114,7 +115,9 @@ def create(request: CatalogRequest) -> dict[str, Any] | None:
 
 def prepare(request: CatalogRequest) -> dict[str, Any]:
     """Describe the table that AS SELECT fills, with further arguments for that write."""
-    arguments, provider, old = _arguments(request), _provider(request), topic_of(request)
+    arguments = _arguments(request)
+    provider = _provider(request)
+    old = topic_of(request)
     check_no_view(request, old)
     mode = "replace" if request.get("replace") else "create"
     options = {name.lower(): value.strip().lower() for name, value in request["options"].items()}
@@ -187,15 +190,18 @@ def discard(request: CatalogRequest) -> None:
 
 def alter(request: CatalogRequest) -> dict[str, Any]:
     """Apply changed properties, and the columns that Spark has derived from the statement."""
-    store, table = store_of(request), Table.from_json(request["table"])
-    topic, settings = store.topic(table.topic), settings_of(own_properties(request["properties"]))
+    store = store_of(request)
+    table = Table.from_json(request["table"])
+    topic = store.topic(table.topic)
+    settings = settings_of(own_properties(request["properties"]))
     table.check_same(topic.id)
     required = [name for name in (*(topic.key or ()), topic.config.sequence_by) if name]
     wanted = _schema(request)
     for column in wanted:
         if [column.name] in request.get("retyped", ()):  # Spark leaves the length of the old type
             column.metadata.pop(LENGTH_KEY, None)
-    old, new = stored_columns(table.schema, required), stored_columns(wanted, required)
+    old = stored_columns(table.schema, required)
+    new = stored_columns(wanted, required)
     declared = declared_in(dict(topic.config.properties) | settings.get("properties", {}))
     resolve_columns(declared, new if table.typed else None)
     try:
@@ -227,7 +233,8 @@ def _column_changes(old: pa.Schema, new: pa.Schema) -> dict[str, Any]:
 
 def rename(request: CatalogRequest) -> dict[str, Any]:
     """Return the table as it was before."""
-    store, target = store_of(request), renamed(request)
+    store = store_of(request)
+    target = renamed(request)
     topic = topic_of(request) or store.topic(name_of(request))
     before = describe(request, topic)
     if (other := topic_of(target)) is not None and other.id != topic.id:

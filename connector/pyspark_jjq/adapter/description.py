@@ -42,7 +42,8 @@ def describe(request: CatalogRequest, topic: Topic, future_name: str | None = No
     table = Table.of(topic, changes=changes, as_of_us=request.get("timestamp"), feed=feed, by_version=by_version)
     table = replace(table, topic=future_name or topic.name, version=version)
     name = table.topic if table.topic.isidentifier() else f"`{table.topic}`"
-    privileges, columns = set(request.get("privileges", ())), copy.deepcopy(table.schema)
+    privileges = set(request.get("privileges", ()))
+    columns = copy.deepcopy(table.schema)
     row_changes = _row_changes(table, topic) if table.latest else None
     if row_changes is not None and privileges & {"UPDATE", "DELETE"}:
         for index in row_changes["row_id"]:  # Spark refuses a nullable row ID
@@ -50,7 +51,8 @@ def describe(request: CatalogRequest, topic: Topic, future_name: str | None = No
     if "INSERT" in privileges:
         for column in columns:
             _fit_default(column)
-    metadata, edits_rows = table.metadata, not topic.key and bool(privileges)
+    metadata = table.metadata
+    edits_rows = not topic.key and bool(privileges)
     if edits_rows:
         row_id = {field.name: StructField(field.name, field.dataType, nullable=False) for field in ROW_ID}
         metadata = StructType(list(({field.name: field for field in metadata} | row_id).values()))
@@ -92,7 +94,8 @@ def _partitioning(topic: Topic) -> list[str]:
 
 def _row_changes(table: Table, topic: Topic) -> dict[str, Any]:
     """How DELETE, UPDATE and MERGE become records. A delete carries its row's sequence value, so that it wins."""
-    key, (headers, inserted) = topic.key or (), CHANGE_COLUMNS
+    key = topic.key or ()
+    (headers, inserted) = CHANGE_COLUMNS
     added = StructField(DELETED, BooleanType()), table.metadata[headers], StructField(inserted, BooleanType())
     return {
         "columns": StructType([*table.schema, *added]).jsonValue(),

@@ -31,7 +31,8 @@ def with_feed_option(text: str) -> str:
                 "a change feed cannot be read with VERSION AS OF or TIMESTAMP AS OF; use the option endingVersion or endingTimestamp"
             )
     elif request.get("table", {}).get("feed"):
-        name, is_read = request["table"]["topic"], request["operation"] not in _WRITES
+        name = request["table"]["topic"]
+        is_read = request["operation"] not in _WRITES
     else:
         return text
     if not is_read:

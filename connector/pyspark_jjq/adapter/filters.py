@@ -60,7 +60,8 @@ def all_of(predicates: Iterable[Predicate]) -> Predicate:
 
 
 def _predicate(node: Node, negated: bool, fields: Fields) -> Predicate:
-    name, children = node.get("name", ""), node.get("children", ())
+    name = node.get("name", "")
+    children = node.get("children", ())
     if name == "NOT":
         return _predicate(children[0], not negated, fields)
     if name in ("AND", "OR"):

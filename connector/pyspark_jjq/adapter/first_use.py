@@ -25,7 +25,8 @@ class FixedTopic:
     is_past: bool  # an earlier version, with which an overwrite is meant to undo the later ones
 
     def point(self) -> ReadPoint:
-        places, removed = tuple((at.end, at.lineage) for at in self.offsets), sum(at.start for at in self.offsets)
+        places = tuple((at.end, at.lineage) for at in self.offsets)
+        removed = sum(at.start for at in self.offsets)
         return ReadPoint(self.id, self.name, places, self.emptied_at, removed=removed, redacted_at=self.redacted_at)
 
 

@@ -34,7 +34,8 @@ from pyspark_jjq.stores import TopicView, open_store, open_topics, pinned_topic,
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NO_COLUMNS = StructType().json()
-_SMALL_BYTES, _SMALL_ROWS = 4 << 20, 200_000
+_SMALL_BYTES = 4 << 20
+_SMALL_ROWS = 200_000
 
 
 @dataclass(frozen=True)
@@ -99,7 +100,8 @@ class FormatReader(_FixedReader, QueryReader):
 
     def __init__(self, request: ReadRequest) -> None:
         read = FormatRead.of(request)
-        options, self.first_use = read.options(), FirstUse.from_json(request["moment"])
+        options = read.options()
+        self.first_use = FirstUse.from_json(request["moment"])
         if request["moment"] and not options.live_read:
             topics = _fixed_topics(options, self.first_use)
         else:
@@ -168,7 +170,8 @@ def _fix(options: SourceOptions, topics: Sequence[Topic], whole: Rows) -> FirstU
     origins = [topic.row.origin for topic in topics]
     if options.live_read:
         return FirstUse(without_point=origins)
-    starting, ending = _absolute(options, options.starting), _absolute(options, options.ending)
+    starting = _absolute(options, options.starting)
+    ending = _absolute(options, options.ending)
     options = replace(options, starting=starting or options.starting, ending=ending or options.ending)
     if ending and options.selection.ending_time:
         options = replace(options, selection=replace(options.selection, ending_time=ending.text))
@@ -201,7 +204,8 @@ def _with_layout(use: FirstUse, options: SourceOptions, whole: Rows) -> FirstUse
         ]
         return replace(use, layout=layouts.by_offsets(options, bounds, ()))
     pieces = [piece for task in tasks for piece in task]
-    size, count = sum(piece.bytes for piece in pieces), sum(piece.end - piece.start for piece in pieces)
+    size = sum(piece.bytes for piece in pieces)
+    count = sum(piece.end - piece.start for piece in pieces)
     is_small = size <= _SMALL_BYTES and count <= _SMALL_ROWS and not options.push_down_predicate
     return replace(use, layout=layout_of(tasks), is_small=is_small)
 
@@ -226,7 +230,8 @@ def _positions(view: TopicView, offsets: Sequence[int]) -> TopicPositions:
 
 def _fixed_topics(options: SourceOptions, use: FirstUse) -> list[Topic]:
     """The topics of the first use, even if they have been renamed or replaced. Raises DataLoss for a deleted one."""
-    topics, names = [], options.selection.names
+    topics = []
+    names = options.selection.names
     for fixed in sorted(use.topics, key=lambda topic: (names.index(topic.name) if names else 0, topic.name)):
         try:
             topics.append(pinned_topic(options.path, fixed.id))

@@ -62,7 +62,8 @@ def write_jar(target: Path, gateway: Any = None) -> None:
     """Compile the adapter in the JVM of a Py4J gateway, or else in a new one, and replace `target` atomically."""
     marker = _marker()
     with tempfile.TemporaryDirectory(prefix=".jjq-", dir=target.parent) as scratch:
-        classes, jar = Path(scratch, "classes"), Path(scratch, "new.jar")
+        classes = Path(scratch, "classes")
+        jar = Path(scratch, "new.jar")
         if gateway and (installed := _jar_with(marker, gateway.jvm)):
             shutil.copyfile(installed, jar).replace(target)
             return
@@ -114,11 +115,14 @@ def _has_adapter(jar: Path) -> bool:
 
 def _compile_in_driver(files: list[str], classes: Path, gateway: Any) -> None:
     """This is faster than a new JVM, because the driver has opened Spark's jars, and needs Janino anyway."""
-    janino, file = gateway.jvm.org.codehaus.janino, gateway.jvm.java.io.File
-    compiler, given = janino.Compiler(), gateway.new_array(file, len(files))
+    janino = gateway.jvm.org.codehaus.janino
+    file = gateway.jvm.java.io.File
+    compiler = janino.Compiler()
+    given = gateway.new_array(file, len(files))
     given[:] = [file(name) for name in files]
     # Read Spark's class files, because reflection fails on a class whose methods name a library that is not installed.
-    finders, loader = gateway.jvm.org.codehaus.commons.compiler.util.resource, compiler.getClass().getClassLoader()
+    finders = gateway.jvm.org.codehaus.commons.compiler.util.resource
+    loader = compiler.getClass().getClassLoader()
     if loader.getResource(CATALOG_ENTRY):
         paths = gateway.jvm.java.lang.System.getProperty("java.class.path").split(os.pathsep)
         spark = finders.PathResourceFinder(_class_path_without_adapter(map(Path, paths)))

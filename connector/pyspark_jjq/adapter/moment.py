@@ -31,7 +31,8 @@ def topic_in(request: Request, table: Table, options: SourceOptions) -> Topic:
 def point_in(request: Request, table: Table, topic: Topic, options: SourceOptions) -> tuple[ReadPoint, Moment]:
     """Return where the statement reads the table, and the request's moment with that in it. Raises TopicDeleted."""
     # A past time has its own ends, as it waits for the commits that it includes.
-    moment, key = Moment(request["moment"]), _key(table, options)
+    moment = Moment(request["moment"])
+    key = _key(table, options)
     if key not in moment:
         offsets = current_offsets(table, topic)
         places = tuple((each.end, each.lineage) for each in offsets)

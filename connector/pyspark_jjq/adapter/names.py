@@ -8,8 +8,10 @@ from pyspark_jjq.adapter.messages import CatalogRequest, Request
 from pyspark_jjq.adapter.options import Connection
 from pyspark_jjq.stores import check_new_store, find_topic, open_store, starts_among_artifacts
 
-CHANGES, DEFAULT = table_names.CHANGES, table_names.DEFAULT
-is_changes, prefix_of = table_names.is_changes, table_names.prefix_of
+CHANGES = table_names.CHANGES
+DEFAULT = table_names.DEFAULT
+is_changes = table_names.is_changes
+prefix_of = table_names.prefix_of
 
 
 def store_of(request: Request, *, create: bool = False) -> Store:
@@ -34,7 +36,8 @@ def renamed(request: CatalogRequest) -> CatalogRequest:
 def topic_of(request: CatalogRequest) -> Topic | None:
     """Return the topic with the name, or else the only one whose name differs in case, as SQL's names may."""
     try:
-        store, name = store_of(request), name_of(request)
+        store = store_of(request)
+        name = name_of(request)
     except (StoreNotFound, InvalidName):  # the first CREATE TABLE creates the store
         return None
     if (topic := find_topic(store, name)) is not None:

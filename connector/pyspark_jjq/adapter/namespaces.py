@@ -17,7 +17,8 @@ def _below(prefix: str, names: Iterable[str]) -> list[str]:
 
 def children(request: CatalogRequest) -> list[str] | None:
     """Return the namespaces within one, or None if it does not exist."""
-    prefix, names = prefix_of(request["namespace"]), []
+    prefix = prefix_of(request["namespace"])
+    names = []
     with contextlib.suppress(StoreNotFound):
         store = store_of(request)
         names = _below(

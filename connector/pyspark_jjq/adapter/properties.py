@@ -86,7 +86,8 @@ def _value(text: str, annotation: str) -> Any:
 
 def properties_of(topic: Topic) -> dict[str, str]:
     """Return the properties that would create such a topic."""
-    defaults, properties = TopicConfig().to_dict(), {"partitions": str(topic.partitions)}
+    defaults = TopicConfig().to_dict()
+    properties = {"partitions": str(topic.partitions)}
     for name, value in topic.config.to_dict().items():
         if value != defaults[name] and name not in _LEFT_OUT:
             text = ",".join(value) if isinstance(value, tuple) else str(value)

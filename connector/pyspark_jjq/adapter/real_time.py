@@ -37,11 +37,14 @@ _MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion", "deadLet
 def source(request: ReadRequest) -> tuple[dict[str, Any], Source]:
     if "format" in request:
         read = FormatRead.of(request)
-        given, whole, inferred = to_read(read.given, read.schema), read.schema, read.inferred
+        given = to_read(read.given, read.schema)
+        whole = read.schema
+        inferred = read.inferred
     else:
         table = Table.from_json(request["table"])
         given = Connection(request["store"]).stream(table.topic, request["options"])
-        whole, inferred = table.select([*table.schema.names, *request.get("columns", ())]), True
+        whole = table.select([*table.schema.names, *request.get("columns", ())])
+        inferred = True
     _refuse(
         {name.lower(): value for name, value in given.items()}, _MICRO_BATCH_READS, "has no batches of a known size"
     )

@@ -79,7 +79,8 @@ def answer(text: str) -> Answer:
 
 
 def writer(request: WriteRequest) -> BatchWriter | StreamWriter:
-    text, schema = _normalized(request), StructType.fromJson(json.loads(request["columns"]))
+    text = _normalized(request)
+    schema = StructType.fromJson(json.loads(request["columns"]))
     return writes.stream_writer(text, schema) if request["streaming"] else writes.batch_writer(text, schema)
 
 
@@ -95,7 +96,8 @@ def _reader(request: ReadRequest) -> tuple[QueryReader, dict[str, Any], Topic | 
     table = Table.from_json(request["table"])
     version = {} if table.version is None else {"versionasof": str(table.version)}
     options = parse_source(Connection(request["store"]).batch(table.topic, request["options"]) | version)
-    topic, columns = topic_in(request, table, options), request.get("columns", table.schema.names)
+    topic = topic_in(request, table, options)
+    columns = request.get("columns", table.schema.names)
     table = table.switched_to(topic, columns)
     if "structs" in request:  # the columns of which the query uses only some fields
         narrowed = {field.name: field for field in StructType.fromJson(json.loads(request["structs"]))}
@@ -147,7 +149,8 @@ def _size(request: ReadRequest) -> Answer:
 
 def _open_stream(options: Mapping[str, str], schema: StructType, *, inferred: bool, warned: bool) -> Answer:
     source = DefaultSource(dict(options))
-    source._inferred, source._warned = inferred, warned
+    source._inferred = inferred
+    source._warned = warned
     stream = AdapterStream(*source.stream_arguments(schema))
     reply = {"ordered": stream.options.event_time_order is not None, "max_rows": stream.max_rows}
     return Answer(reply | {"name": str(stream.options.selection), "schema": schema.jsonValue()}, stream)

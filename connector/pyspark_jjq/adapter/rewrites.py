@@ -44,7 +44,8 @@ def _columns(schema: StructType) -> set[str]:
 
 def check_evolution(request: WriteRequest, table: Table) -> None:
     """Spark ignores Delta Lake's setting, and before 4.3 also the clause. It has applied any change by now."""
-    known, sql = {name.lower() for name in (*table.schema.names, *table.metadata.names)}, request.get("sql")
+    known = {name.lower() for name in (*table.schema.names, *table.metadata.names)}
+    sql = request.get("sql")
     extra = [name for name in request.get("merged_columns", ()) if name.lower() not in known]
     if not extra or (sql is not None and not _STAR.search(sql)):
         return

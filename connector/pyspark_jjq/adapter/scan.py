@@ -112,7 +112,8 @@ class QueryReader(BatchReader):
         if (reached := cutoff(topic, self.rows, self.first_rows, planned, divided)) is None:
             return planned, divided
         self._planned_where = all_of([self.rows.where or ALWAYS, reached])
-        where, parts = Filter(self._planned_where, self.rows.prunable_names(topic)), [own.part for own in divided]
+        where = Filter(self._planned_where, self.rows.prunable_names(topic))
+        parts = [own.part for own in divided]
         return where.prune_all(planned, topic.reader), divide(topic, parts, where, split_bytes(self.options))
 
     def partitions(self) -> Sequence[InputPartition]:
@@ -181,8 +182,11 @@ class TableReader(QueryReader):
         ends: Ends | None,
     ) -> None:
         table.check_feed(options)
-        self._table, self._ends, self.is_counted = table, ends, is_counted(table, topic)
-        options, timely = replace(options, latest_by_key=table.latest), ALWAYS
+        self._table = table
+        self._ends = ends
+        self.is_counted = is_counted(table, topic)
+        options = replace(options, latest_by_key=table.latest)
+        timely = ALWAYS
         if table.as_of_us is not None:
             if options.ending is not None:
                 raise InvalidArgument("TIMESTAMP AS OF cannot be combined with an ending option; remove one of them")
@@ -195,7 +199,8 @@ class TableReader(QueryReader):
         schema = table.select(columns or [table.metadata_name("_partition")])  # a batch needs a column to have rows
         rows = Rows.of([topic], schema, options, pruned=True)
         where = all_of([rows.where or ALWAYS, timely, translate(filters, {each.name: each for each in schema})])
-        rows, with_base = replace(rows, where=None if where == ALWAYS else where), _is_compacted(topic)
+        rows = replace(rows, where=None if where == ALWAYS else where)
+        with_base = _is_compacted(topic)
         super().__init__(options, rows, [table.id], [topic], with_base=with_base)
 
     def _views(self) -> dict[str, TopicView]:

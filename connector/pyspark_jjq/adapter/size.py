@@ -22,7 +22,9 @@ from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.rows import Rows
 
 # A window is a range of consecutive rows. These limit the number of windows in a sample, and the size of each.
-_WINDOWS, _WINDOW_ROWS, _WINDOW_BYTES = 32, 8192, 256 << 10
+_WINDOWS = 32
+_WINDOW_ROWS = 8192
+_WINDOW_BYTES = 256 << 10
 _WORD_BYTES = 8  # Spark's rows have one word for the null flags, and one for each value besides its contents
 
 
@@ -117,7 +119,8 @@ def _measure(topic: Topic, rows: Rows, parts: Sequence[Part]) -> _Measured:
     for stored in read_parts(LogAccess(topic, False), parts, converter.user, converter.metadata, SEALED_BATCH_BYTES):
         batch = converter.convert(stored)
         selected = batch.select(rows.schema.names)
-        count, size = count + len(batch), size + _spark_bytes(selected)
+        count = count + len(batch)
+        size = size + _spark_bytes(selected)
         passing += _spark_bytes(selected if rows.where is None else selected.filter(rows.where.mask(batch)))
     return _Measured(count, size, passing)
 

@@ -49,7 +49,8 @@ class Table:
     def of(
         cls, topic: Topic, *, changes: bool, as_of_us: int | None = None, feed: bool = False, by_version: bool = False
     ) -> Table:
-        typed, latest = topic.schema is not None, bool(topic.key) and not (changes or feed)
+        typed = topic.schema is not None
+        latest = bool(topic.key) and not (changes or feed)
         selection = Selection(names=(topic.name,))
         options = SourceOptions(
             path="",

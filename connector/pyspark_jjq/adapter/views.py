@@ -43,7 +43,9 @@ def load(request: CatalogRequest, name: str) -> dict[str, Any] | None:
 
 
 def put(request: CatalogRequest) -> bool:
-    name, topic, definition = _new_name(request), topic_of(request), dict(request["view"])
+    name = _new_name(request)
+    topic = topic_of(request)
+    definition = dict(request["view"])
     if (mode := definition.get("schema_mode")) in ("EVOLUTION", "TYPE EVOLUTION"):
         raise InvalidArgument(
             "Spark evolves views only in its session catalog, so this view would fail once its tables' columns change; "
@@ -57,7 +59,8 @@ def put(request: CatalogRequest) -> bool:
 
 
 def rename(request: CatalogRequest) -> bool:
-    name, target = view_of(request, topic_of(request)) or name_of(request), renamed(request)
+    name = view_of(request, topic_of(request)) or name_of(request)
+    target = renamed(request)
     is_free = topic_of(target) is None and view_of(target, None) in (None, name)
     return is_free and stored_views(store_of(request)).rename(name, _new_name(target))
 

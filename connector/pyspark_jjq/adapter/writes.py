@@ -74,7 +74,8 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
             'ALTER TABLE … ALTER COLUMN … TYPE, or write with format("jjq").save()'
         )
     check_defaults(request, schema)
-    overwrite, own_reads = request.get("overwrite", False), request.get("own_reads", ())
+    overwrite = request.get("overwrite", False)
+    own_reads = request.get("own_reads", ())
     statement = Statement(
         read_at=_read_point(request),
         where=None if "draft" in request else _replaced_rows(request),
@@ -90,7 +91,8 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
         may_read_later=None in own_reads,
         is_dynamic=request.get("dynamic", False),
     )
-    found, store = writer.BatchWriter(_options(request), schema, overwrite, statement), store_of(request)
+    found = writer.BatchWriter(_options(request), schema, overwrite, statement)
+    store = store_of(request)
     with found.target.plan.aborting(store):
         if (overwrite or statement.draft) and (topic := find_topic(store, request["table"]["topic"])):
             rewrites.check_unchanged(request, topic)
@@ -106,7 +108,8 @@ def _selected_by(request: WriteRequest) -> list[str]:
 
 
 def _format_writer(request: WriteRequest, schema: StructType) -> writer.BatchWriter:
-    given, statement = _options(request), Statement()
+    given = _options(request)
+    statement = Statement()
     if overwrite := request.get("overwrite", False):
         options = writer.sink_options(given, schema)
         with contextlib.suppress(StoreNotFound):
@@ -155,7 +158,8 @@ def _read_point(request: WriteRequest) -> ReadPoint | None:
 def stream_writer(text: str, schema: StructType) -> writer.StreamWriter:
     request: WriteRequest = json.loads(text)
     check_defaults(request, schema)
-    overwrite, is_first = request.get("overwrite", False), request.get("is_first", False)
+    overwrite = request.get("overwrite", False)
+    is_first = request.get("is_first", False)
     if "format" in request:  # update mode appends, as in Kafka's sink
         return writer.StreamWriter(_options(request), schema, overwrite)
     found = writer.StreamWriter(_options(request), schema, overwrite, is_table=True, is_first=is_first)

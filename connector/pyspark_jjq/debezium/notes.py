@@ -37,7 +37,8 @@ class Notes(notes.Notes):
     """The notes of one micro-batch. Their topic is created with the first one."""
 
     def __init__(self, store: jjq.Store, output: str) -> None:
-        self._store, self._name = store, "cdc-notes." + output.replace("#", ".")[:239]
+        self._store = store
+        self._name = "cdc-notes." + output.replace("#", ".")[:239]
         super().__init__()
 
     def stored_columns(self, output: jjq.Topic) -> Iterator[dict[str, Any]]:

@@ -55,8 +55,13 @@ class Replica:
         skip_lost: bool = False,
         skip_invalid: bool = False,
     ) -> None:
-        self._store, self._source, self._output, self._partitions = store, source, output, partitions
-        self._allow_new_columns, self._skip_lost, self._skip_invalid = allow_new_columns, skip_lost, skip_invalid
+        self._store = store
+        self._source = source
+        self._output = output
+        self._partitions = partitions
+        self._allow_new_columns = allow_new_columns
+        self._skip_lost = skip_lost
+        self._skip_invalid = skip_invalid
         self._tables: dict[str, Columns] | None = None  # after the last micro-batch
         self._types: dict[str, Types] = {}
         events = store.topic(source)
@@ -99,7 +104,8 @@ class Replica:
         if topic is None:
             changes = list(itertools.dropwhile(lambda event: event.is_delete, changes))  # there is nothing to delete
         if topic is None and changes:
-            schema, key = layout_of(changes[0]).schema, changes[0].key_names
+            schema = layout_of(changes[0]).schema
+            key = changes[0].key_names
             topic = self._store.create_topic(self._output, partitions=self._partitions, schema=schema, key=key)
         with self._store.stage() as stage:
             for rows, headers in alterations.corrections():
@@ -153,7 +159,9 @@ class Replica:
     def _decode(self, records: pa.Table, batch_id: int, notes: Notes) -> list[deque[Event]]:
         """Return the events of each partition, in order."""
         source = self._store.topic(self._source)
-        offsets, has_base = source.offsets(), source.config.history_us is not None  # a stream starts with the base
+        # a stream starts with the base
+        offsets = source.offsets()
+        has_base = source.config.history_us is not None
         if batch_id == 0 and not (self._skip_lost or has_base) and any(each.start for each in offsets):
             raise jjq.DataLoss(
                 f"the first records of topic {self._source!r} have been removed, so rows would be missing; pass "
@@ -232,7 +240,8 @@ class Replica:
 
     def _events_before(self, partition: int, offset: int, count: int = 3) -> Iterator[Event]:
         """Yield those of the preceding events that can still be read, and that show their table's columns."""
-        start, end = {partition: max(0, offset - count)}, {partition: offset}
+        start = {partition: max(0, offset - count)}
+        end = {partition: offset}
         with contextlib.suppress(jjq.DataLoss, jjq.InvalidArgument):
             for row in self._store.topic(self._source).read(start, end, partitions=[partition]).read_all().to_pylist():
                 event = self._decoder.decode(row["_key"], row["value"], self._source, partition, row["_offset"])

@@ -20,7 +20,9 @@ class SavedTypes:
     """Each row has, as JSON, the types of the tables that changed in one micro-batch."""
 
     def __init__(self, store: jjq.Store, output: jjq.Topic) -> None:
-        self._store, self._id = store, output.id  # a recreated output does not inherit the types
+        # a recreated output does not inherit the types
+        self._store = store
+        self._id = output.id
         self._name = "cdc-types." + output.name.replace("#", ".")[:239]
 
     def read(self) -> dict[str, Types]:

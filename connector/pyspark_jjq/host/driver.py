@@ -42,14 +42,17 @@ class DriverCalls:
                 return self._answer_stream(message.value)
         answer = requests.answer(json.dumps(request))
         if isinstance(answer.attachment, AdapterStream):
-            self._stream, self.has_state = answer.attachment, True
+            self._stream = answer.attachment
+            self.has_state = True
             return Message(answer.reply)
         return Message(answer.reply, [] if answer.attachment is None else [pickle.dumps(answer.attachment)])
 
     def _answer_stream(self, request: StreamRequest) -> Message:
         """Offsets travel as text, because Spark compares them as text."""
-        stream, offsets = self._stream, None
-        start, end = json.loads(request.get("start", "{}")), json.loads(request.get("end", "{}"))
+        stream = self._stream
+        offsets = None
+        start = json.loads(request.get("start", "{}"))
+        end = json.loads(request.get("end", "{}"))
         match request["operation"].removeprefix("stream_"):
             case "tasks":
                 return _tasks(stream.partitions(start, end))

@@ -33,7 +33,9 @@ from pyspark_jjq.host.driver import DriverCalls
 from pyspark_jjq.host.link import Link, Message
 from pyspark_jjq.host.tasks import TaskCalls
 
-DRIVER, TASK, LOG = "driver", "task", "log"
+DRIVER = "driver"
+TASK = "task"
+LOG = "log"
 READY = "jjq host listens in "  # Host.java waits for this line
 
 _MAX_FOLDER_BYTES = 80  # of the temporary folder, because a socket's path is limited to about 100

@@ -100,7 +100,8 @@ class FileStream:
 
     def infer_schema(self, spark: SparkSession) -> types.StructType:
         """Return the columns of all files. jjq's loader reads them on the driver. Raises Refused if they have no rows."""
-        files, file_format = list(_data_files(self._directory)), self._options.format
+        files = list(_data_files(self._directory))
+        file_format = self._options.format
         if self._reader == "spark" and any(self._directory.iterdir()):
             reader = spark.read.format(file_format).options(**self._spark_options(), inferSchema=True)
             rows = reader.load(self._glob())
@@ -150,7 +151,8 @@ class FileStream:
         return chosen
 
     def _read_options(self, spark: SparkSession | None = None) -> loader.options.ReadOptions:
-        options, parsing = self._options, loader.options
+        options = self._options
+        parsing = loader.options
         if min(options.skip_rows or 0, options.skip_footer or 0) < 0:
             raise Refused("--skip-rows and --skip-footer cannot be negative")
         zone = options.timezone or (spark.conf.get("spark.sql.session.timeZone") if spark else None) or "UTC"

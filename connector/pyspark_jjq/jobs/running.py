@@ -26,7 +26,10 @@ from pyspark_jjq.options.parse import parse_source
 from pyspark_jjq.read.event_time.column import why_unordered
 from pyspark_jjq.registration import register
 
-FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit codes
+# exit codes
+FAILED = 1
+REFUSED = 2
+INTERRUPTED = 130
 
 _NO_WATERMARK = "1970-01-01T00:00:00.000Z"  # what Spark reports for the first micro-batch
 _OWNER_FILE = "jjq-job"  # in a checkpoint; holds the job's name and the store's ID
@@ -52,7 +55,8 @@ def time_order(options: argparse.Namespace, column: str) -> dict[str, str]:
     """Return the option that keeps --rows from making records late, if --topic can be reordered."""
     if options.rows is None:
         return {}
-    topic, source = find_topic(options.store, options.topic), parse_source(source_options(options))
+    topic = find_topic(options.store, options.topic)
+    source = parse_source(source_options(options))
     return {} if why_unordered(topic, column, source) else {"eventTimeOrder": column}
 
 
@@ -143,7 +147,9 @@ def follow(query: StreamingQuery, poll: Callable[[], None] | None = None) -> tup
             if batch.batchId > last:
                 # The input of a FileStream is file names, so it reports its rows as a metric.
                 count = batch.observedMetrics["rows"][0] if "rows" in batch.observedMetrics else batch.numInputRows
-                last, batches, rows = batch.batchId, batches + 1, rows + count
+                last = batch.batchId
+                batches = batches + 1
+                rows = rows + count
                 unit = "row " if count == 1 else "rows"
                 line = f"  batch {last:3}  {count:7,} {unit}  {batch.batchDuration / 1000:5.1f} s"
                 if batch.eventTime.get("watermark", _NO_WATERMARK) > _NO_WATERMARK:

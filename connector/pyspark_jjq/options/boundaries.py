@@ -63,7 +63,9 @@ LATEST = Edge("latest")
 
 def parse_boundary(given: Mapping[str, str], side: str, selection: Selection) -> Boundary | None:
     """Parse one side's options with Kafka's precedence: a timestamp, then per-partition timestamps, then offsets."""
-    one, many, offsets = f"{side}Timestamp", f"{side}OffsetsByTimestamp", f"{side}Offsets"
+    one = f"{side}Timestamp"
+    many = f"{side}OffsetsByTimestamp"
+    offsets = f"{side}Offsets"
     if f"{side}version" in given:
         return _version(given, side, selection, (one, many, offsets))
     if (text := given.get(one.lower())) is not None:
@@ -77,7 +79,8 @@ def parse_boundary(given: Mapping[str, str], side: str, selection: Selection) ->
 
 
 def _version(given: Mapping[str, str], side: str, selection: Selection, others: Sequence[str]) -> Edge | Version:
-    option, text = f"{side}Version", given[f"{side}version"]
+    option = f"{side}Version"
+    text = given[f"{side}version"]
     if given.get("readchangefeed", "").lower() != "true" or len(selection.names) != 1:
         raise InvalidArgument(
             f"{option} is for the change feed of one topic; set readChangeFeed to true, and name the topic",
@@ -219,7 +222,8 @@ def _offset(value: object, option: str, topic: str) -> int:
 
 
 # March 1973 to the year 5138 in milliseconds. A number outside this range probably has another unit.
-_MS_LOW, _MS_HIGH = 10**11, 10**14
+_MS_LOW = 10**11
+_MS_HIGH = 10**14
 
 
 def _instant_us(text: str, option: str, now: int | None = None) -> int:

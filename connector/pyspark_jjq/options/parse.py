@@ -73,7 +73,8 @@ class SharedUrl(str):  # noqa: SLOT000 - a str subclass cannot have non-empty sl
 
     def __new__(cls, url: str, data: str | None) -> SharedUrl:
         created = super().__new__(cls, without_password(url))
-        created.full, created.data = url, data
+        created.full = url
+        created.data = data
         return created
 
     def __reduce__(self) -> tuple[type[SharedUrl], tuple[str, str | None]]:
@@ -166,7 +167,8 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
     """Parse read options. Raises InvalidArgument."""
     given, ignored = _known(options, SOURCE_OPTIONS, SINK_OPTIONS, "read")
     selection = parse_selection(given)
-    most, least = _positive(given, "maxOffsetsPerTrigger"), _positive(given, "minOffsetsPerTrigger")
+    most = _positive(given, "maxOffsetsPerTrigger")
+    least = _positive(given, "minOffsetsPerTrigger")
     if most is not None and least is not None and least > most:
         raise InvalidArgument(
             f"minOffsetsPerTrigger {least} is more than maxOffsetsPerTrigger {most}; lower the minimum or raise "
@@ -178,8 +180,10 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
             "readChangeFeed gives every change, and latestByKey only the last of each key; remove one of them",
             option="readChangeFeed",
         )
-    path, selection = _path(given, options, reads=True), _with_version(selection, given)
-    starting, ending = parse_boundary(given, "starting", selection), parse_boundary(given, "ending", selection)
+    path = _path(given, options, reads=True)
+    selection = _with_version(selection, given)
+    starting = parse_boundary(given, "starting", selection)
+    ending = parse_boundary(given, "ending", selection)
     if isinstance(starting, Version) and isinstance(ending, Version):
         check_version_order(starting.number, ending.number)
     if isinstance(ending, Instant) and starting in (None, EARLIEST) and _bool(given, "latestByKey", False):
@@ -340,7 +344,8 @@ def _known(
 
 def with_named_address(given: Mapping[str, str]) -> dict[str, str]:
     """Move a URL in `path`, as from `load(url)`, to the option `broker` or `url`."""
-    named, path = dict(given), given.get("path", "")
+    named = dict(given)
+    path = given.get("path", "")
     if not (path.startswith(_BROKER_SCHEMES) or is_database_url(path)):
         return named
     if "broker" in given or "url" in given:
@@ -369,7 +374,8 @@ def warn_ignored(ignored: Sequence[str]) -> None:
 
 def _path(given: Mapping[str, str], options: Mapping[str, str], *, reads: bool) -> str:
     """The store's directory, a SharedUrl or a BrokerUrl."""
-    path, broker = local(given.get("path", "")), given.get("broker", "")
+    path = local(given.get("path", ""))
+    broker = given.get("broker", "")
     if is_database_url(broker):  # Spark hides an option named url in plans and logs
         raise InvalidArgument('pass a postgresql:// URL with .option("url", ...), not as the broker')
     if "url" in given and (path or broker):

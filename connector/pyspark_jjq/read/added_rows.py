@@ -22,7 +22,8 @@ def first_added_offsets(table: Topic, before: Version, swap: Version) -> list[in
             return [end for end, _ in before.places] + added  # it has kept the offsets, and put the new rows last
         old = table.pinned(before.topic_id)
         copied = [range(at.start, end) for at, (end, _) in zip(old.offsets(), before.places, strict=False)]
-        counts, ends = list(map(len, copied)), [end for end, _ in swap.places]
+        counts = list(map(len, copied))
+        ends = [end for end, _ in swap.places]
         is_whole = len(counts) == len(ends) and sum(counts) + swap.rows_added == sum(ends)
         if is_whole and all(_copies_come_first(old, new, p, copied[p], end) for p, end in enumerate(ends)):
             return counts

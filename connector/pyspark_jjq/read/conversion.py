@@ -17,8 +17,10 @@ class Converter:
     def __init__(self, rows: Rows, topic: Topic, name: str | None = None) -> None:
         """`name` is the topic's name in the plan, which a later rename does not change."""
         rows.check_types(topic)  # the topic may have gained a column since the query started
-        self._rows, self._is_keyed = rows, bool(topic.key)
-        self._stored, self._name = rows.stored_names(topic), rows.topic_names.get(topic.id, name)
+        self._rows = rows
+        self._is_keyed = bool(topic.key)
+        self._stored = rows.stored_names(topic)
+        self._name = rows.topic_names.get(topic.id, name)
         self._timestamp_type = TIMESTAMP_TYPES[topic.config.timestamps]
         self._constants: dict[str, pa.Array] = {}
         names = list(dict.fromkeys(self._stored.values())) or ["_offset"]  # one column is needed for the row count
@@ -70,7 +72,8 @@ class Converter:
                     f"{widening_advice(field.name, kind)}"
                 ) from error
         # The column is timestampType, one that only other topics have, or one that is added to a sample of a feed.
-        array, count = self._constants.get(field.name), batch.num_rows
+        array = self._constants.get(field.name)
+        count = batch.num_rows
         if array is None or len(array) < count:
             array = (
                 pa.repeat(pa.scalar(self._timestamp_type, field.type), count)

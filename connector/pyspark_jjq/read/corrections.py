@@ -67,7 +67,8 @@ def stretches(versions: Sequence[Version], start: TopicPositions, goal: str) -> 
     elif not exits:
         return None
     # A position without a version may fit several periods. The last will do, unless that skips records that came back.
-    between, swaps = itertools.pairwise(swaps[exits[0] : exits[-1] + 1]), swaps[exits[-1] :]
+    between = itertools.pairwise(swaps[exits[0] : exits[-1] + 1])
+    swaps = swaps[exits[-1] :]
     skipped = {first.topic_id for (_, first), (last, _) in between if _is_before(_ends(first), _ends(last))}
     if any(
         new.version != old.version + 1 or new.operation == UNKNOWN_REPLACEMENT or new.topic_id in skipped
@@ -94,7 +95,8 @@ class SkippedCorrections:
     """Without the option, it changes nothing."""
 
     def __init__(self, options: SourceOptions, topics: Sequence[Topic], policy: StreamLosses) -> None:
-        self._options, self._policy = options, policy
+        self._options = options
+        self._policy = policy
         self._schemas = {topic.name: topic.schema for topic in topics}
         self.starts: dict[str, TopicPositions] = {}  # by name, where the stream enters the topics of the last `views`
         self.unfinished: set[str] = set()  # the IDs of those topics that come before their goal
@@ -127,7 +129,8 @@ class SkippedCorrections:
 
         Two offsets are the start and end of a planned micro-batch.
         """
-        found, path = list(offsets), self._options.path
+        found = list(offsets)
+        path = self._options.path
         ends = [offsets[-1].topics, *(at.backlog.until for at in offsets if at.backlog)]
         named = {(name, at.id) for topics in ends for name, at in topics.items() if not at.gone}
         for name, old_id in sorted(named) if self._options.skip_change_commits else ():
@@ -227,7 +230,8 @@ class SkippedCorrections:
             self._check_columns(last.pinned(start.id).schema, last)
         ids = [end.id if end else goal for _, end, _ in found]
         # The stream never returns from a successor to an earlier topic, in which it has used some offsets already.
-        source, skipped_to = ids.index(start.id), 0
+        source = ids.index(start.id)
+        skipped_to = 0
         for i, (first, end, swap) in enumerate(found):
             if i < skipped_to:
                 continue
@@ -236,7 +240,8 @@ class SkippedCorrections:
             if end is None:
                 yield Stretch(self._assigned(name, first), None), last
                 continue
-            first, end = self._assigned(name, first), self._assigned(name, end)
+            first = self._assigned(name, first)
+            end = self._assigned(name, end)
             if first.id == end.id and not _is_before(first, end):
                 continue
             if (holder := self._holder(last, ids, i, max(i, source))) is None:
@@ -244,7 +249,8 @@ class SkippedCorrections:
                 continue
             source, topic = holder
             self._check_columns(topic.schema, last)
-            (begin, is_exact), (until, is_end_exact) = self._moved(first, topic), moved(end, topic)
+            (begin, is_exact) = self._moved(first, topic)
+            (until, is_end_exact) = moved(end, topic)
             if source == i or (is_exact and is_end_exact and not _has_no_new_rows(topic, ids[i])):
                 # A partition that was added later belongs to a later stretch.
                 begin = replace(
@@ -253,7 +259,8 @@ class SkippedCorrections:
                 if _is_before(begin, until):
                     yield Stretch(begin, until), topic
                 continue
-            own, skipped_to = found[source], source + 1
+            own = found[source]
+            skipped_to = source + 1
             yield self._read_on(name, first, ids[i], topic, own.end, own.start.version), topic
 
     def _holder(self, table: Topic, ids: Sequence[str], own: int, first: int) -> tuple[int, Topic] | None:

@@ -23,12 +23,14 @@ class EmptiedFeeds:
     """Checks a change feed's topics at each poll, or its result would stay stale until their next record."""
 
     def __init__(self, options: SourceOptions, policy: LossPolicy) -> None:
-        self._options, self._policy = options, policy
+        self._options = options
+        self._policy = policy
         self._starts: dict[str, int] = {}  # by topic ID, the sum of the start offsets at the last poll
 
     def check(self, start: Offsets, views: Mapping[str, TopicView]) -> None:
         for name, view in views.items():
-            now, known = sum(each.start for each in view.offsets.values()), start.topics.get(name)
+            now = sum(each.start for each in view.offsets.values())
+            known = start.topics.get(name)
             before = self._starts.get(view.id)
             # A stream that has read nothing may have begun after the emptying, unless it saw the start move.
             is_affected = before is not None or start.since.get(name) != known

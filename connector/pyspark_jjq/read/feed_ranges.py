@@ -23,7 +23,9 @@ from pyspark_jjq.stores import TopicView, pinned_topic
 
 _log = logging.getLogger("jjq.spark")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_FIRST_US, LAST_US = -62_135_596_800_000_000, 253_402_300_799_999_999  # of a datetime
+# of a datetime
+_FIRST_US = -62_135_596_800_000_000
+LAST_US = 253_402_300_799_999_999
 
 
 def time_of(us: int) -> datetime:
@@ -46,7 +48,8 @@ def at_times(options: SourceOptions, times: Mapping[int, int], view: TopicView, 
         position = resolve_times(topic, {p: time_of(us + added_us) for p, us in times.items()}, end=end)
         return topic.resolve(position, end=end, partitions=list(times))
 
-    offsets, last = resolve(0), max(times.values(), default=0)
+    offsets = resolve(0)
+    last = max(times.values(), default=0)
     if end and any(offset < view.offsets[p].end for p, offset in offsets.items()) and resolve(1) != offsets:
         _log.warning(
             "topic %r has a commit at exactly the feed's ending time. That end is exclusive, unlike Delta Lake's "

@@ -24,7 +24,8 @@ class IdleWait:
     """The pause between two polls that find nothing. Not thread-safe."""
 
     def __init__(self, path: str, clock: Callable[[], float] = time.monotonic) -> None:
-        self._path, self._clock = path, clock
+        self._path = path
+        self._clock = clock
         self._ends: list[tuple[str, int, int]] = []
         self._empty_polls = 0  # since this source last had records
         self._pause_s = self._poll_cost_s = 0.0
@@ -61,10 +62,12 @@ class IdleWait:
             self._ends = []
         self._empty_polls += 1
         self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) or FIRST_PAUSE_S
-        self._polled_at, self._poll_cost_s = self._clock(), cost
+        self._polled_at = self._clock()
+        self._poll_cost_s = cost
 
     def found_records(self) -> None:
-        self._empty_polls, self._pause_s = 0, 0.0
+        self._empty_polls = 0
+        self._pause_s = 0.0
 
     def batch_started(self) -> None:
         """Note a micro-batch. The one that directly follows this source's records may only advance a watermark."""

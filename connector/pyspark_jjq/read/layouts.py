@@ -48,7 +48,8 @@ def layout_of(planned: Iterable[Sequence[Slice]]) -> Layout:
 def pack(options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: float) -> list[tuple[Slice, ...]]:
     """Split and pack records by their stored sizes; see `planning.tasks`."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    at_least, max_rows = options.min_partitions or 1, options.max_records_per_partition
+    at_least = options.min_partitions or 1
+    max_rows = options.max_records_per_partition
     return planning.tasks(slices, table_tasks.open_bytes, at_least, max_rows, cores, read_share)
 
 
@@ -120,7 +121,8 @@ def fill(
     if others := [Run(*key, 0) for key in sorted(logs.keys() - map(partition_of, spans))]:
         layout = [*layout[:-1], [*itertools.chain(*layout[-1:]), *others]]
     for task in layout:
-        slices, parts = list[Slice](), list[Part]()
+        slices = list[Slice]()
+        parts = list[Part]()
         with_parts = {run.topic_id for run in task if partition_of(run) in tables}  # a task reads only these by parts
         for run in task:
             slices += (pieces := intersect(logs.get(partition_of(run), ()), [spans.get(run, (0, LONG_MAX))]))

@@ -83,5 +83,6 @@ class TriggerLimits:
 def _bytes_of(runs: Sequence[tuple[int, int]], rows: int) -> float:
     total = 0.0
     for count, size in runs:
-        total, rows = total + size * min(rows, count) / max(1, count), max(0, rows - count)
+        total = total + size * min(rows, count) / max(1, count)
+        rows = max(0, rows - count)
     return total

@@ -43,7 +43,9 @@ def _offset_ranges(view: TopicView, wanted: Wanted) -> list[Slice]:
 
 class MicroBatches:
     def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic], policy: StreamLosses) -> None:
-        self.options, self.rows, self.policy = options, rows, policy
+        self.options = options
+        self.rows = rows
+        self.policy = policy
         self._new_columns = NewColumns(options, rows, topics)
         self._replay: Replay | None = None
         self._removals = RemovalWatch()
@@ -193,5 +195,6 @@ class MicroBatches:
             check_keys_stay(log, parts)
         elif self.options.change_feed and log.topic.key:
             parts += [Part.of_records(each) for each in records if each]
-            records, parts = [], [replace(each, changes=True) for each in parts]
+            records = []
+            parts = [replace(each, changes=True) for each in parts]
         return records, divide(log.topic, parts, self.rows.filter(log.topic), table_tasks.split_bytes(self.options))

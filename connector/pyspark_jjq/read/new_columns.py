@@ -24,7 +24,8 @@ class NewColumns:
     """
 
     def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic]) -> None:
-        self._options, self._rows = options, rows
+        self._options = options
+        self._rows = rows
         self._declared = not rows.inferred and not is_table(rows.schema)
         self._versions: dict[str, int] = {}  # by topic ID, the last version that was checked
         self._accepted: dict[str, set[str]] = {}

@@ -30,7 +30,8 @@ from jjq import InvalidArgument
 from jjq.integration import MAX_PARTITIONS, short_repr
 from pyspark_jjq.options.values import LONG_MAX, number
 
-VERSION, BACKLOG_VERSION = 1, 2
+VERSION = 1
+BACKLOG_VERSION = 2
 INITIAL = "initial"
 
 

@@ -44,7 +44,8 @@ def divide_rows(limit: int, backlog: Mapping[Key, int], rotation: int) -> dict[K
             shares[key] = 1
         return shares
     # One each first, the rest by largest remainder, in integers: floats lose rows beyond 2**53.
-    spare, rest = limit - len(nonempty), total - len(nonempty)
+    spare = limit - len(nonempty)
+    rest = total - len(nonempty)
     remainders: list[tuple[int, int, Key]] = []
     for position, key in enumerate(nonempty):
         quotient, remainder = divmod(spare * (backlog[key] - 1), rest)
@@ -177,7 +178,8 @@ def tasks(
     `read_share` is the share of the stored bytes that the selected columns have. `min_bytes` replaces
     TASK_BYTES_MIN.
     """
-    few, least = max(2, min(FEW_TASKS, driver_cores)), min_bytes or TASK_BYTES_MIN
+    few = max(2, min(FEW_TASKS, driver_cores))
+    least = min_bytes or TASK_BYTES_MIN
     weighted = [[_Weighted(r, r.start, r.end, r.bytes + open_bytes(r)) for r in each] for each in ranges]
     done = [tuple(each.piece for each in task) for task in _by_size(weighted, 1, few, read_share, least)]
     if len(done) < at_least:
@@ -239,7 +241,8 @@ def cut(pieces: Sequence[AnyRange], task_bytes: int) -> list[tuple[AnyRange, ...
             head, rest = rest.split(at)
             done.append((*current, head))
             rest_bytes -= sum(each.bytes for each in done[-1])
-            current, room = [], -(-rest_bytes // (parts - len(done)))
+            current = []
+            room = -(-rest_bytes // (parts - len(done)))
         current.append(rest)
         room -= rest.bytes
         if room <= 0 and len(done) < parts - 1:
@@ -263,12 +266,14 @@ def cut_rows(task: Sequence[AnyRange], most: int) -> list[tuple[AnyRange, ...]]:
         while rest.end - rest.start > room:
             head, rest = rest.split(rest.start + room)
             done.append((*current, head))
-            current, room = [], -(-total // count)
+            current = []
+            room = -(-total // count)
         current.append(rest)
         room -= rest.end - rest.start
         if room == 0:
             done.append(tuple(current))
-            current, room = [], -(-total // count)
+            current = []
+            room = -(-total // count)
     if current:
         done.append(tuple(current))
     return done

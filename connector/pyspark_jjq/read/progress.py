@@ -123,7 +123,9 @@ class ProgressReporter:
 
     def __init__(self, path: str, name: str, selection: Selection, skips_corrections: bool = False) -> None:
         self._skips_corrections = skips_corrections
-        self._path, self._name, self._selection = path, name, selection
+        self._path = path
+        self._name = name
+        self._selection = selection
         self._single_topic = selection.pattern is None and len(selection.names) == 1
         self._subscribers: dict[str, Subscriber] = {}  # by topic name
         self._at: dict[str, TopicPositions] = {}

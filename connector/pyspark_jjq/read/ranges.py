@@ -139,7 +139,8 @@ def batch_ranges(
     options: SourceOptions, views: Mapping[str, TopicView]
 ) -> list[tuple[TopicView, TopicPositions, TopicPositions]]:
     """Return each topic of a batch read with its start and end, by default earliest and latest."""
-    starting, ending = options.starting or EARLIEST, options.ending or LATEST
+    starting = options.starting or EARLIEST
+    ending = options.ending or LATEST
     check_topics(starting, views, options, end=False)
     check_topics(ending, views, options, end=True)
     found = []
@@ -149,7 +150,8 @@ def batch_ranges(
             options.selection,
         )
     for topic in views.values():
-        start, end = resolve(topic, starting, options, end=False), resolve(topic, ending, options, end=True)
+        start = resolve(topic, starting, options, end=False)
+        end = resolve(topic, ending, options, end=True)
         if isinstance(starting, ByTopic) and isinstance(ending, ByTopic):
             for p, at in start.partitions.items():
                 if at.offset > end.partitions[p].offset:
@@ -215,7 +217,8 @@ def plan(topic: TopicView, partition: int, start: Position, end: Position, polic
 
 
 def _plan(topic: TopicView, partition: int, start: Position, end: Position, policy: LossPolicy) -> list[Slice]:
-    first, last = start.offset, end.offset
+    first = start.offset
+    last = end.offset
     if start.lineage < end.lineage and (again := first_reused_offset(topic, partition, start)) is not None:
         _report_reuse(topic, partition, start, again, policy)
         first = again

@@ -77,7 +77,8 @@ class SlicePartition(InputPartition):
     ) -> None:
         super().__init__(tuple(slices))
         self.broker = broker
-        self.parts, self.times = parts, times
+        self.parts = parts
+        self.times = times
         self.topics = {each.topic_id: topics.get(each.topic_id) for each in slices}
 
 
@@ -186,7 +187,8 @@ def _read_topic(
         store = _open_in_task(options)
         topic = store.topic_by_id(slices[0].topic_id).pinned()  # its definition may be newer than the query
     converter = Converter(rows, topic, slices[0].topic)
-    log, columns = scans.SparkLog(store, topic, policy), converter.user
+    log = scans.SparkLog(store, topic, policy)
+    columns = converter.user
     is_log = task.times is None and not any(each.current or each.needs_store for each in parts)
     if is_log and (probe := converter.probe()) is not None:
         found = probe.read(slices, topic.reader.matching, log.read)
@@ -302,7 +304,9 @@ class BatchReader(DataSourceReader):
 
     def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
         """Return each partition's records if they are read as they are, and otherwise its part of a scan."""
-        options, policy, views = self.options, ranges.LossPolicy(self.options.fail_on_data_loss), self._views()
+        options = self.options
+        policy = ranges.LossPolicy(self.options.fail_on_data_loss)
+        views = self._views()
         slices: list[list[Slice]] = []
         divided: list[Divided] = []
         self._unpruned: list[Slice] = []  # the range of each partition of `slices`
@@ -338,7 +342,8 @@ class BatchReader(DataSourceReader):
             report(pinned_topic(self.options.path, view.id), start, partitions)
 
     def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
-        options, log = self.options, scans.SparkLog.of(self.options, view, policy)
+        options = self.options
+        log = scans.SparkLog.of(self.options, view, policy)
         ends = {p: (each.end, each.lineage) for p, each in view.offsets.items()}
         if not options.selection.assigned:  # partitions that were added since the view count as empty
             ends = dict.fromkeys(range(log.topic.partitions), (0, 0)) | ends

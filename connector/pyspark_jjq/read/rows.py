@@ -76,7 +76,8 @@ def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
     Raises InvalidArgument if the topics have incompatible schemas or an option names an unknown column.
     """
     available = _Columns(topics, options.change_feed)
-    subject, commits = _name(topics), commit_fields(topics).names if options.change_feed else []
+    subject = _name(topics)
+    commits = commit_fields(topics).names if options.change_feed else []
     if not topics or topics[0].schema is None:
         if set(options.metadata) - set(commits):
             has = f"{subject} has none" if topics else f"no topic matches {options.selection} yet"

@@ -87,7 +87,8 @@ class SparkLog(LogAccess):
 
     def __init__(self, store: Store | DetachedTopic, topic: Topic, policy: ranges.LossPolicy) -> None:
         super().__init__(topic, not policy.fail)
-        self._store, self._policy = store, policy
+        self._store = store
+        self._policy = policy
 
     @classmethod
     def of(cls, options: SourceOptions, view: TopicView, policy: ranges.LossPolicy) -> SparkLog:

@@ -31,7 +31,9 @@ def _runs_of(
 ) -> dict[int, list[tuple[int, int]]]:
     """Measure only as much as fits in one micro-batch, so that a long backlog is not planned on every trigger."""
     runs: dict[int, list[tuple[int, int]]] = {p: [] for p in starts}
-    at, room, step = dict(starts), dict.fromkeys(starts, max_bytes), FIRST_STEP_ROWS
+    at = dict(starts)
+    room = dict.fromkeys(starts, max_bytes)
+    step = FIRST_STEP_ROWS
     while wanted := {p: (at[p], min(end, at[p] + step)) for p, end in ends.items() if at[p] < end and room[p] >= 0}:
         for (p, (_, stop)), slices in zip(wanted.items(), plan_remaining(view, wanted), strict=True):
             for each in slices:

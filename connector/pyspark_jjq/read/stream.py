@@ -332,7 +332,8 @@ class BaseStreamReader(DataSourceStreamReader):
         New topics and newly assigned partitions start at the earliest record. A partition added to the topic starts at
         0, so that records already removed from it count as lost.
         """
-        first, known = ranges.positions(view, end=False), start.topics.get(view.name)
+        first = ranges.positions(view, end=False)
+        known = start.topics.get(view.name)
         known = self._corrections.starts.get(view.name, known)
         if known is None or known.id != view.id or first.partitions.keys() - known.partitions.keys():
             first = scans.before_bases(self.options, view, first, EARLIEST, self.policy)
@@ -419,7 +420,8 @@ class BaseStreamReader(DataSourceStreamReader):
 
     def _plan_replaced(self, start: Offsets, end: Offsets) -> tuple[Offsets, list[InputPartition]]:
         """Apply skipChangeCommits to an end that was chosen without the start. Also returns the start that remains."""
-        topics, tasks = dict(start.topics), []
+        topics = dict(start.topics)
+        tasks = []
         for name, known in start.topics.items() if self.options.skip_change_commits else ():
             if (last := end.topics.get(name)) and not known.gone:
                 for stretch, _ in self._corrections.unread(name, known, last.id, last.version):

@@ -28,7 +28,8 @@ def current_name(path: str, topic_id: str) -> str | None:
 class StreamLosses(LossPolicy):
     def __init__(self, path: str, fail: bool, skips_corrections: bool = False) -> None:
         super().__init__(fail)
-        self._path, self._skips_corrections = path, skips_corrections
+        self._path = path
+        self._skips_corrections = skips_corrections
 
     def deleted(self, name: str, topic_id: str | None = None) -> None:
         self.lost(self._renamed(name, topic_id) or f"topic {name!r} was deleted", topic=name)

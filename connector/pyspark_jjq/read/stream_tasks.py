@@ -34,14 +34,16 @@ class Reading(NamedTuple):
 
 class StreamTasks:
     def __init__(self, options: SourceOptions, plan: Callable[[Offsets, Offsets], Sequence[Reading]]) -> None:
-        self._options, self._plan = options, plan
+        self._options = options
+        self._plan = plan
         self._record_bytes: float | None = None  # in the last plan
         self._prepared: tuple[Offsets, Offsets, Sequence[Reading]] | None = None
 
     def record(self, start: Offsets, end: Offsets) -> dict[str, Any]:
         """Return the checkpoint form of a micro-batch's end. A large one is planned now, and `tasks` reuses that plan."""
         names = {topic.id: name for name, topic in end.topics.items()}  # a correction may change an ID before a repeat
-        start, saved = start.renamed(names), end.to_json()
+        start = start.renamed(names)
+        saved = end.to_json()
         if start.backlog is not None and any(topic.id not in names for topic in start.backlog.until.values()):
             return saved  # a topic was replaced, and only the caller of `tasks` can move the start to its successor
         by_time = start.backlog is not None or end.backlog is not None  # its offsets say little about its records
@@ -63,7 +65,8 @@ class StreamTasks:
 
     def tasks(self, start: Offsets, end: Offsets, saved: Mapping[str, Any]) -> list[InputPartition]:
         """Return the tasks of a micro-batch. `saved` is the checkpoint form of its end."""
-        prepared, self._prepared = self._prepared, None
+        prepared = self._prepared
+        self._prepared = None
         readings = prepared[2] if prepared and prepared[:2] == (start, end) else self._measured(start, end)
         if _TASKS in saved:
             chosen = _parse(saved[_TASKS], end, len(readings))

@@ -57,10 +57,12 @@ def _stays_whole(options: SourceOptions, part: Part) -> bool:
 
 def _limited(task: Sequence[Slice], divided: ByPartition, most: float) -> list[list[Slice]]:
     """Split a task into tasks of at most `most` rows."""
-    groups, room = list[list[Slice]](), 0.0
+    groups = list[list[Slice]]()
+    room = 0.0
     for piece in task:
         if (rows := divided[_partition(piece)].rows_in(piece)) > most:
-            groups, room = [*groups, *map(list, cut_rows([piece], int(most)))], 0
+            groups = [*groups, *map(list, cut_rows([piece], int(most)))]
+            room = 0
         elif groups and rows <= room:
             groups[-1].append(piece)
             room -= rows

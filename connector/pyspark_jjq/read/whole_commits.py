@@ -26,7 +26,8 @@ class WholeCommits:
     """Its only state is which topic goes first, which need not survive a restart."""
 
     def __init__(self, options: SourceOptions, has_commit_columns: bool) -> None:
-        self._path, self._rotation = options.path, 0
+        self._path = options.path
+        self._rotation = 0
         self._is_active = options.change_feed and options.event_time_order is None
         self._needs_versions = self._is_active and ends_with_version(options, has_commit_columns)
         self._ends_version = self._is_active and has_commit_columns and isinstance(options.ending, Instant)
@@ -58,15 +59,18 @@ class WholeCommits:
         if not self._is_active or shares == backlog:
             return shares
         self._rotation += 1
-        names, taken = _with_rows(backlog), dict.fromkeys(backlog, 0)
+        names = _with_rows(backlog)
+        taken = dict.fromkeys(backlog, 0)
         for name in names[self._rotation % len(names) :] + names[: self._rotation % len(names)]:
             own = {p: starts[name, p].offset for p in views[name].offsets}
-            share, is_first = sum(shares[name, p] for p in own), True
+            share = sum(shares[name, p] for p in own)
+            is_first = True
             with contextlib.suppress(TopicDeleted):
                 topic = pinned_topic(self._path, views[name].id)
                 for rows, is_push in _commits(topic, name, own, backlog):
                     if fits(taken | rows) and (is_first or len(names) == 1 or sum(rows.values()) <= share):
-                        taken, is_first = taken | rows, False
+                        taken = taken | rows
+                        is_first = False
                     elif any(taken.values()):
                         break
                     else:  # it exceeds the limit by itself
@@ -78,7 +82,8 @@ class WholeCommits:
         """Move each cut in `part` to the end of a push, unless that push exceeds the limit by itself."""
         cuts = {key: starts[key].offset + part[key] for key, count in rows.items() if 0 < part[key] < count}
         bounds = {key[1]: (starts[key].offset, cut, starts[key].offset + rows[key]) for key, cut in cuts.items()}
-        wanted, first = dict(part), dict[TopicPartition, int]()
+        wanted = dict(part)
+        first = dict[TopicPartition, int]()
         with contextlib.suppress(DataLoss, DamagedSegment):  # planning or the tasks report it
             pushes = _pushes_at(topic, bounds, 2 * sum(part.values()))
             for key in cuts:
@@ -88,7 +93,8 @@ class WholeCommits:
                 elif fits({key: end}):
                     first[key] = wanted[key] = end
         # A partition whose next push exceeds its share goes first, in turn, or it would never be read.
-        order, taken = list(first), dict.fromkeys(part, 0)
+        order = list(first)
+        taken = dict.fromkeys(part, 0)
         at = self._rotation % max(1, len(order))
         for key in (*order[at:], *order[:at], *(key for key in wanted if key not in first)):
             taken[key] = wanted[key] if fits(taken | {key: wanted[key]}) else 0
@@ -118,13 +124,17 @@ def _pushes_at(topic: Topic, bounds: Mapping[int, tuple[int, int, int]], most: i
 
     A push that reaches more than `most` records from its cut counts as reaching the start or the end.
     """
-    found, left, window = dict[int, tuple[int, int]](), dict(bounds), min(_FIRST_WINDOW, most)
+    found = dict[int, tuple[int, int]]()
+    left = dict(bounds)
+    window = min(_FIRST_WINDOW, most)
     while left:
         lows = {p: max(start, cut - window) for p, (start, cut, _) in left.items()}
         highs = {p: min(end, cut + window) for p, (_, cut, end) in left.items()}
-        times, at = topic.read(lows, highs, [], ["_timestamp"], list(left)).read_all()["_timestamp"], 0
+        times = topic.read(lows, highs, [], ["_timestamp"], list(left)).read_all()["_timestamp"]
+        at = 0
         for p, (start, cut, end) in list(left.items()):
-            own, at = times[at : at + highs[p] - lows[p]].cast(pa.int64()), at + highs[p] - lows[p]
+            own = times[at : at + highs[p] - lows[p]].cast(pa.int64())
+            at = at + highs[p] - lows[p]
             changes = pc.indices_nonzero(pc.not_equal(own[1:], own[:-1]).combine_chunks()).to_pylist()
             edges = [start, *(lows[p] + index + 1 for index in changes), end]
             after = bisect.bisect_right(edges, cut)

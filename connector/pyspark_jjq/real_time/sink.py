@@ -17,7 +17,8 @@ class Sink:
     """Created on the driver, and pickled for the children."""
 
     def __init__(self, options: SinkOptions, schema: StructType) -> None:
-        self._options, self._schema = options, schema
+        self._options = options
+        self._schema = schema
         self._driver_path = DriverPath.of(options.path)
         self._task = -1  # chooses the partition of rows without a key, and advances with each append
 
@@ -49,7 +50,8 @@ class Sink:
 
     def _write_by_plan(self, batch: pa.RecordBatch) -> None:
         """Append a batch, or commit it if the plan has preconditions, as for a keyed table with delta.appendOnly."""
-        store, plan = self._staging.store, self._target.plan
+        store = self._staging.store
+        plan = self._target.plan
         if isinstance(plan, Append):
             self._target.write(self._staging, batch, self._task)
             return

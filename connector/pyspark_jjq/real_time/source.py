@@ -45,7 +45,8 @@ class Source(BaseStreamReader):
         """`sent` is a part of `rows`, and must include the partition and the offset."""
         super().__init__(options, rows, [topic])
         self._sent_rows = sent
-        self._name, self._batch_count = topic.name, 0
+        self._name = topic.name
+        self._batch_count = 0
         self._driver_path = DriverPath.of(options.path)
         self._new_columns = NewColumns(options, rows, [topic])
 
@@ -53,14 +54,17 @@ class Source(BaseStreamReader):
         """Start task `index` of `count`. `latest` is where a micro-batch would end, and has the topic to follow."""
         if self._driver_path is not None:
             self._driver_path.check_visible(self.options.path)
-        first, last = Offsets.from_json(start), Offsets.from_json(latest)
+        first = Offsets.from_json(start)
+        last = Offsets.from_json(latest)
         if first.backlog is not None:
             raise InvalidArgument(
                 "the checkpoint is inside a backlog that eventTimeOrder reads; finish that with "
                 ".trigger(availableNow=True), and then start real-time mode",
                 option="eventTimeOrder",
             )
-        self._index, self._count, self._has_read = index, count, False
+        self._index = index
+        self._count = count
+        self._has_read = False
         self._at: dict[int, Position] = {}  # before the sweep
         self._ends: dict[int, Position] = {}  # of the sweep, in the order of reading
         self._base_ends: dict[int, int] = {}
@@ -82,7 +86,8 @@ class Source(BaseStreamReader):
 
     def next_message(self, seconds: float) -> Any:
         """Return an Arrow message, or no bytes after `seconds`. None ends the batch, because the topic has changed."""
-        self._has_read, self._sent = True, None
+        self._has_read = True
+        self._sent = None
         deadline = time.monotonic() + seconds
         while True:
             with self._unless_deleted():
@@ -94,11 +99,13 @@ class Source(BaseStreamReader):
                     if time.monotonic() >= deadline:
                         return b""
             self._at |= self._ends
-            self._ends, self._stored = {}, None
+            self._ends = {}
+            self._stored = None
             if (left := deadline - time.monotonic()) <= 0:
                 return b""
             if self._log and self._at and not (self._needs_sweep or isinstance(self.options.path, BrokerUrl)):
-                self._sweep, self._needs_sweep = self._tail(self._log.topic, left), True
+                self._sweep = self._tail(self._log.topic, left)
+                self._needs_sweep = True
                 continue
             view = with_retries(lambda: self._poll(left))
             if (view and view.id) != self._id:
@@ -138,7 +145,8 @@ class Source(BaseStreamReader):
 
     def _tail(self, topic: Topic, seconds: float) -> Iterator[pa.RecordBatch]:
         places = {p: (at.offset, at.lineage) for p, at in self._at.items()}
-        store, converter = polled_store(self.options.path), self._converter
+        store = polled_store(self.options.path)
+        converter = self._converter
         for partition, end, slices, batch in tail(store, topic, places, converter.columns, converter.metadata, seconds):
             self._new_columns.check(slices)
             self._at |= self._ends
@@ -152,7 +160,8 @@ class Source(BaseStreamReader):
         elif not self._needs_sweep:
             ends = [(self._id, p, at.offset) for p, at in self._at.items()]
             if len(ends) > _MAX_AWAITED:
-                ends, seconds = ends[:_MAX_AWAITED], min(seconds, _POLL_S)
+                ends = ends[:_MAX_AWAITED]
+                seconds = min(seconds, _POLL_S)
             with contextlib.suppress(TopicDeleted):
                 polled_store(self.options.path).await_records(ends, seconds)
         return snapshot(self.options.path, self.options.selection).get(self._name)
@@ -178,7 +187,8 @@ class Source(BaseStreamReader):
         lags = {now.partition: lag for now in own if (lag := now.end - self._at[now.partition].offset)}
         due = {}
         for p in sorted(lags, key=lambda p: -lags[p]):
-            at, now = self._at[p], view.offsets[p]
+            at = self._at[p]
+            now = view.offsets[p]
             due[p] = at, Position(min(now.end, max(at.offset, now.start) + SWEEP_ROWS // len(lags)), now.lineage)
         self._needs_sweep = any(end.offset < view.offsets[p].end for p, (_, end) in due.items())
         return due
@@ -189,7 +199,8 @@ class Source(BaseStreamReader):
             self._converter = Converter(self._sent_rows, self._log.topic)
         if not (due := self._due(view)):
             return
-        source, metadata = self._log, self._converter.metadata
+        source = self._log
+        metadata = self._converter.metadata
         if not self._is_new:
             report_if_emptied(self.options, view, self._at, self.policy)
         self._is_new = False

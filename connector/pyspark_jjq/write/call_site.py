@@ -43,13 +43,15 @@ def name_of_call(frame: DataFrame) -> str | None:
 
 def _user_calls() -> tuple[list[_Call], bool]:
     """The calls between Spark's callback and this package, innermost first, and whether a thread started them."""
-    inside, is_thread = 0, False
+    inside = 0
+    is_thread = False
     frame = inspect.currentframe()
     places: list[tuple[CodeType, int]] = []
     while frame is not None:
         package = str(frame.f_globals.get("__package__")).partition(".")[0]
         if package == "pyspark":
-            inside, is_thread = len(places), frame.f_globals.get("__name__") == "pyspark.util"
+            inside = len(places)
+            is_thread = frame.f_globals.get("__name__") == "pyspark.util"
         elif package != "pyspark_jjq":
             places.append((frame.f_code, frame.f_lasti))
         frame = frame.f_back

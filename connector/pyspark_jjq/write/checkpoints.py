@@ -87,7 +87,8 @@ def read_in_session(session: Any, query_id: str, batch: int) -> LoggedBatch:
     from py4j.protocol import Py4JError
 
     try:
-        jvm, queries = session._jvm, session._jsparkSession.sharedState().activeStreamingQueries()
+        jvm = session._jvm
+        queries = session._jsparkSession.sharedState().activeStreamingQueries()
         root = str(queries.get(jvm.java.util.UUID.fromString(query_id)).resolvedCheckpointRoot())
         if found := read_local(root, query_id, batch):
             return found

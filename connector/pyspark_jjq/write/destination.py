@@ -422,7 +422,8 @@ class SchemaRows(Destination):
         rows = conform(pa.Table.from_batches([batch.select(self.schema.names)]), self.wanted)
         key = self.options.key_column and match_names([self.options.key_column], rows.schema.names)[0]
         merge = self.options.merge_schema and rows.schema != topic.schema
-        times, route = self._timestamps(topic, batch), self._route(topic, batch, task)
+        times = self._timestamps(topic, batch)
+        route = self._route(topic, batch, task)
         headers, inserted = _change_columns(batch) if self.has_change_columns else (None, None)
         if any(admitted := self.plan.admit(rows, self.key or ([key] if key else []), inserted)):
             staging.admitted.append(admitted)

@@ -125,14 +125,16 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
     if (name := options.topic) is None:
         raise InvalidArgument('an overwrite replaces one topic; name it with .option("topic", "flights")')
     target = destination(options, schema, streaming=False, overwrite=True)
-    where, store = _condition(target, statement.where), open_store(options.path, create=target.new)
+    where = _condition(target, statement.where)
+    store = open_store(options.path, create=target.new)
     if target.new:
         draft = Swap.begin(store, name, "create", **target.definition()).draft
         return with_plan(target, Swap(draft, None, where or ALL_ROWS))
     old = store.topic_by_id(target.topic_id)
     if where is not None:
         statement = replace(statement, read_at=rebase(old, statement.first_uses, where) or statement.read_at)
-    rows, columns = _provenance(old, target, statement), _dynamic_columns(old, options, where, statement)
+    rows = _provenance(old, target, statement)
+    columns = _dynamic_columns(old, options, where, statement)
     _check_comparable(old, target, columns or (path[0] for path in paths(where or ALL_ROWS)))
     if where is None and statement.is_dynamic is None and not options.partition_overwrite_mode:
         target = replace(target, needs_static_session=is_partitioned(old))

@@ -68,7 +68,8 @@ def write_task(
 ) -> Staged:
     """Return a task's files or its serialised rows. Only files need the store. On error, no files remain."""
     remaining = (batch for batch in batches if batch.num_rows)
-    held, room = [], allowance(task)
+    held = []
+    room = allowance(task)
     for batch in remaining:
         held.append(batch)
         if (room := room - batch.nbytes) < 0:

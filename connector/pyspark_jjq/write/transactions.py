@@ -12,7 +12,8 @@ from pyspark_jjq.options.values import number
 
 APP_ID = "spark.databricks.delta.write.txnAppId"
 VERSION = "spark.databricks.delta.write.txnVersion"
-_NAME_LENGTH, _ID_LENGTH = 249, 32
+_NAME_LENGTH = 249
+_ID_LENGTH = 32
 
 
 def batch_owner(options: SinkOptions, setting: Callable[[str], str | None]) -> Owner:
@@ -20,7 +21,8 @@ def batch_owner(options: SinkOptions, setting: Callable[[str], str | None]) -> O
     if options.writer_id is not None and options.batch_id is not None:
         writer = _table_writer(options.writer_id, options.topic) if options.is_per_table else options.writer_id
         return writer, options.batch_id
-    app, text = setting(APP_ID), setting(VERSION)
+    app = setting(APP_ID)
+    text = setting(VERSION)
     if app is None and text is None:
         return None
     if app is None or text is None:

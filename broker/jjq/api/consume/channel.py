@@ -65,7 +65,9 @@ class Delivery:
     __slots__ = ("_channel", "_is_started", "_is_suspect", "_lease", "_lock", "_settled", "attempts", "record")
 
     def __init__(self, channel: Channel, record: Record, lease: Any, attempts: int, _is_suspect: bool = False) -> None:
-        self._channel, self._lease = channel, lease  # the backend's reference to this delivery
+        # the backend's reference to this delivery
+        self._channel = channel
+        self._lease = lease
         self._settled: str | None = None
         self._lock: threading.RLock | None = None  # keeps a worker's touch apart from its handler's calls
         self._is_suspect = _is_suspect  # on its last attempt, after one that may have crashed its consumer
@@ -74,7 +76,8 @@ class Delivery:
         self.attempts = attempts
 
     def __repr__(self) -> str:
-        record, state = self.record, self._settled or "in flight"
+        record = self.record
+        state = self._settled or "in flight"
         return f"<Delivery of {record.topic!r} {record.partition}:{record.offset}, attempt {self.attempts}, {state}>"
 
     @property
@@ -137,7 +140,9 @@ class Channel(HidesInternals, Handle):
 
     def __init__(self, store: StoreState, topic: Topic, row: ChannelRow, max_in_flight: int) -> None:
         super().__init__(store)
-        self._topic, self.row, self._max_in_flight = topic, row, max_in_flight
+        self._topic = topic
+        self.row = row
+        self._max_in_flight = max_in_flight
         topic._switches = "to consume"
         self._consumer_id: str | None = None  # set by the first receive
         self._suspect_beside: int | None = None  # set by a worker; see `LeaseRequest`

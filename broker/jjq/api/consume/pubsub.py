@@ -172,7 +172,8 @@ class PubSub(Handle, metaclass=_BackendDispatch):
 
     def _route(self, message: Message) -> tuple[Message, Handler | None]:
         """Decodes a message and finds its handler. A handler lasts until the unsubscribe confirmation is read."""
-        kind, name = message["type"], str(as_text(message["pattern"] or message["channel"] or ""))
+        kind = message["type"]
+        name = str(as_text(message["pattern"] or message["channel"] or ""))
         handler = None
         if kind == "message":
             handler = self._name_handlers.get(name)
@@ -195,7 +196,8 @@ class PubSub(Handle, metaclass=_BackendDispatch):
         If the message has a handler, calls it and returns None.
         """
         quiet = flag(ignore_subscribe_messages, "ignore_subscribe_messages") or self._quiet
-        seconds, began = timeout_s(timeout), time.monotonic()
+        seconds = timeout_s(timeout)
+        began = time.monotonic()
         while found := self._get_message(seconds and max(0.0, began + seconds - time.monotonic())):
             message, handler = self._route(found)
             if handler is not None:
@@ -266,7 +268,8 @@ class PubSub(Handle, metaclass=_BackendDispatch):
 
     def close(self) -> None:
         """Ends the subscription and discards its unread messages. Closing it again has no effect."""
-        self._names, self._patterns = set(), {}
+        self._names = set()
+        self._patterns = {}
         self._waiting.clear()
 
     @abstractmethod
@@ -293,7 +296,9 @@ class PubSubWorkerThread(threading.Thread):
         self, pubsub: PubSub, sleep_time: float, daemon: bool, exception_handler: ExceptionHandler | None
     ) -> None:
         super().__init__(name="jjq-pubsub", daemon=daemon)
-        self.pubsub, self.sleep_time, self.exception_handler = pubsub, sleep_time, exception_handler
+        self.pubsub = pubsub
+        self.sleep_time = sleep_time
+        self.exception_handler = exception_handler
         self._stopping = False
 
     def run(self) -> None:

@@ -99,12 +99,15 @@ register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_chil
 
 class _Runner:
     def __init__(self, handler: Handler, settings: WorkerSettings, wake: Callable[[], object]) -> None:
-        self._handler, self._settings, self._wake = handler, settings, wake
+        self._handler = handler
+        self._settings = settings
+        self._wake = wake
         # A signal that the kernel gives to another thread ends no wait, so even that needs polling.
         self._poll_s = 1.0 if settings.stop is None and settings.time_limit_s is None else _POLL_S
         self._grace_until = math.inf
         self._was_interrupted = False
-        self._context, self._decimals = contextvars.copy_context(), decimal.getcontext().copy()
+        self._context = contextvars.copy_context()
+        self._decimals = decimal.getcontext().copy()
 
     def _job_context(self) -> contextvars.Context:
         """A copy of the caller's context. Programs change `decimal`'s settings in place, so those are copied too."""
@@ -176,7 +179,8 @@ class TaskRunner(_Runner):
     def __init__(self, channel: Any, handler: Handler, settings: WorkerSettings) -> None:
         import asyncio
 
-        self._loop, self._stopping = asyncio.get_running_loop(), asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._stopping = asyncio.Event()
         super().__init__(handler, settings, self._dispatch_soon)
         self._worker = Worker(channel, settings, self._wake)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -260,7 +264,8 @@ async def _despite_cancellation(task: asyncio.Task[None]) -> None:
     """Waits for a task to end, and then raises any cancellation that the caller got meanwhile."""
     import asyncio
 
-    anyio, cancellation = sys.modules.get("anyio"), None
+    anyio = sys.modules.get("anyio")
+    cancellation = None
     # AnyIO would repeat its cancellation in every iteration of the loop, which takes a whole core.
     with contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True):
         while not task.done():

@@ -55,7 +55,8 @@ class Subscriber(HidesInternals, Handle):
 
     def __init__(self, store: StoreState, topic: Topic, row: SubscriberRow) -> None:
         super().__init__(store)
-        self._topic, self.row = topic, row
+        self._topic = topic
+        self.row = row
         topic._switches = "to consume"
         self.skipped = 0  # lost records that this handle has skipped
         self._polls = False
@@ -115,7 +116,8 @@ class Subscriber(HidesInternals, Handle):
         limit); a larger record is returned alone. Partitions are merged fairly, each in order. The cursor moves only on
         `commit`. Raises SubscriberBusy while another consumer is polling.
         """
-        most, most_bytes = check_int(max_records, "max_records", 1), byte_limit(max_bytes, "max_bytes")
+        most = check_int(max_records, "max_records", 1)
+        most_bytes = byte_limit(max_bytes, "max_bytes")
         seconds = timeout_s(timeout)
         with self._consuming():
             return self._poll(most, seconds, most_bytes)
@@ -124,7 +126,8 @@ class Subscriber(HidesInternals, Handle):
         self, max_records: int = 500, timeout: float | None = 0.0, *, max_bytes: int | str | None = TAKE_BYTES
     ) -> list[Record]:
         """The awaitable form of `poll`. If it is cancelled, its records stay for the next poll and are not committed."""
-        most, most_bytes = check_int(max_records, "max_records", 1), byte_limit(max_bytes, "max_bytes")
+        most = check_int(max_records, "max_records", 1)
+        most_bytes = byte_limit(max_bytes, "max_bytes")
         return await self._poll_async(most, timeout_s(timeout), most_bytes)
 
     async def _poll_async(

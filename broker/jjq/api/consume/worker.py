@@ -66,7 +66,9 @@ class Worker:
     """Thread-safe. `on_change` is called from any thread when jobs can start or the worker has failed."""
 
     def __init__(self, channel: Any, settings: WorkerSettings, on_change: Callable[[], object]) -> None:
-        self._channel, self._settings, self._on_change = channel, settings, on_change
+        self._channel = channel
+        self._settings = settings
+        self._on_change = on_change
         self._mutex = threading.Lock()
         self._has_room, self._has_jobs, self._has_results = (threading.Condition(self._mutex) for _ in range(3))
         self._waiting: deque[Job] = deque()
@@ -132,14 +134,16 @@ class Worker:
         elif job.key is not None and self._keys.setdefault(job.key, job) is not job:
             self._blocked.append(job)
         else:
-            job.started_at, job.delivery._is_started = monotonic(), True
+            job.started_at = monotonic()
+            job.delivery._is_started = True
             self._running.add(job)
             return True
         return False
 
     def _would_hang_locked(self, job: Job) -> bool:
         """One record may take two threads, or one if its key is ordered."""
-        record, records = job.delivery.record, [overdue.delivery.record for overdue in self._overdue]
+        record = job.delivery.record
+        records = [overdue.delivery.record for overdue in self._overdue]
         threads = sum((other.partition, other.offset) == (record.partition, record.offset) for other in records)
         return threads >= (2 if job.key is None else 1)
 
@@ -198,7 +202,8 @@ class Worker:
 
     def fail(self, error: BaseException) -> None:
         """Stops the worker. The caller of `run` gets the first such error."""
-        self.error, self.is_stopping = self.error or error, True
+        self.error = self.error or error
+        self.is_stopping = True
         self._on_change()
 
     def stop(self) -> None:
@@ -250,7 +255,8 @@ class Worker:
         """The number of jobs to receive now."""
         if self._suspect is not None:
             return 0
-        concurrency, ahead = self._settings.concurrency, 0
+        concurrency = self._settings.concurrency
+        ahead = 0
         # A crash uses an attempt of every job that the process holds. So none waits behind a job that may have caused
         # a crash before, and none waits on its only attempt.
         if self._channel._releases and self._channel.max_attempts != 1 and not self._is_retrying:
@@ -261,7 +267,9 @@ class Worker:
 
     def _long_jobs_locked(self) -> int:
         """Counts the jobs that have run longer than `ack_timeout`. They may hang, so last attempts do not wait for them."""
-        now, least_s, most_s = monotonic(), self._channel.ack_timeout, self._settings.time_limit_s or math.inf
+        now = monotonic()
+        least_s = self._channel.ack_timeout
+        most_s = self._settings.time_limit_s or math.inf
         return sum(least_s < now - job.started_at < most_s and job.delivery._settled is None for job in self._running)
 
     def _limit_suspects_locked(self) -> None:
@@ -269,7 +277,8 @@ class Worker:
             self._channel._suspect_beside = self._long_jobs_locked() + len(self._blocked)
 
     def _receive(self) -> None:
-        backoff, asked_at = None, 0.0
+        backoff = None
+        asked_at = 0.0
         while True:
             with self._mutex:
                 self._has_room.wait_for(lambda: self.must_stop or self._room_locked())
@@ -291,7 +300,8 @@ class Worker:
                 self._add(deliveries, max(asked_at, self._channel._leased_at))
 
     def _add(self, deliveries: list[Any], asked_at: float) -> None:
-        now, is_ordered = monotonic(), self._channel.ordered
+        now = monotonic()
+        is_ordered = self._channel.ordered
         start_by = min(now + _STALE_S, asked_at + min(self._channel.ack_timeout, _REPLY_S))
         for delivery in deliveries:
             delivery._lock = threading.RLock()
@@ -332,7 +342,8 @@ class Worker:
                 if (now := monotonic()) >= check_at:
                     touch_s = self._channel.ack_timeout / 3  # it can change when the broker restarts
                     due, check_at = self._review_locked(now, touch_s), now + min(touch_s, _STALE_S) / 2
-                results, self._results = self._results, {}
+                results = self._results
+                self._results = {}
                 if self._is_ending and not results:
                     return
             if due:

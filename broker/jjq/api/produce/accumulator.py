@@ -39,7 +39,8 @@ class PushFuture:
     __slots__ = ("_batch", "_index")  # sharing the batch's state is cheaper than a standard future
 
     def __init__(self, batch: Batch, index: int) -> None:
-        self._batch, self._index = batch, index
+        self._batch = batch
+        self._index = index
 
     def __await__(self) -> Generator[Any, None, Position]:
         """Like `result`, without blocking the event loop."""
@@ -84,7 +85,8 @@ class OverflowFuture(PushFuture):
         self._batch.overflow += size
 
     def __await__(self) -> Generator[Any, None, Position]:
-        size, self._size = self._size, 0
+        size = self._size
+        self._size = 0
         self._batch.overflow -= size
         try:
             return (yield from super().__await__())
@@ -123,7 +125,9 @@ class Batch:
 
     def __init__(self, topic: Topic, partition: int, partition_count: int, row_format: RowFormat | None = None) -> None:
         self.row_format = row_format  # has checked the values, if the topic has a schema
-        self.topic, self.partition, self.partition_count = topic, partition, partition_count
+        self.topic = topic
+        self.partition = partition
+        self.partition_count = partition_count
         self.values: list[Any] = []
         self.keys: list[bytes | None] | None = None  # these three lists are created on first use
         self.headers: list[Any] | None = None
@@ -183,7 +187,10 @@ class Batch:
 
     def move_to(self, topic: Topic) -> None:
         """Moves the batch to its topic's replacement. If the rows do not fit it, raises the same error as a push."""
-        old, new, values, keys = self.row_format, topic._row_format, self.values, self.keys
+        old = self.row_format
+        new = topic._row_format
+        values = self.values
+        keys = self.keys
         if old is not None and (new is None or (old.schema, self.topic.key) != (new.schema, topic.key)):
             rows = pa.array(values, with_doubles(pa.struct(old.schema)))
             # A column that the caller left out is null by now, and the new topic need not have it.
@@ -195,10 +202,12 @@ class Batch:
                 }
                 for row in rows
             ]
-            old, keys = None, None if self.topic.key else keys
+            old = None
+            keys = None if self.topic.key else keys
         if new is not None and old is None:
             checked = list(map(new.check, values))
-            values, self.size = [row for row, _ in checked], self.size + sum(size for _, size in checked)
+            values = [row for row, _ in checked]
+            self.size = self.size + sum(size for _, size in checked)
             if new.key is not None:
                 keys = list(map(new.key.of_row, values, keys or [None] * len(values)))
         if new is not None:
@@ -207,7 +216,10 @@ class Batch:
             for key in keys or [None]:
                 topic.choose(self.partition, key)
         self.stamps = topic.stamps(self.stamps, len(values))
-        self.topic, self.row_format, self.values, self.keys = topic, new, values, keys
+        self.topic = topic
+        self.row_format = new
+        self.values = values
+        self.keys = keys
 
     def request(self) -> Append:
         """Raises the errors of an invalid push."""
@@ -221,7 +233,8 @@ class Batch:
     def write(self) -> None:
         """Appends the records and notes their position. Raises MorePartitions and the errors of a push."""
         written = append.append_one(self.topic, self.topic._log, self.partition, self.partition_count, self.request())
-        self.offset, self.timestamp = written.start, written.timestamp
+        self.offset = written.start
+        self.timestamp = written.timestamp
 
     def where(self, index: int) -> tuple[Batch, int]:
         """The final batch and index of a record."""
@@ -319,7 +332,9 @@ def write_together(batches: Sequence[Batch]) -> dict[Batch, BaseException | None
         results = {batch: request.error for batch, request in requests.items() if _is_final(request.error)}
     for batch, request in requests.items():
         if request.offset >= 0:
-            batch.offset, batch.timestamp, results[batch] = request.offset, request.timestamp, None
+            batch.offset = request.offset
+            batch.timestamp = request.timestamp
+            results[batch] = None
     return results
 
 

@@ -90,7 +90,8 @@ class Producer:
             )
         self._store = store
         self._linger_s = linger_ms / 1000
-        self._batch_bytes, self._window = batch_bytes, window
+        self._batch_bytes = batch_bytes
+        self._window = window
         self._delivery_timeout_s = delivery_timeout_s
         self._on_error = on_error
         self._topics: dict[str, Topic] = {}
@@ -138,7 +139,10 @@ class Producer:
 
         Invalid arguments raise immediately. Later errors go to the future and are counted in `failed`.
         """
-        data, row_format, size, limit = value, None, 0, -1
+        data = value
+        row_format = None
+        size = 0
+        limit = -1
         target = self._topics.get(topic) if type(topic) is str else None
         if target is None:
             target = self._topics[topic] = self._first_use(
@@ -155,7 +159,8 @@ class Producer:
             if target.most_at_once is None:
                 limit = target._record_bytes
         elif type(value) is bytes:
-            size, limit = len(value), target._plain_bytes
+            size = len(value)
+            limit = target._plain_bytes
         if (
             size <= limit
             and key is None
@@ -353,7 +358,8 @@ class Producer:
                 return
             self._is_abandoned = self._closed = True
             self._unreached = error = BrokerUnavailable(f"the broker did not answer within {seconds:g} s")
-            sent, queued = self._unreported, dict.fromkeys([*self._ready, *self._open.values()])
+            sent = self._unreported
+            queued = dict.fromkeys([*self._ready, *self._open.values()])
             divided = [each for each in self._writing if each not in sent and not each.finished]
             self._ready.clear()
             self._open.clear()
@@ -517,10 +523,12 @@ class Producer:
         if first.topic.config.ephemeral:  # a full topic refuses or drops each batch separately
             return []
         began_by = math.inf if self._is_urgent_locked() or not first.ready else time.monotonic() - self._linger_s
-        found, size = {(first.topic.name, first.partition): first}, first.size
+        found = {(first.topic.name, first.partition): first}
+        size = first.size
         routings: dict[str, object] = {first.topic.name: (first.topic, first.partition_count)}
         for batch in [*self._ready, *(each for each in self._open.values() if not each.ready)]:
-            name, routing = batch.topic.name, (batch.topic, batch.partition_count)
+            name = batch.topic.name
+            routing = (batch.topic, batch.partition_count)
             if routings.setdefault(name, routing) != routing or batch.topic.config.ephemeral:
                 routings[name] = None  # this batch may hold earlier records for the keys of any later one
             elif (name, batch.partition) not in found and (batch.ready or batch.began <= began_by):
@@ -587,7 +595,9 @@ class Producer:
         batches = [*self._writing, *self._ready, *self._open.values()]
         self._open.clear()
         self._ready.clear()
-        self._writing, self._pending, self._writing_since = [], 0, math.inf
+        self._writing = []
+        self._pending = 0
+        self._writing_since = math.inf
         self._begin()
         for batch in batches:
             batch.leave_to_parent()

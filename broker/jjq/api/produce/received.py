@@ -72,7 +72,8 @@ def append_parts(
     """
     if sum(rows for _, rows in parts) != batch.num_rows or len(dict(parts)) != len(parts):
         raise InvalidArgument("parts must name each partition once, and their rows must add up to the batch")
-    requests, at = [], 0
+    requests = []
+    at = 0
     for partition, rows in parts:
         own_stamps = None if stamps is None else stamps[at : at + rows]
         request = _checked(topic, partition, tight(batch.slice(at, rows)), own_stamps, max_record_bytes)

@@ -83,9 +83,15 @@ class Archiver:
     def __init__(
         self, root: Path, catalog: Catalog, cold_store: cold.ColdStore, large_objects: ObjectFiles, run: MaintenanceRun
     ) -> None:
-        self._root, self._catalog, self._uploads = root, catalog, catalog.uploads
-        self._cold, self._large_objects, self._release_files = cold_store, large_objects, run.release_files
-        self._report, self._progress, self._stop = run.report, run.progress, run.stop
+        self._root = root
+        self._catalog = catalog
+        self._uploads = catalog.uploads
+        self._cold = cold_store
+        self._large_objects = large_objects
+        self._release_files = run.release_files
+        self._report = run.report
+        self._progress = run.progress
+        self._stop = run.stop
 
     def run(self, now: int, grace_us: int | None, thorough: bool) -> None:
         """Does nothing without a cold store. The first failure is also saved for health reports."""
@@ -95,7 +101,8 @@ class Archiver:
         self._objects = settings.objects()
         with directory.settings_lock(self._root):  # completes an interrupted `set_cold_store`
             directory.record_cold_store(self._root, self._catalog)
-        errors, earlier = self._report.errors, len(self._report.errors)
+        errors = self._report.errors
+        earlier = len(self._report.errors)
         try:
             if problem := self._cold.ownership_problem():
                 errors.append(problem)
@@ -108,7 +115,8 @@ class Archiver:
     def _run_as_owner(self, settings: cold.Settings, now: int, grace_us: int, thorough: bool) -> None:
         self._abort_interrupted()
         # Both are fixed before the topic files are saved, which must cover every schema and every deletion.
-        uploads, dead_before = self._uploads_due(now, thorough), max(now, now_us()) - grace_us
+        uploads = self._uploads_due(now, thorough)
+        dead_before = max(now, now_us()) - grace_us
         # A topic file says where the log starts, so a restore needs the base that ends there.
         self._run_phase("archive", [self._bases_due()], self._archive)
         topics = [topic for topic, _ in self._topics().values()]
@@ -197,7 +205,8 @@ class Archiver:
         return {topic.id: (topic, config) for topic, config in configured if not config.ephemeral}
 
     def _uploads_due(self, now: int, thorough: bool) -> list[list[_Archiving]]:
-        topics, settled = self._topics(), None if self._stop is None else now - _SETTLE_US
+        topics = self._topics()
+        settled = None if self._stop is None else now - _SETTLE_US
         local = {each.digest: each for each in self._uploads.local_objects() if each.topic_id in topics}
         objects = [
             self._object_job(each)
@@ -277,7 +286,8 @@ class Archiver:
 
     def _note_object(self, file: LocalObject) -> None:
         """Updates both sidecars of a large object, since more topics may have come to refer to it."""
-        path, body = self._large_objects.sidecar(file.digest), self._object_sidecar(file)
+        path = self._large_objects.sidecar(file.digest)
+        body = self._object_sidecar(file)
         if layout.read_json(path) != body:
             self._objects.put(f"{file.key}{cold.SIDECAR}", stamped(body))
             layout.write_json(path, body)
@@ -292,7 +302,8 @@ class Archiver:
     ) -> _Upload | None:
         if self._uploads.live(segment.uuid):  # it went first, as part of a swap
             return None
-        path, key = self._path(topic_id, partition, segment), cold.segment_key(topic_id, partition, uuid.uuid4().hex)
+        path = self._path(topic_id, partition, segment)
+        key = cold.segment_key(topic_id, partition, uuid.uuid4().hex)
         segment = replace(segment, key=key)
         sidecar = bucket_sidecar(self._catalog, topic_id, partition, segment)
         upload = _Upload(key, segment.uuid, path, sidecar, partial(self._note_segment, topic_id, partition, segment))
@@ -313,7 +324,8 @@ class Archiver:
     def _prepare_object(self, file: LocalObject) -> _Upload | None:
         if self._uploads.live(file.digest):
             return None
-        objects, key = self._large_objects, cold.object_key(file.digest, uuid.uuid4().hex)
+        objects = self._large_objects
+        key = cold.object_key(file.digest, uuid.uuid4().hex)
         objects.open(file.digest).close()  # verifies it
         sidecar = self._object_sidecar(file._replace(key=key))
         note = partial(layout.write_json, objects.sidecar(file.digest), sidecar)
@@ -340,7 +352,8 @@ class Archiver:
         """Copies objects on the server where possible, and uploads the other files. Returns those that arrived."""
         sources = {upload.key: upload.duplicate for _, upload in begun if upload.duplicate}
         copied = self._objects.sizes(sources.keys() - copy_objects(self._objects, sources)) if sources else {}
-        done, paths = [], {}
+        done = []
+        paths = {}
         for job, upload in begun:
             with self._reporting(job.label):
                 if copied.get(upload.key) != job.size:

@@ -12,7 +12,8 @@ from jjq.model import Segment
 File = TypeVar("File", Segment, LocalObject)
 Job = TypeVar("Job")
 # A batch is large enough for requests to overlap, and small enough to finish soon after a request to stop.
-_BATCH_FILES, _BATCH_BYTES = 64, 256 << 20
+_BATCH_FILES = 64
+_BATCH_BYTES = 256 << 20
 
 
 def to_upload(segments: Sequence[Segment], config: TopicConfig, settled_before: int | None) -> list[Segment]:
@@ -33,7 +34,8 @@ def evicts(config: TopicConfig) -> bool:
 
 def to_evict(local: Sequence[File], config: TopicConfig, now: int) -> list[File]:
     """Returns the archived files beyond the local retention. `local` has the files on disk, oldest first."""
-    age, size = config.local_retention_us, config.local_retention_bytes
+    age = config.local_retention_us
+    size = config.local_retention_bytes
     excess = 0 if size is None else sum(each.length for each in local) - size
     chosen = []
     for each in local:

@@ -24,7 +24,8 @@ from jjq.system import files
 
 def describe(root: Path, catalog: Catalog, topics: Collection[TopicRow]) -> dict[str, dict[str, Any]]:
     """Returns the fields to add to each archived topic file, by topic ID."""
-    has_tokens, waits = (root / layout.TOKENS).exists(), {each.id: _waits(each) for each in topics}
+    has_tokens = (root / layout.TOKENS).exists()
+    waits = {each.id: _waits(each) for each in topics}
     awaited: dict[str, list[dict[str, Any]]] = {topic_id: [] for topic_id in waits}
     groups: dict[str, list[str]] = {}
     for row in catalog.subscribers() + catalog.channels() if any(waits.values()) else ():
@@ -73,7 +74,8 @@ def _stand_ins(catalog: Catalog, topic: TopicRow) -> list[dict[str, Any]]:
     known = {each.name for each in consumers if each.topic_id == topic.id}
     known |= {each.name for each in awaited_groups(catalog.driver, {topic.id: waits})}
     names = [f"restored-{topic.id}"] * (waits and not known) if isinstance(waits, bool) else waits
-    found, dead_letter = [], f"restored-{topic.id}.dead"
+    found = []
+    dead_letter = f"restored-{topic.id}.dead"
     for name in names:
         if not name.endswith(EPHEMERAL) and name not in known:
             channel = ChannelRow(0, topic.id, topic.name, name, 60_000_000, None, False, dead_letter, False, now_us())

@@ -19,14 +19,17 @@ from jjq.model import DRAFT, TopicRow, is_hidden
 from jjq.storage.bucket import cold
 
 # Keys in the catalog's meta table. By topic ID, they have the checksum of each uploaded file, and the name in it.
-SAVED_TOPICS, _SAVED_NAMES = Meta.COLD_TOPICS.key(), Meta.COLD_NAMES.key()
+SAVED_TOPICS = Meta.COLD_TOPICS.key()
+_SAVED_NAMES = Meta.COLD_NAMES.key()
 
 
 class TopicFiles:
     """The files of the `topics` that existed at one moment of a maintenance run."""
 
     def __init__(self, root: Path, catalog: Catalog, settings: cold.Settings, topics: Collection[TopicRow]) -> None:
-        self._root, self._catalog, self._objects = root, catalog, settings.objects()
+        self._root = root
+        self._catalog = catalog
+        self._objects = settings.objects()
         self._seed = crc32c(f"{settings.url} {settings.token}".encode())  # a new bucket or owner saves all topics again
         self._topics = {topic.id: topic for topic in topics}
         self.saved: dict[str, int | None] = json.loads(catalog.meta(SAVED_TOPICS) or "{}")
@@ -41,7 +44,8 @@ class TopicFiles:
 
     def save(self, *, thorough: bool, with_swaps: bool) -> None:
         """Uploads the files that have changed or are missing, and deletes those of deleted topics."""
-        topics, saved = self._topics, dict(self.saved)
+        topics = self._topics
+        saved = dict(self.saved)
         extra = safeguards.describe(self._root, self._catalog, topics.values())
         if grace_us := self._catalog.meta(cold.GRACE):
             extra = {key: fields | {cold.GRACE: int(grace_us)} for key, fields in extra.items()}

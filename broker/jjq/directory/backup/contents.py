@@ -105,7 +105,10 @@ class Contents:
     def __init__(
         self, root: Path, catalog: Catalog, index_sizes: dict[str, int], target: Path, previous: Catalog | None
     ) -> None:
-        self._root, self._catalog, self._target, self._previous = root, catalog, target, previous
+        self._root = root
+        self._catalog = catalog
+        self._target = target
+        self._previous = previous
         earlier = previous.partitions_by_topic() if previous else []
         self._earlier = {(row.topic_id, row.partition): row.active for _, row in earlier}
         self.data: dict[str, DataFile] = {}
@@ -150,7 +153,8 @@ class Contents:
         if segment.kind == "arrow":
             self._add_unless_evicted(path, segment.length, segment.crc, label)
         elif segment.kind == "arrows":
-            name, index = segment.uuid, path.with_suffix(layout.INDEX)
+            name = segment.uuid
+            index = path.with_suffix(layout.INDEX)
             known = self._previous.segment(name) if self._previous else None
             # A store that was restored from this backup has appended to the backup's active file.
             if name == self._earlier.get((row.topic_id, row.partition)) or (known and known[2] != segment):
@@ -200,7 +204,8 @@ class Contents:
                 self.ends[layout.partition_key(row.topic_id, row.partition)] = end
 
     def _add_objects(self) -> None:
-        objects, stored = self._catalog.objects, ObjectFiles(self._root)
+        objects = self._catalog.objects
+        stored = ObjectFiles(self._root)
         for digest, size, *_ in objects.all():
             path = stored.location(digest)
             if objects.count_begun(digest) or (objects.topic_ids(digest) and path.exists()):

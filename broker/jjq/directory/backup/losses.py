@@ -42,7 +42,9 @@ def refuse_losses(path: Path, previous: Catalog, catalog: Catalog, ends: dict[st
 
 
 def _losses(previous: Catalog, catalog: Catalog, ends: dict[str, int]) -> Iterator[tuple[str, int, int, int]]:
-    known, events, copied = provenance.events(previous), provenance.events(catalog), provenance.copied_ends(previous)
+    known = provenance.events(previous)
+    events = provenance.events(catalog)
+    copied = provenance.copied_ends(previous)
     gaps: dict[str, list[_Range]] = {}
     resumed: dict[str, int] = {}  # where the store continued after an accident
     if _was_restored(events - known):  # the store's later records are not those of the backup

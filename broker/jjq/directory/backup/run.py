@@ -49,7 +49,8 @@ def back_up(
     accept_loss: bool = False,
     is_restore: bool = False,
 ) -> BackupReport:
-    target, report = Target(path, root, check=check), BackupReport(str(path))
+    target = Target(path, root, check=check)
+    report = BackupReport(str(path))
     with DirectoryStorage(root, create=False, read_only=True) as source, target.claimed(source.id):
         for problem in [*source.catalog.problems(), *(each.message for each in newer_files(root, source.catalog))]:
             raise StoreFormat(f"{root} was not copied: {problem}; run `jjq repair`", path=str(root / layout.CATALOG))
@@ -96,7 +97,8 @@ def _copy(
         for topic_id, _ in catalog.driver.rows("retired_topics", count=MAX_OFFSET):  # only running reads need them
             if (topic := catalog.topic_by_id(topic_id)) is not None and is_replaced(topic.name):
                 catalog.drop_topic(topic_id, [], 0)
-        contents, topics = Contents(root, catalog, index_sizes, target.path, previous), catalog.topics()
+        contents = Contents(root, catalog, index_sizes, target.path, previous)
+        topics = catalog.topics()
         if previous is not None and not accept_loss:
             refuse_losses(target.path, previous, catalog, contents.ends)
         missing = {key: file.length for key, file in contents.data.items() if not target.has(key, file)}
@@ -115,6 +117,7 @@ def _copy(
                 present[found] = key
             report.copied += 1
             report.copied_bytes += length
-        report.topics, report.evicted = len(topics), contents.evicted
+        report.topics = len(topics)
+        report.evicted = contents.evicted
         report.bytes = sum({sealed.get(key, key): file.length for key, file in contents.data.items()}.values())
         return contents, target.prepare(contents, catalog, previous)

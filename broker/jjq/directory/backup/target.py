@@ -37,7 +37,9 @@ _ELSEWHERE = "nothing was changed. Use a new or empty directory"
 
 class Target:
     def __init__(self, path: Path, source: Path, *, check: bool = False) -> None:
-        self.path, self._source, self._check = path, source, check
+        self.path = path
+        self._source = source
+        self._check = check
         self.damaged: set[str] = set()  # the keys of the files that have to be replaced
 
     @contextlib.contextmanager
@@ -166,7 +168,8 @@ class Target:
 
     def copy(self, key: str, file: DataFile, advance: Callable[[int], None]) -> None:
         part = self.path / layout.BACKUP_PART
-        fd, position = files.create(part), 0
+        fd = files.create(part)
+        position = 0
         try:
             for chunk in _verified_chunks(file):
                 position += files.pwrite(fd, chunk, position)
@@ -286,7 +289,8 @@ def _is_obsolete(catalog: Catalog, key: str) -> bool:
 
 def _verified_chunks(file: DataFile) -> Iterator[bytes]:
     """Raises DamagedSegment, so that a damaged file never replaces intact records in the backup."""
-    crc, digest = 0, hashlib.sha256()
+    crc = 0
+    digest = hashlib.sha256()
     with (
         io.BytesIO(file.source) if isinstance(file.source, bytes) else open(files.open_ro(file.source), "rb") as stream
     ):

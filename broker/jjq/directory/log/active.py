@@ -62,9 +62,11 @@ class ActiveFile:
     """An active data file and its index. Methods ending in `_locked` or `_steps` require the partition lock."""
 
     def __init__(self, directory: Path, uuid: str, fd: int, index_fd: int) -> None:
-        self.directory, self.uuid = directory, uuid
+        self.directory = directory
+        self.uuid = uuid
         self.path, self.index_path = stream_paths(directory, uuid)
-        self._fd, self._index_fd = fd, index_fd
+        self._fd = fd
+        self._index_fd = index_fd
         self._names = os.fspath(self.path), os.fspath(self.index_path)
         self._identities = files.identity(fd), files.identity(index_fd)
         self._links = platform.descriptor_link(fd), platform.descriptor_link(index_fd)
@@ -212,21 +214,28 @@ class ActiveFile:
         kind, flags, _, _, base, rows, position, length, _, _, run_max, appended_at, crc = fmt.ENTRY.unpack_from(
             data, len(data) - ENTRY_SIZE
         )
-        end, end_position = base + rows if kind == BATCH else base, position + length
+        end = base + rows if kind == BATCH else base
+        end_position = position + length
         kinds = data[::ENTRY_SIZE]
         if flags & SYNCED and kinds.count(BATCH) == len(kinds):
-            self.synced_offset, self.synced_position = end, end_position
+            self.synced_offset = end
+            self.synced_position = end_position
             self.min_ts = min(self.min_ts, *min(fmt.ENTRY_MIN_TS.iter_unpack(data)))
         else:
             self._apply_each(fmt.unpack_entries(data))
-        self.end, self.length, self.crc = end, end_position, crc
+        self.end = end
+        self.length = end_position
+        self.crc = crc
         self.closed = kind == CLOSE
-        self.appended_at, self.run_max_ts = appended_at, run_max
+        self.appended_at = appended_at
+        self.run_max_ts = run_max
 
     def _apply_each(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if entry.kind == OPEN:
-                self.base, self.head_length, self.floor_ts = entry.base, entry.length, entry.max_ts
+                self.base = entry.base
+                self.head_length = entry.length
+                self.floor_ts = entry.max_ts
                 self.opened_at = entry.appended_at
             elif entry.kind == BATCH:
                 self.min_ts = min(self.min_ts, entry.min_ts)
@@ -265,7 +274,8 @@ class ActiveFile:
         """
         resolved = self._resolved if force_stat else platform.linked_paths(self._links)
         if force_stat or resolved != self._resolved or resolved is None:
-            (name, index_name), (file, index) = self._names, self._identities
+            (name, index_name) = self._names
+            (file, index) = self._identities
             if not (files.is_named(file, name) and files.is_named(index, index_name)):
                 return False
             self._resolved = resolved
@@ -317,14 +327,20 @@ class ActiveFile:
             except OSError:
                 self._fail_locked()
                 raise
-        crc, run_max, low_ts, offset = self.crc, self.run_max_ts, self.min_ts, first
+        crc = self.crc
+        run_max = self.run_max_ts
+        low_ts = self.min_ts
+        offset = first
         packed: list[bytes] = []
         for head, message in zip(heads, messages, strict=True):
-            rows, low, high = message.rows, message.min_ts, message.max_ts
+            rows = message.rows
+            low = message.min_ts
+            high = message.max_ts
             length = len(head) + sum(map(len, message.body))
             for part in (head, *message.body):
                 crc = fmt.crc32c(part, crc)
-            run_max, low_ts = max(run_max, high), min(low_ts, low)
+            run_max = max(run_max, high)
+            low_ts = min(low_ts, low)
             entry = (
                 BATCH,
                 SYNCED if sync else 0,
@@ -348,10 +364,15 @@ class ActiveFile:
         if on_entries is not None:
             on_entries(self._known * ENTRY_SIZE, packed)
         self._write_entries(b"".join(packed), buffers if position - start <= MAX_BYTES else None)
-        self.end, self.length, self.crc = offset, position, crc
-        self.appended_at, self.run_max_ts, self.min_ts = appended_at, run_max, low_ts
+        self.end = offset
+        self.length = position
+        self.crc = crc
+        self.appended_at = appended_at
+        self.run_max_ts = run_max
+        self.min_ts = low_ts
         if sync:
-            self.synced_offset, self.synced_position = offset, position
+            self.synced_offset = offset
+            self.synced_position = position
         self._known += len(packed)  # last, so that an interrupt causes the entries to be reread
         return first
 
@@ -367,10 +388,14 @@ class ActiveFile:
         push_id: tuple[bytes, int] = fmt.NO_PRODUCER,
     ) -> tuple[int, int]:
         """Append one value at broker time, twice as fast as `append_locked`. Returns its offset and timestamp."""
-        offset, position = self.end, self.length
-        ts, appended_at = max(now, self.run_max_ts, self.floor_ts), max(now, self.appended_at)
+        offset = self.end
+        position = self.length
+        ts = max(now, self.run_max_ts, self.floor_ts)
+        appended_at = max(now, self.appended_at)
         data = template.message(ts, value, topic, partition, offset, self.synced_position, appended_at, key, push_id)
-        length, crc, flags = len(data), fmt.crc32c(data, self.crc), SYNCED if sync else 0
+        length = len(data)
+        crc = fmt.crc32c(data, self.crc)
+        flags = SYNCED if sync else 0
         if position + length > self._size:
             if sync:
                 data += _preallocation(position, length)
@@ -385,13 +410,16 @@ class ActiveFile:
                 self._fail_locked()
                 raise
         self._write_entries(fmt.pack_entry(entry), (data,) if length <= MAX_BYTES else None)
-        self.end, self.length, self.crc = offset + 1, position + length, crc
+        self.end = offset + 1
+        self.length = position + length
+        self.crc = crc
         self.appended_at = appended_at
         self.run_max_ts = ts
         if ts < self.min_ts:
             self.min_ts = ts
         if sync:
-            self.synced_offset, self.synced_position = offset + 1, position + length
+            self.synced_offset = offset + 1
+            self.synced_position = position + length
         self._known += 1  # last, as above
         return offset, ts
 
@@ -505,10 +533,14 @@ class ActiveFile:
             raise
 
     def _closing(self, reason: str, end: int) -> Entry:
-        position, crc, run_max = self.length, self.crc, self.run_max_ts
+        position = self.length
+        crc = self.crc
+        run_max = self.run_max_ts
         if end < self.end:  # a failed sync discards the unsynced records
             before = self._entry_ending_at(end)
-            position, crc, run_max = before.end_position, before.file_crc, before.run_max_ts
+            position = before.end_position
+            crc = before.file_crc
+            run_max = before.run_max_ts
         code = fmt.CLOSE_REASONS.index(reason)
         return Entry(CLOSE, SYNCED, 0, 0, end, code, position, 0, NO_TS, NO_TS, run_max, self.appended_at, crc)
 

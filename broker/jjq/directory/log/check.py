@@ -85,7 +85,8 @@ def check_active(
 ) -> ActiveEnd:
     """Check a partition's active file."""
     assert row.active is not None
-    schema, topic = metadata.physical(row.active_schema), bytes.fromhex(topic_id)
+    schema = metadata.physical(row.active_schema)
+    topic = bytes.fromhex(topic_id)
     entries = None
     if row.boot_id != boot_id:
         # After a reboot, the index may lag behind the data until the first writer recovers it.
@@ -117,7 +118,8 @@ class Checked:
         self.head = head
         self.end = head.base
         self.position = head.length
-        self.min_ts, self.max_ts = 1 << 62, NO_TS
+        self.min_ts = 1 << 62
+        self.max_ts = NO_TS
         self.appended_at = NO_TS
 
 

@@ -36,7 +36,9 @@ class LiveFiles:
         open_stream: Callable[[int, str, int, PartitionRow], StreamReader],
     ) -> None:
         """`open_stream` takes the partition, file ID, schema version and catalog row."""
-        self._topic_id, self._topic, self._boot_id = topic_id, topic, boot_id
+        self._topic_id = topic_id
+        self._topic = topic
+        self._boot_id = boot_id
         self._open_stream = open_stream
         self._mutex = threading.Lock()
         self._readers: dict[int, StreamReader] = {}

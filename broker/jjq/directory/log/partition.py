@@ -118,7 +118,8 @@ class PartitionLog(Partition):
 
     def append_unsynced(self, requests: list[Request]) -> bool:
         """`append_all`, unless that needs a sync or the catalog. After False, nothing was written."""
-        settings, first = self._settings, requests[0]
+        settings = self._settings
+        first = requests[0]
         if settings is None or settings.sync == "always":
             return False
         template = self._template_for(first) if len(requests) == 1 and type(first) is Append else None
@@ -172,7 +173,8 @@ class PartitionLog(Partition):
             return False
         if sync := settings.sync == "always":
             before_blocking()
-        headers, key = request.headers[0] if request.headers else None, request.keys[0] if request.keys else None
+        headers = request.headers[0] if request.headers else None
+        key = request.keys[0] if request.keys else None
         row = request.values if request.row_format is None else request.values[0]
         push_id = request.producer, request.sequence
         request.offset, request.timestamp = active.append_value_locked(
@@ -243,7 +245,8 @@ class PartitionLog(Partition):
         assert settings is not None
         if 0 < partition_count < settings.partitions:
             raise MorePartitions
-        version, sync = settings.schema_version, settings.sync == "always"
+        version = settings.schema_version
+        sync = settings.sync == "always"
         if sync and (peers := self._peer_requests_locked(settings)):
             own = one_request(version, value, partition_count, key, push_id)
             groups, messages = encode_all([own, *peers], self._metadata, version)
@@ -302,7 +305,8 @@ class PartitionLog(Partition):
         self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
     ) -> Answer | None:
         """Take the lock and return None, or have its holder write the value. The caller unlocks."""
-        fd, waiting = self._lock_fd, self._waiting
+        fd = self._lock_fd
+        waiting = self._waiting
         if not files.try_fair_lock(fd):
             if waiting is None or push_id is not NO_PRODUCER or not waiting.ask(value, partition_count, key):
                 files.lock_fairly(fd)
@@ -317,7 +321,8 @@ class PartitionLog(Partition):
 
     def _await(self, waiting: PeerSync) -> Answer | None:
         """Wait for the answer to this process's request, or return None with the lock held."""
-        fd, seen = self._lock_fd, set()
+        fd = self._lock_fd
+        seen = set()
         for _ in range(_MAX_POLLS):
             seen.add(waiting.await_round())
             if (answer := self._confirmed_answer(waiting)) is not None:
@@ -388,7 +393,8 @@ class PartitionLog(Partition):
 
         Returns this process's successful requests, their first offset and the timestamp.
         """
-        stamp, offset = max(now, active.last_ts), active.end
+        stamp = max(now, active.last_ts)
+        offset = active.end
         messages = [
             message.stamped(stamp) if group[0].stamps is None else message
             for message, group in zip(messages, groups, strict=True)

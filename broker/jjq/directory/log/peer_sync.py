@@ -64,7 +64,8 @@ class PeerRequest(OneValue):
 
     def __init__(self, slot: int, number: int, value: bytes, partition_count: int, key: bytes | None) -> None:
         super().__init__(value, partition_count, key)
-        self.slot, self.number = slot, number
+        self.slot = slot
+        self.number = number
 
 
 def _start(slot: int) -> int:
@@ -82,7 +83,9 @@ class PeerSync:
         self._pending = False
 
     def close(self) -> None:
-        fd, self.fd = self.fd, -1  # first, so that a retry after an interrupt cannot close a reused number
+        # first, so that a retry after an interrupt cannot close a reused number
+        fd = self.fd
+        self.fd = -1
         if fd >= 0:
             files.close(fd)
 

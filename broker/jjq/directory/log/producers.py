@@ -41,11 +41,15 @@ class Screened(NamedTuple):
 
 class Producers:
     def __init__(self, catalog: Catalog, topic_id: str, partition: int) -> None:
-        self._catalog, self._topic_id, self._partition = catalog, topic_id, partition
+        self._catalog = catalog
+        self._topic_id = topic_id
+        self._partition = partition
         self._key = {"topic_id": topic_id, "partition": partition}
         self._recent: Recent = {}  # of the producers that have a batch in `_file`
         self._unsaved: set[int] = set()
-        self._file, self._lineage, self._scanned_to = "", -1, 0
+        self._file = ""
+        self._lineage = -1
+        self._scanned_to = 0
 
     def screen_steps(self, active: ActiveFile, requests: Sequence[Request], now: int) -> Steps[Screened]:
         """Check requests in the order in which they would be appended, and settle the refused ones."""
@@ -55,7 +59,9 @@ class Producers:
             self._scanned_to = active.end  # no earlier message can have a sequence number
         self._catch_up(active)
         new: list[Request] = []
-        resent, changed, offset = [], Recent(), active.end
+        resent = []
+        changed = Recent()
+        offset = active.end
         for request in requests:
             if isinstance(request, Append) and (sequenced := request.sequenced) is not None:
                 recent = changed.get(sequenced.producer) or self._batches(sequenced.producer)

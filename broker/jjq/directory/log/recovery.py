@@ -48,14 +48,16 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
         crc = fmt.crc32c(head)
         floor = row.prefix_max_ts
         entries = [fmt.Entry(fmt.OPEN, 0, 0, 0, row.end_offset, 0, 0, len(head), fmt.NO_TS, floor, fmt.NO_TS, 0, crc)]
-    end, position = entries[-1].end, entries[-1].end_position
+    end = entries[-1].end
+    position = entries[-1].end_position
     closing = next((entry for entry in index if entry.kind == fmt.CLOSE), None)
     promised = max((entry.end for entry in index if entry.flags & fmt.SYNCED), default=row.end_offset)
     if closing is not None:
         promised = closing.base
         if end > closing.base:
             entries = [entry for entry in entries if entry.end <= closing.base]
-            end, position = entries[-1].end, entries[-1].end_position
+            end = entries[-1].end
+            position = entries[-1].end_position
     later = proof_of_sync(path, position) if why else None
     if entries[0].base != row.end_offset or end < promised or (later is not None and closing is None):
         lost = (end, max(promised, later.base if later else end))
@@ -124,7 +126,8 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
         return [], "the file header does not match the topic's schema"
     crc = fmt.crc32c(head)
     entries: list[Entry] = []
-    position, run_max = len(head), NO_TS
+    position = len(head)
+    run_max = NO_TS
     while position < len(data):
         try:
             message, field = message_at(data, position)

@@ -199,8 +199,12 @@ class Partition:
 
     def _suspend(self) -> None:
         """Close all files but remember the state of the active one. The caller holds the mutex."""
-        active, settings = self._active, self._settings
-        self._active, self._settings, self._unchecked_until, self._evicted = None, None, 0, True
+        active = self._active
+        settings = self._settings
+        self._active = None
+        self._settings = None
+        self._unchecked_until = 0
+        self._evicted = True
         if active is not None:
             active.close_descriptors()
             if settings is not None:
@@ -216,11 +220,13 @@ class Partition:
 
     def _close_lock(self) -> None:
         WRITERS.remove(self)
-        waiting, self._waiting = self._waiting, None
+        waiting = self._waiting
+        self._waiting = None
         if waiting is not None:
             with contextlib.suppress(OSError):
                 waiting.close()
-        fd, self._lock_fd = self._lock_fd, -1
+        fd = self._lock_fd
+        self._lock_fd = -1
         if fd >= 0:
             files.close(fd)
 
@@ -269,7 +275,8 @@ class Partition:
             if not self._cursors_checked and self._has_cursor_beyond_locked(active):
                 yield from active.close_steps("rolled")  # the next file begins a new lineage
                 continue
-            full, age = active.head_length + settings.segment_bytes, settings.segment_age_us
+            full = active.head_length + settings.segment_bytes
+            age = settings.segment_age_us
             if (
                 active.length < full
                 and (settings.segment_rows is None or active.rows < settings.segment_rows)
@@ -277,10 +284,8 @@ class Partition:
             ) or not active.rows:
                 if settings.sync != "always" and settings.segment_rows is None:
                     until = self._path_checked_at + _PATH_CHECK_US
-                    self._unchecked_until, self._unchecked_length = (
-                        until if age is None else min(until, active.opened_at + age),
-                        full,
-                    )
+                    self._unchecked_until = until if age is None else min(until, active.opened_at + age)
+                    self._unchecked_length = full
                 return active
             if due:
                 yield from active.close_steps("rolled")
@@ -327,7 +332,8 @@ class Partition:
             self.notify_locked()
         else:
             active = self._open_active(row)
-        self._active, self._settings = active, settings
+        self._active = active
+        self._settings = settings
         return active
 
     def _open_active(self, row: PartitionRow) -> ActiveFile:
@@ -381,7 +387,8 @@ class Partition:
         self._settings = settings = self._metadata.settings()
         active = yield from self._start_steps(row, closed, settings, now)
         self.forget_active()
-        self._active, self._settings = active, settings
+        self._active = active
+        self._settings = settings
         self.notify_locked()
 
     def close_active_steps(self, reason: str) -> Steps[tuple[PartitionRow, Segment | None]]:
@@ -427,7 +434,9 @@ class Partition:
             self.forget_active()
             settings = self._metadata.settings()
             active = self._open_active(row)
-            self._active, self._settings = active, settings  # one statement, so an interrupt sets both or neither
+            # one statement, so an interrupt sets both or neither
+            self._active = active
+            self._settings = settings
         active.refresh_locked()
         return active
 
@@ -461,8 +470,12 @@ class Partition:
             files.wake_watchers(self.directory / "lock")
 
     def forget_active(self) -> None:
-        active, self._active = self._active, None  # first, so that an interrupt leaves no closed file in use
-        self._settings, self._suspended, self._unchecked_until = None, None, 0
+        # first, so that an interrupt leaves no closed file in use
+        active = self._active
+        self._active = None
+        self._settings = None
+        self._suspended = None
+        self._unchecked_until = 0
         if active is not None:
             active.close_descriptors()
 
@@ -486,7 +499,8 @@ class Partition:
         schema = self._metadata.physical(row.active_schema)
         found = survey(self.directory, row, schema, self._topic_bytes, self.partition)
         lineage_start = found.end if settings.sync != "always" or found.index_end > found.end else None
-        active, garbage = row.active, []
+        active = row.active
+        garbage = []
         if found.clean and not found.closed:
             self._mark_synced_locked(row)
         if not found.clean:

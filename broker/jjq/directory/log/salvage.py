@@ -77,7 +77,8 @@ class DamagedFile:
         """The intact messages of a stream file within offsets `[low, high)` and the first `stop` bytes, in order."""
         stop = len(self.data) if stop is None else min(stop, len(self.data))
         pieces: list[Piece] = []
-        at, position = low, self._next(0)
+        at = low
+        position = self._next(0)
         while 0 <= position < stop:
             step = 8
             with contextlib.suppress(flatbuffers.NotAMessage):
@@ -94,7 +95,8 @@ class DamagedFile:
     def sealed_pieces(self, schema: pa.Schema, base: int, rows: int, appended_at: int) -> list[Piece]:
         """The intact batches of a sealed file that starts at offset `base`, in order."""
         pieces: list[Piece] = []
-        at, position = base, self._next(0)
+        at = base
+        position = self._next(0)
         while position >= 0:
             step = 8
             with contextlib.suppress(flatbuffers.NotAMessage):

@@ -113,7 +113,8 @@ def append_to_free(writes: Sequence[TopicAppend], opened: Mapping[tuple[str, int
     It waits for no lock, so a busy topic never blocks the writers of another. An interrupt could leak a lock, so only
     producers' and brokers' threads may call it.
     """
-    pushes, done = dict[TopicAppend, _Push](), set[TopicAppend]()
+    pushes = dict[TopicAppend, _Push]()
+    done = set[TopicAppend]()
     for write in writes:
         parts: dict[PartitionLog, list[Request]] = {}
         for partition, request in write.requests:
@@ -124,7 +125,8 @@ def append_to_free(writes: Sequence[TopicAppend], opened: Mapping[tuple[str, int
             pushes[write] = _Push(parts, write.partition_count, 0)
 
     def write_group(logs: Sequence[PartitionLog]) -> None:
-        held, members = {}, set(logs)
+        held = {}
+        members = set(logs)
         with contextlib.ExitStack() as locks:
             for write, push in pushes.items():
                 with contextlib.ExitStack() as own:
@@ -147,7 +149,8 @@ class _GroupWrite:
     """A write to partitions that can be open at once. A push begins no further partition once one has failed."""
 
     def __init__(self, pushes: Sequence[_Push], logs: Sequence[PartitionLog]) -> None:
-        self._pushes, self._logs = [push for push in pushes if push.error is None], logs
+        self._pushes = [push for push in pushes if push.error is None]
+        self._logs = logs
         self._encodings: dict[PartitionLog, Encoding] = {}
         self._failures: dict[Partition, JjqError] = {}
         for log in logs:

@@ -47,5 +47,6 @@ def restore_base(catalog: Catalog, base: TableSnapshot) -> None:
 
 def intact_batches(files: PartitionFiles, base: TableSnapshot) -> Iterator[pa.RecordBatch]:
     if (path := files.path(base.file)).exists():
-        wreck, schema = DamagedFile(path), files.metadata.physical(base.file.schema_version)
+        wreck = DamagedFile(path)
+        schema = files.metadata.physical(base.file.schema_version)
         yield from (wreck.read(piece, schema) for piece in wreck.sealed_pieces(schema, 0, base.rows, 0))

@@ -16,7 +16,8 @@ from jjq.model import TopicRow, is_hidden
 
 def restore_consumers(older: Catalog, catalog: Catalog) -> list[str]:
     """Returns a note for each consumer that cannot be restored, because its topic is gone or has other offsets."""
-    topics, lost = _Topics(older, catalog), list[tuple[str, str]]()
+    topics = _Topics(older, catalog)
+    lost = list[tuple[str, str]]()
     for row in older.subscribers():
         if (topic := topics.with_offsets(row.topic_id)) is None:
             lost.append((f"subscriber {row.name!r}", row.topic_id))
@@ -55,7 +56,8 @@ def restore_consumers(older: Catalog, catalog: Catalog) -> list[str]:
 class _Topics:
     def __init__(self, older: Catalog, catalog: Catalog) -> None:
         self._current = {row.id: row for row in catalog.topics() if not is_hidden(row.name)}
-        by_origin, before = {row.origin: row for row in self._current.values()}, older.topics()
+        by_origin = {row.origin: row for row in self._current.values()}
+        before = older.topics()
         self.names = {row.id: row.name for row in before}
         self.successors = {
             old.id: new

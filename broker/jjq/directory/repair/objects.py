@@ -14,7 +14,8 @@ def restore_objects(
     store: DirectoryStorage, repair: DirectoryRepair, find: Callable[[set[str]], list[dict[str, Any]]]
 ) -> None:
     """`find` searches the records for references to the given hashes. Maintenance erases objects that have none."""
-    rows, report = store.catalog.objects, repair.report
+    rows = store.catalog.objects
+    report = repair.report
     unlisted = {path.name: path for path in store.objects.unlisted(store.catalog)}
     digests = {*unlisted, *(digest for digest, *_ in rows.all())}
     if not digests or not (unlisted or report.rebuilt or rows.placeholders()):

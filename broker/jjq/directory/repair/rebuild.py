@@ -295,7 +295,8 @@ class Rebuild:
     def _succeeded(self, manifest: sidecars.Manifest, claims: _Claims) -> bool:
         """Whether later records, a compaction of its files or an older catalog prove that a commit succeeded."""
         for placed in self._linked(manifest):
-            partition_id, segment = (placed.topic_id, placed.partition), placed.segment
+            partition_id = (placed.topic_id, placed.partition)
+            segment = placed.segment
             if segment.end <= self._start(partition_id) or claims.beyond(partition_id, segment.end):
                 return True
             for each in self._found[partition_id]:
@@ -520,8 +521,10 @@ class _Claims:
 
     def conflicts(self, linked: Sequence[sidecars.CommittedSegment]) -> bool:
         for each in linked:
-            partition_id, segment = (each.topic_id, each.partition), each.segment
-            starts, ranges = self._starts.get(partition_id, []), self._ranges.get(partition_id, [])
+            partition_id = (each.topic_id, each.partition)
+            segment = each.segment
+            starts = self._starts.get(partition_id, [])
+            ranges = self._ranges.get(partition_id, [])
             at = bisect.bisect_left(starts, segment.base)
             if segment.uuid in self._files or (at < len(starts) and starts[at] < segment.end):
                 return True

@@ -36,8 +36,10 @@ class Repair:
     """One pass over an exclusively locked store whose catalog is intact or has been rebuilt."""
 
     def __init__(self, store: DirectoryStorage, storage: DirectoryRepair, progress: Progress | None) -> None:
-        self._store, self._catalog = store, store.catalog
-        self._storage, self._report = storage, storage.report
+        self._store = store
+        self._catalog = store.catalog
+        self._storage = storage
+        self._report = storage.report
         self._meter = ProgressMeter(progress, total=self._catalog.stored_bytes())
         self._bucket_is_down = False
         self._ends: dict[tuple[str, int], tuple[int, int]] = {}  # (end offset, lineage) by topic ID and partition
@@ -57,7 +59,8 @@ class Repair:
         self._report.subscribers = len(self._catalog.subscribers())
 
     def _repair_partition(self, files: PartitionFiles, base: TableSnapshot | None) -> None:
-        key, prefix = (files.topic.id, files.partition), NO_TS
+        key = (files.topic.id, files.partition)
+        prefix = NO_TS
         for segment in self._catalog.segments(*key)[1]:
             if segment.kind == LOST:
                 self._record_lost_times(files, segment, NO_TS, _LAST_TS)
@@ -81,7 +84,8 @@ class Repair:
 
     def _record_lost_times(self, files: PartitionFiles, gap: Segment, first: int, last: int) -> None:
         """A backup may have the records in a topic that this one has replaced, at other offsets."""
-        topic, key = files.topic, partition_key(files.topic.id, files.partition)
+        topic = files.topic
+        key = partition_key(files.topic.id, files.partition)
         loss = provenance.Event(provenance.LOST, gap.appended_at, key, gap.base, gap.end)
         if topic.origin != topic.id and loss not in provenance.events(self._catalog):
             subject = f"{topic.id} {topic.origin} {files.partition}"

@@ -83,7 +83,8 @@ def _find_store(url: str) -> cold.Settings:
     location, push_id, options = url.partition("?")
     parent, _, name = location.rpartition("/")
     if is_id(name) and objects.size(OWNER) is not None:
-        url, found = parent + push_id + options, [name]
+        url = parent + push_id + options
+        found = [name]
     else:
         sizes = objects.sizes(f"{key}/{OWNER}" for key in sorted(objects.list()) if is_id(key))
         found = [key.partition("/")[0] for key, size in sizes.items() if size is not None]
@@ -145,7 +146,8 @@ def _without_superseded(uploads: list[Body], abandoned: set[str]) -> list[Body]:
     kept = []
     rewritten: dict[tuple[str, int], int] = {}  # the lowest offset of the later uploads, by topic ID and partition
     for body in reversed(uploads):
-        segment, partition = segment_from_json(body["segment"]), (body["topic"], body["partition"])
+        segment = segment_from_json(body["segment"])
+        partition = (body["topic"], body["partition"])
         start = rewritten.get(partition, segment.end)
         if segment.key not in abandoned:
             rewritten[partition] = min(start, segment.base)
@@ -158,7 +160,8 @@ def _without_superseded(uploads: list[Body], abandoned: set[str]) -> list[Body]:
 def _write_topic(root: Path, topic: Body, uploads: list[Body]) -> None:
     by_partition: dict[int, dict[str, Segment]] = {partition: {} for partition in range(topic["partitions"])}
     for body in uploads:  # a later upload of a segment replaces an earlier one
-        segment, lineages = segment_from_json(body["segment"]), topic["lineages"].get(str(body["partition"]), [])
+        segment = segment_from_json(body["segment"])
+        lineages = topic["lineages"].get(str(body["partition"]), [])
         if body["partition"] not in by_partition or str(segment.schema_version) not in topic["schemas"]:
             continue  # it is newer than the topic file, which was waiting for other uploads
         # After an earlier restore, its offsets may have been given to other records.

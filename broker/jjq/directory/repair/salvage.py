@@ -27,7 +27,8 @@ def salvage_closed(files: PartitionFiles, segment: Segment, prefix_max_ts: int) 
     path = files.directory / layout.data_name(segment)
     if not path.exists():
         return _copy(files, segment, None, [], prefix_max_ts)
-    wreck, schema = DamagedFile(path), files.metadata.physical(segment.schema_version)
+    wreck = DamagedFile(path)
+    schema = files.metadata.physical(segment.schema_version)
     if segment.kind == "arrow":
         pieces = wreck.sealed_pieces(schema, segment.base, segment.rows, segment.appended_at)
     else:

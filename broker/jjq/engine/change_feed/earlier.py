@@ -32,8 +32,12 @@ class EarlierRecords:
     """The lookups of one read. `user` and `metadata` are those of `working_columns`."""
 
     def __init__(self, locator: Locator, user: pa.Schema, metadata: Sequence[str]) -> None:
-        self._locator, self._topic, self._user, self._metadata = locator, locator.topic, user, metadata
-        self._sequence_by, self._indexes = self._topic.config.sequence_by, indexes_of(locator.context)
+        self._locator = locator
+        self._topic = locator.topic
+        self._user = user
+        self._metadata = metadata
+        self._sequence_by = self._topic.config.sequence_by
+        self._indexes = indexes_of(locator.context)
         column = merging.integer_key(self._topic)
         self.key: str = "_key" if column is None else column.name
         self._key_type = pa.large_binary() if column is None else pa.int64()
@@ -73,7 +77,8 @@ class EarlierRecords:
         return file
 
     def _in_snapshot(self, file: SnapshotFile, wanted: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
-        snapshot, keys = file.snapshot, wanted[self.key].unique()
+        snapshot = file.snapshot
+        keys = wanted[self.key].unique()
 
         @functools.cache
         def with_erased() -> pa.Array:
@@ -101,7 +106,8 @@ class EarlierRecords:
         slices = [each for own in unread.values() for each in own]
         readers = latest.by_partition(slices, self._locator.read, *self._key_columns)
         for p, (first, room) in known.items():
-            index, keys = first, records[p][self.key].cast(self._key_type)
+            index = first
+            keys = records[p][self.key].cast(self._key_type)
             found: list[latest.Changes] = []
             left = room
             batches = next(readers)[1](unread[p], *self._key_columns) if unread[p] else ()
@@ -109,7 +115,9 @@ class EarlierRecords:
                 *sequence, own, offsets = (pa.concat_arrays(each.chunks) for each in rows.columns)
                 changes = (own.cast(self._key_type), offsets, *sequence)
                 if index.size + sum(each.nbytes for each in changes) > left:
-                    found, left = _winners([*found, scan(changes, keys)]), 0  # an index has no gaps
+                    # an index has no gaps
+                    found = _winners([*found, scan(changes, keys)])
+                    left = 0
                 else:
                     index = index.extended(latest.deduplicated([changes]), offsets[-1].as_py() + 1, ratio=2)
             self._indexes.keep((self._topic.id, p), index, first)
@@ -119,7 +127,8 @@ class EarlierRecords:
 
     def _index(self, partition: int, tail: Sequence[Slice]) -> tuple[TailIndex, int]:
         """The index to start from, and the size to which it may grow. Sorting would not pay for a single lookup."""
-        name, starts = (self._topic.id, partition), [start for start, _ in spans_of(tail)]
+        name = (self._topic.id, partition)
+        starts = [start for start, _ in spans_of(tail)]
         basis = (starts, tail[-1].lineage, self._key_columns, self._locator.skip)
         if (index := self._last.get(partition)) is not None and index.basis == basis and index.end <= tail[-1].end:
             return index, tail_index.MAX_BYTES
@@ -137,7 +146,8 @@ def _around(offsets: Sequence[int], slices: Sequence[Slice]) -> Iterator[Slice]:
     """The parts of slices that hold the sorted offsets."""
     for each in slices:
         gap = 1 + _GAP_BYTES * (each.end - each.start) // max(1, each.bytes)
-        first, end = bisect.bisect_left(offsets, each.start), bisect.bisect_left(offsets, each.end)
+        first = bisect.bisect_left(offsets, each.start)
+        end = bisect.bisect_left(offsets, each.end)
         while (last := first) < end:
             while (near := bisect.bisect_right(offsets, offsets[last] + gap, last, end) - 1) > last:
                 last = near

@@ -24,8 +24,10 @@ def images(rows: pa.RecordBatch, first: int, key: str, sequence_by: str | None, 
         scores = pc.add(pc.multiply(slots, len(rows)), ranks).take(order)
         order = order.filter(pc.equal(scores, pc.cumulative_max(scores)))
     previous = pa.concat_arrays([pa.nulls(1, pa.int64()), order[:-1]])
-    is_change, is_row = pc.greater_equal(order, first), pc.invert(rows[DELETED])
-    order, previous = order.filter(is_change), previous.filter(is_change)
+    is_change = pc.greater_equal(order, first)
+    is_row = pc.invert(rows[DELETED])
+    order = order.filter(is_change)
+    previous = previous.filter(is_change)
     had_row = pc.and_(pc.equal(slots.take(order), slots.take(previous)), is_row.take(previous)).fill_null(False)
     has_row = is_row.take(order)
     names = ["change", "values", "type"]

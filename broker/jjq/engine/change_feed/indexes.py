@@ -77,7 +77,8 @@ def search(runs: Sequence[Changes], keys: pa.Array) -> Iterator[Changes]:
 
 
 def _binary_search(run: Changes, keys: pa.Array) -> Changes:
-    size, low = len(run[0]), pa.repeat(pa.scalar(0, pa.int64()), len(keys))
+    size = len(run[0])
+    low = pa.repeat(pa.scalar(0, pa.int64()), len(keys))
     while size > 1:
         middle = pc.add(low, pa.scalar(size // 2, pa.int64()))
         low = pc.if_else(pc.less_equal(run[0].take(middle), keys), middle, low)

@@ -30,7 +30,8 @@ class FeedRead:
 
     def __init__(self, context: Context, topic: Topic, request: TableRead) -> None:
         self._topic = topic = copy.copy(topic)  # another thread may refresh the caller's handle
-        self._request, self._locator = request, Locator(context, topic, request.skip)
+        self._request = request
+        self._locator = Locator(context, topic, request.skip)
         self._parts = {each.partition: each for each in request.parts if each.spans}
         self._columns = merging.working_columns(topic, request.user, (*request.metadata, "_partition"))
         self._earlier = EarlierRecords(self._locator, *self._columns)
@@ -54,7 +55,8 @@ class FeedRead:
             smaller = [pa.concat_batches(kept)]
         else:
             if rows is not None:
-                schema, first = feed_schema(self._request.user, self._request.metadata), len(rows) - len(records)
+                schema = feed_schema(self._request.user, self._request.metadata)
+                first = len(rows) - len(records)
                 rows = images(rows, first, self._earlier.key, self._topic.config.sequence_by, schema)
                 yield from in_batches(rows, self._request.target_bytes)
                 return
@@ -67,7 +69,8 @@ class FeedRead:
         by_partition = dict(latest.partition_runs(records))
         parts = [self._table_before(p, own["_offset"][0].as_py()) for p, own in by_partition.items()]
         while True:
-            found, room = [], EARLIER_BYTES
+            found = []
+            room = EARLIER_BYTES
             try:
                 for rows in self._earlier.find(parts, by_partition):
                     found.append(pa.concat_batches([rows]))  # a copy, because a slice would hold its whole batch

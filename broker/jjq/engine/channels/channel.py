@@ -82,7 +82,8 @@ class EngineChannel(Channel):
         clock: Callable[[], int] = now_us,
     ) -> None:
         super().__init__(context, topic, row, max_in_flight)
-        self._context, self._coordinator = context, context.coordinator
+        self._context = context
+        self._coordinator = context.coordinator
         self._clock = context.now_us if clock is now_us else clock
         self._state = context.catalog.channel_state(row)
         self._membership: Membership | None = None
@@ -134,9 +135,11 @@ class EngineChannel(Channel):
     async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
         """Records that a blocked loop does not collect are released before they time out, and the call asks again."""
         owner: ChannelOwner = _guarded(self._own)
-        until, is_starved = None if seconds is None else time.monotonic() + seconds, False
+        until = None if seconds is None else time.monotonic() + seconds
+        is_starved = False
         while True:
-            collections, collect_s = owner.collections, None if is_starved else self._collect_s
+            collections = owner.collections
+            collect_s = None if is_starved else self._collect_s
             if (deliveries := await self._await_deal(most, seconds, most_bytes, collect_s)) is not None:
                 owner.collections += bool(deliveries)
                 return deliveries
@@ -152,13 +155,15 @@ class EngineChannel(Channel):
         """Returns None if the records were not collected in time."""
         import asyncio  # imported lazily to keep `import jjq` fast
 
-        loop, woken = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        woken = asyncio.Event()
 
         def wake() -> None:
             with contextlib.suppress(RuntimeError):  # the loop is already closed
                 loop.call_soon_threadsafe(woken.set)
 
-        receive, timer = Receive(self, most, most_bytes, wake, collect_s=collect_s), None
+        receive = Receive(self, most, most_bytes, wake, collect_s=collect_s)
+        timer = None
         try:
             owner = _guarded(self._new_receive, receive)
             if seconds != 0:
@@ -243,7 +248,8 @@ class EngineChannel(Channel):
     ) -> Future[None]:
         """Acknowledges unsettled deliveries in the channel's next transaction, or marks them as expired."""
         self._check_open()
-        request, done = FinishRequest(self._state, self._clock(), _marks(deliveries)), Future[None]()
+        request = FinishRequest(self._state, self._clock(), _marks(deliveries))
+        done = Future[None]()
 
         def served() -> None:
             if request.error is not None:
@@ -264,7 +270,8 @@ class EngineChannel(Channel):
         _guarded(self._apply, deliveries, how, **options)
 
     def _apply(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
-        now, marks = self._clock(), _marks(deliveries)
+        now = self._clock()
+        marks = _marks(deliveries)
         if how == "acknowledged":
             self._shared.requests.serve(request := FinishRequest(self._state, now, marks))
             request.check()
@@ -292,7 +299,8 @@ class EngineChannel(Channel):
         self._record_settled(deliveries, how, late)
 
     def _record_settled(self, deliveries: list[Delivery], how: str, late: Sequence[Mark]) -> None:
-        expired, state = {key for mark in late for key in _keys(mark)}, None if how == "touched" else how
+        expired = {key for mark in late for key in _keys(mark)}
+        state = None if how == "touched" else how
         for each in deliveries:
             each._settled = "expired" if expired and _key(each) in expired else state
         if how == "touched":
@@ -377,7 +385,9 @@ class EngineChannel(Channel):
         self._consumer_id = consumer
 
     def _leave(self, *, remove: bool = True) -> None:
-        membership, self._membership, self._consumer_id = self._membership, None, None
+        membership = self._membership
+        self._membership = None
+        self._consumer_id = None
         if membership is not None:
             membership.close(remove=remove)
 

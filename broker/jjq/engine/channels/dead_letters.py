@@ -183,7 +183,8 @@ def revive(context: Context, topic: Topic, channel: ChannelRow, state: ChannelSt
 
     They are delivered from the source topic with a fresh attempt count, so those that have expired there are skipped.
     """
-    count, channel = 0, state.row()
+    count = 0
+    channel = state.row()
     while True:
         position = state.dead_position()
         try:

@@ -64,7 +64,8 @@ class Dealer:
         """Sleeps until a deal may be due. Returns False if the thread is no longer needed."""
         alarm = self._alarm
         with self._mutex:
-            now, token = monotonic(), alarm.token
+            now = monotonic()
+            token = alarm.token
             until = min(min(self._times.values(), default=now + _IDLE_S), now + _LONGEST_S)
             _, is_watching = self._sleep = until, bool(self._watching)
         if until > now and is_watching:

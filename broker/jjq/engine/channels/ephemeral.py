@@ -14,7 +14,8 @@ def reap(context: Context, row: ChannelRow) -> None:
     """Deletes an ephemeral channel without live consumers, and then its ephemeral topic if that is unused too."""
     if not row.name.endswith(EPHEMERAL):
         return
-    state, now = context.catalog.channel_state(row), context.now_us()
+    state = context.catalog.channel_state(row)
+    now = context.now_us()
     with contextlib.suppress(ChannelNotFound, TopicDeleted, StoreClosed):
         for consumer, *_ in state.consumers(now):
             if not context.coordinator.dead_consumers(row.id, [consumer]):

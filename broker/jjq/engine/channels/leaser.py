@@ -94,8 +94,11 @@ class ChannelLeaser:
     """For one thread at a time. The caller serves a deal's requests between `plan` and `collect`."""
 
     def __init__(self, context: Context, topic: Topic, row: ChannelRow, clock: Callable[[], int]) -> None:
-        self._context, self._clock, self._id = context, clock, row.id
-        self._state, self._shared = context.catalog.channel_state(row), open_channels(context.catalog.driver)
+        self._context = context
+        self._clock = clock
+        self._id = row.id
+        self._state = context.catalog.channel_state(row)
+        self._shared = open_channels(context.catalog.driver)
         topics = self._topics = [topic]
         self.listener = context.listen(lambda: topics, channel=row.id)
         self.reader = ChannelReader(topic, row, self._state, self._shared.requests)
@@ -105,7 +108,8 @@ class ChannelLeaser:
         self.next_due = NEVER
         self._known: _Known | None = None
         self._before_request = 0, 0.0  # the `token` and `at` of the state that the deal's requests will return
-        self._check_at, self._joins_until_sweep = 0.0, 0
+        self._check_at = 0.0
+        self._joins_until_sweep = 0
 
     def seconds_until_due(self, is_notified: bool) -> float:
         """How long the next deal can wait for a notification."""
@@ -118,7 +122,10 @@ class ChannelLeaser:
         """Prepares for a new consumer, which must get no record or schema that was buffered before it was opened."""
         reader = ChannelReader(topic, row, self._state, self._shared.requests)
         reader.learn(self._state.places())
-        self.reader, self._topics[0], self._known, self.is_behind = reader, topic, None, True
+        self.reader = reader
+        self._topics[0] = topic
+        self._known = None
+        self.is_behind = True
         self._joins_until_sweep -= 1
         if self._joins_until_sweep > 0:
             self._release_dead_holders()
@@ -201,7 +208,8 @@ class ChannelLeaser:
         deal.at_end, self.is_behind, self.next_due = True, False, NEVER if state.paused else state.next_due
 
     def _offers(self, deal: Deal) -> tuple[list[Offer], Exception | None]:
-        receives, wait = deal.receives, deal.wait
+        receives = deal.receives
+        wait = deal.wait
         want = sum([receive.most for receive in receives])
         if wait is not None:
             is_shared = all(receive.consumer._shares_records for receive in receives)
@@ -240,7 +248,8 @@ class ChannelLeaser:
         """Sets the results of the receives that got records or an error. Raises WouldBlock if a blocking deal must follow."""
         is_blocked = False
         for receive, request in deal.requests.items():
-            measured, receive.measured = receive.measured, None
+            measured = receive.measured
+            receive.measured = None
             try:
                 try:
                     if not request.check():
@@ -254,13 +263,16 @@ class ChannelLeaser:
             except WouldBlock:
                 is_blocked = True
             except Exception as error:  # noqa: BLE001 - the receive raises it
-                deal.results[receive], deal.at_end = error, False
+                deal.results[receive] = error
+                deal.at_end = False
         self.reader.end_deal()
         if is_blocked:
             raise WouldBlock
 
     def _collect(self, deal: Deal, receive: Receive, request: LeaseRequest, measured: dict[Address, Record]) -> None:
-        consumer, grant, deal.at_end = receive.consumer, request.grant, False
+        consumer = receive.consumer
+        grant = request.grant
+        deal.at_end = False
         state = grant.state
         has_grown = self._learn(deal, state)
         if not state.is_registered:  # another consumer declared this one dead, so it joins again
@@ -300,7 +312,8 @@ class ChannelLeaser:
 
     def _release(self, dead: Iterable[str]) -> bool:
         """Removes dead consumers. Returns whether they held any records."""
-        coordinator, released = self._context.coordinator, 0
+        coordinator = self._context.coordinator
+        released = 0
         for consumer in dead:
             released += self._state.release(consumer, self._clock(), "its consumer died")
             coordinator.forget_consumer(self._id, consumer)

@@ -21,7 +21,8 @@ class Origin(NamedTuple):
 
 def origins(topic: Topic, channel: ChannelRow, letters: Iterable[Record]) -> list[Origin]:
     """Those of the letters that are from this channel."""
-    found, continuation = [], topic.row.swap.continuation
+    found = []
+    continuation = topic.row.swap.continuation
     for letter in letters:
         named = {name: value.decode(errors="replace") for name, value in origin_of(letter).items()}
         topic_id = named.get("topic-id", "")
@@ -45,7 +46,8 @@ def remaining(topic: Topic, given: Sequence[Origin]) -> list[Origin]:
     A record before a removed one has a higher offset now, and is found by its timestamp, key and value.
     """
     bounds = {at.partition: at for at in topic.offsets()}
-    found, moved = list[Origin](), dict[tuple[int, int], list[Origin]]()
+    found = list[Origin]()
+    moved = dict[tuple[int, int], list[Origin]]()
     for origin in (origin for origin in given if origin.partition in bounds):
         _, topic_id, partition, offset, timestamp = origin
         if topic_id in topic.row.swap.originals:  # its offset says nothing in the copy

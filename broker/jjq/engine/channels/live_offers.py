@@ -28,7 +28,8 @@ class LiveOffer(NamedTuple):
 
 def live_offer(topic: Topic, unread: Unread, start: int, want: int, *, shared: bool) -> LiveOffer | None:
     """About `want` records from `start` on, or None if they are in a much larger batch, which is better read ahead."""
-    partition, size = unread.offsets.partition, 0
+    partition = unread.offsets.partition
+    size = 0
     records: list[Record] = []
     for batch in unread.batches:
         if len(records) >= want:

@@ -41,7 +41,10 @@ class Lookahead:
         return self.end - place[0] if self.start <= place[0] < self.end and self._lineage == place[1] else 0
 
     def forget(self) -> None:
-        self._batch, self.start, self.end, self._deferred = None, 0, 0, {}
+        self._batch = None
+        self.start = 0
+        self.end = 0
+        self._deferred = {}
         self._sizes = {}
 
     def wanted(self, place: Place) -> Wanted:
@@ -53,7 +56,10 @@ class Lookahead:
         offset, lineage = place
         self.forget()
         self._max_bytes = max_bytes_of(batch)
-        self._batch, self.start, self.end, self._lineage = batch, offset, offset + batch.num_rows, lineage
+        self._batch = batch
+        self.start = offset
+        self.end = offset + batch.num_rows
+        self._lineage = lineage
         self._deferred = {offset + row: due for row, due in deferred_rows(batch.column("_headers")).items()}
         self._rows = max(16, min(MAX_ROWS, BATCH_BYTES // max(1, batch.nbytes // batch.num_rows)))
 

@@ -36,23 +36,27 @@ class OpenChannels:
     """Thread-safe."""
 
     def __init__(self, driver: Driver) -> None:
-        self._driver, self.requests = driver, ChannelRequests(driver)
+        self._driver = driver
+        self.requests = ChannelRequests(driver)
         self.dealer = Dealer(self.requests)
         self.owners: weakref.WeakValueDictionary[Hashable, Owner] = weakref.WeakValueDictionary()
         self.registry = threading.RLock()  # guards `owners` and their consumers
         self._mutex = threading.RLock()
-        self._survey, self._ids = Survey(-math.inf, {}), range(0)
+        self._survey = Survey(-math.inf, {})
+        self._ids = range(0)
         self._failure: JjqError | None = None
 
     def survey(self, channel_id: int, max_age_s: float) -> Survey:
         """The summaries of all the channels that have been asked for, except deleted ones."""
-        oldest, earlier_failure = monotonic() - max_age_s, self._failure
+        oldest = monotonic() - max_age_s
+        earlier_failure = self._failure
         with self._mutex:
             if self._survey.began > oldest and channel_id in self._ids:
                 return self._survey
             if self._failure is not None and self._failure is not earlier_failure:
                 raise copy.copy(self._failure)  # or each caller would wait out an outage in turn
-            bounds, began = (channel_id, *self._ids[:1], *self._ids[-1:]), monotonic()
+            bounds = (channel_id, *self._ids[:1], *self._ids[-1:])
+            began = monotonic()
             try:
                 rows = self._driver.rows("channel_summaries", first=min(bounds), last=max(bounds))
             except JjqError as error:

@@ -40,9 +40,12 @@ class ChannelOwner:
     """Thread-safe. `_mutex` guards `_dealing` and is never held during I/O. `deal_lock` is held for a whole deal."""
 
     def __init__(self, context: Context, topic: Topic, row: ChannelRow, clock: Callable[[], int]) -> None:
-        self._context, self._clock, self._id = context, clock, row.id
+        self._context = context
+        self._clock = clock
+        self._id = row.id
         self._shared = open_channels(context.catalog.driver)
-        self._mutex, self.deal_lock = threading.RLock(), threading.RLock()
+        self._mutex = threading.RLock()
+        self.deal_lock = threading.RLock()
         self._dealing: Dealing[Receive] = Dealing()
         self._acks: dict[FinishRequest, Callable[[], object]] = {}  # with the function to call once each is served
         self._watch_lock: WatchLock | None = None
@@ -109,7 +112,8 @@ class ChannelOwner:
         """Like `interrupt`. The first call returns the deliveries that the receive was dealt."""
         with self._mutex:
             self.interrupt(receive)
-            deliveries, receive.deliveries = receive.deliveries, []
+            deliveries = receive.deliveries
+            receive.deliveries = []
             if deliveries and receive.collect_s is not None:
                 self._dealing = self._dealing.collect(receive)
             return deliveries
@@ -118,7 +122,8 @@ class ChannelOwner:
         """Resumes the receives of a consumer that may have been at `max_in_flight`."""
         with self._mutex:
             if self._dealing.queue:
-                was_full, self._dealing = consumer in self._dealing.full, self._dealing.free(consumer)
+                was_full = consumer in self._dealing.full
+                self._dealing = self._dealing.free(consumer)
                 if was_full:
                     self._schedule()
 
@@ -164,9 +169,11 @@ class ChannelOwner:
 
     def _watch_acquired(self) -> None:
         with self._mutex:
-            lock, dealing = self._watch_lock, self._dealing.notify()
+            lock = self._watch_lock
+            dealing = self._dealing.notify()
             is_check = lock is not None and lock.schedules_checks and not lock.is_held and bool(dealing.ready)
-            self._dealing, self.leaser.is_outdated = dealing.check() if is_check else dealing, True
+            self._dealing = dealing.check() if is_check else dealing
+            self.leaser.is_outdated = True
             self._schedule()
 
     def _watch(self) -> bool:
@@ -187,7 +194,8 @@ class ChannelOwner:
 
     def _schedule(self) -> None:
         """Arranges the next deal after any change. The caller holds `_mutex`."""
-        is_watching, now = self._watch(), monotonic()
+        is_watching = self._watch()
+        now = monotonic()
         for collect_by, receive in self._dealing.uncollected:
             if now >= collect_by:
                 receive.is_reclaimed = True
@@ -291,7 +299,8 @@ class ChannelOwner:
             if deal.requests:
                 self.leaser.collect(deal)
         except WouldBlock:
-            deal.is_blocked, deal.at_end = True, False
+            deal.is_blocked = True
+            deal.at_end = False
         with self._mutex:
             finished = [self._acks.pop(request) for request in acks if request.is_served]
             needs_thread = deal.is_blocked or len(finished) < len(acks)
@@ -314,7 +323,8 @@ class ChannelOwner:
         dealing = self._dealing.end_deal(deal.results, deal.full, at_end=deal.at_end or must_queue)
         # Until a deal has armed the listener, there may be records that no notification will announce.
         self._dealing = dealing.notify() if deal.wait is None or must_queue else dealing
-        now, unwanted = monotonic(), []
+        now = monotonic()
+        unwanted = []
         self._dealing = self._dealing.check_later(
             now + self.leaser.seconds_until_due(self.leaser.listener.is_notified or deal.wait is None),
             math.inf if self._watch_lock is not None and self._watch_lock.schedules_checks else now + STANDBY_S,

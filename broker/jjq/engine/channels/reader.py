@@ -35,7 +35,10 @@ class ChannelReader:
     """For one thread at a time. Records lost to retention or a power cut are skipped, counted and logged."""
 
     def __init__(self, topic: Topic, channel: ChannelRow, state: ChannelState, requests: ChannelRequests) -> None:
-        self._topic, self._channel, self._state, self._requests = topic, channel, state, requests
+        self._topic = topic
+        self._channel = channel
+        self._state = state
+        self._requests = requests
         self._lookaheads: list[Lookahead] = []
         self._places: dict[int, Place] = {}  # as last read from the catalog
         self._first = 0  # the partition to try first; rotates for fairness
@@ -59,7 +62,8 @@ class ChannelReader:
         """Frees the read-ahead buffers."""
         for ahead in self._lookaheads:
             ahead.forget()
-        self._live, self._has_buffers = {}, False
+        self._live = {}
+        self._has_buffers = False
 
     def end_deal(self) -> None:
         self._live = {}
@@ -82,14 +86,18 @@ class ChannelReader:
 
     def live_offers(self, want: int, wait: Wait, *, shared: bool) -> list[Offer] | None:
         """`offers` from the followers alone, or None if the channel is catching up. See `live_records` for `shared`."""
-        self._live, self._ends = {}, None
+        self._live = {}
+        self._ends = None
         if self._is_ahead():
             return None
-        topic, row, places = self._topic, self._topic.row, self._places
+        topic = self._topic
+        row = self._topic.row
+        places = self._places
         order = [*range(self._first, len(places)), *range(self._first)]
         followed = self._followers.unread([(row, partition, *places[partition]) for partition in order], wait)
         want = max(want, _ORDERED_ROWS) if self._channel.ordered else want
-        found, ends = {}, {}
+        found = {}
+        ends = {}
         for partition, unread in zip(order, followed, strict=True):
             offset, lineage = places[partition]
             if unread is None:
@@ -103,14 +111,17 @@ class ChannelReader:
             self.forget()
         if found:
             self._first = (next(iter(found)) + 1) % len(places)
-        self._live, self._ends = found, ends
+        self._live = found
+        self._ends = ends
         return [live.offer for live in found.values()]
 
     def offers(self, want: int, max_bytes: int, wait: Wait | None) -> tuple[list[Offer], Exception | None]:
         """Offers from enough partitions to cover `want` records, and the first error of any partition."""
         if self._redactions.is_due() and self._redactions.check(self._is_ahead()):
             self.forget()
-        self._live, self._ends, self._has_buffers = {}, None, True
+        self._live = {}
+        self._ends = None
+        self._has_buffers = True
         found: list[Offer] = []
         error: Exception | None = None
         rows = size = 0
@@ -161,7 +172,8 @@ class ChannelReader:
                 if ahead.rows_from(place) >= part.offsets.end - offset:
                     return offset < part.offsets.end
                 found = part.read()
-            current, part = max(lineage, part.offsets.lineage), None
+            current = max(lineage, part.offsets.lineage)
+            part = None
             if found is None:
                 self._move(partition, place, (offset, current), 0)
             elif not isinstance(found, Loss):
@@ -211,7 +223,9 @@ class ChannelReader:
         # Log order needs the fewest reads, and the order only matters if the records do not all fit.
         in_log_order = sorted(addresses)
         for order in [addresses] if addresses == in_log_order else [in_log_order, addresses]:
-            sizes, records, left = {}, {}, max_bytes
+            sizes = {}
+            records = {}
+            left = max_bytes
             for address, record in self._read_each(order):
                 if record is not None:
                     records[address] = record
@@ -227,7 +241,8 @@ class ChannelReader:
         """Lazily reads the record at each address; None if it is missing or unreadable."""
         runs = _ascending_runs(addresses)
         for (partition, offsets), batches in zip(runs, rows_at(self._topic, runs), strict=True):
-            reading, record = self._decoded(batches), None
+            reading = self._decoded(batches)
+            record = None
             for index, offset in enumerate(offsets):
                 if record is None or record.offset < offset:
                     try:

@@ -67,7 +67,8 @@ class _Unread(NamedTuple):
 
 
 def _unread(reader: LogReader, partition: int, place: Place) -> _Unread:
-    bounds, position = reader.offsets(partition), place[0]
+    bounds = reader.offsets(partition)
+    position = place[0]
     overtaken = reader.check_lineage(partition, position, place[1])
     first = min(max(position if overtaken is None else overtaken, bounds.start), bounds.end)
     slices = reader.plan(partition, first, bounds.end, skip_lost=True)

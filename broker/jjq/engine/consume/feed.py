@@ -97,11 +97,15 @@ class Feed:
         new_positions: Callable[[], Mapping[int, Place]] | None = None,
         shared: bool = False,
     ) -> None:
-        self._columns, self._shared, self._context = columns, shared, context_of(topic)
+        self._columns = columns
+        self._shared = shared
+        self._context = context_of(topic)
         self._live: set[int] = set()  # the partitions whose followers have answered for the running call
         self._newest: LiveRecords | None = None
-        self._topic, self._reader = topic, WindowReader(topic, columns, pins)
-        self._new_partitions, self._new_positions = new_partitions, new_positions
+        self._topic = topic
+        self._reader = WindowReader(topic, columns, pins)
+        self._new_partitions = new_partitions
+        self._new_positions = new_positions
         self.recheck_s = self._reader.read_ahead.recheck_s
         self._windows = {partition: Window(partition, *place) for partition, place in sorted(places.items())}
         self._order = list(self._windows)
@@ -163,7 +167,9 @@ class Feed:
             window.ready.popleft()
         if not window.ready:
             window.clear()
-        window.offset, window.lineage, window.checked = offset, lineage, False
+        window.offset = offset
+        window.lineage = lineage
+        window.checked = False
         return True
 
     def skip_to(self, partition: int, place: Place) -> None:
@@ -180,7 +186,9 @@ class Feed:
         """Fills the empty windows from their followers. Returns whether the feed is known to have nothing."""
         self._context.check_open()
         self._drop_redacted()
-        topic, row, windows = self._topic, self._topic.row, self._windows.values()
+        topic = self._topic
+        row = self._topic.row
+        windows = self._windows.values()
         if self._held or (self._new_partitions and len(windows) != row.partitions):
             return False
         empty = [window for window in windows if not window.has_records()]
@@ -202,7 +210,8 @@ class Feed:
                     for batch in unread.batches
                 ]
                 self._reader.fill_with(window, found)
-                self._newest, is_quiet = found[-1], False
+                self._newest = found[-1]
+                is_quiet = False
         return is_quiet
 
     def forget(self, partition: int | None = None) -> None:
@@ -292,7 +301,8 @@ class Feed:
         return bool(empty)
 
     def _rotation(self) -> list[int]:
-        order, live = self._order[self._first :] + self._order[: self._first], self._live
+        order = self._order[self._first :] + self._order[: self._first]
+        live = self._live
         return [each for each in order if each not in live or self._windows[each].ready] if live else order
 
     def _after(self, partition: int) -> None:
@@ -371,7 +381,8 @@ class Feed:
             try:
                 if wait and not (most == 1 and self._has_next()) and self._follow(wait):
                     return []
-                taken, newest = self._take_many(most, most_bytes, begun), self._newest
+                taken = self._take_many(most, most_bytes, begun)
+                newest = self._newest
                 is_batch = newest and len(taken) == len(newest) and all(map(operator.is_, taken, newest))
                 return newest if newest and is_batch and self._shared else taken
             finally:

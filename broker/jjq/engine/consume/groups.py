@@ -22,7 +22,8 @@ def find_all(context: Context, topics: Collection[str] | None) -> list[GroupInfo
     catalog = context.catalog.groups
     if not (names := catalog.protocol_types()):
         return []
-    states, offsets = catalog.states(), catalog.all_offsets()
+    states = catalog.states()
+    offsets = catalog.all_offsets()
     groups = {name: (states.get(name, GroupState()), offsets.get(name, [])) for name in names}
     used = {topic for each in groups.values() for topic in _topics(*each)}
     current = _offsets(context, used if topics is None else used.intersection(topics))
@@ -36,7 +37,8 @@ def find(context: Context, name: str) -> GroupInfo:
     catalog = context.catalog.groups
     if catalog.protocol_type(name) is None:
         raise not_found(name)
-    state, offsets = catalog.state(name), catalog.offsets(name)
+    state = catalog.state(name)
+    offsets = catalog.offsets(name)
     current = _offsets(context, _topics(state, offsets))
     found = _describe(context, name, state, offsets, current)
     _add_bases(context, [found], current)
@@ -116,7 +118,8 @@ def _discount_moved(context: Context, groups: list[GroupInfo]) -> None:
 def _describe(
     context: Context, name: str, state: GroupState, offsets: list[GroupOffset], current: dict[str, TopicOffsets | None]
 ) -> GroupInfo:
-    topics, membership = sorted(_topics(state, offsets)), state.membership
+    topics = sorted(_topics(state, offsets))
+    membership = state.membership
     stable = membership is not None and membership.state == "Stable"
     protocol = None if membership is None else membership.kind
     reading = stable or protocol == "consumer"
@@ -136,7 +139,8 @@ def _describe(
             reused = context.reader(topic.id, topic.name).check_lineage(bounds.partition, stored.offset, stored.lineage)
             position = position if reused is None else reused
         first = bounds.start if position is None else position
-        records, lost = max(bounds.end - max(first, bounds.start), 0), max(bounds.start - first, 0)
+        records = max(bounds.end - max(first, bounds.start), 0)
+        lost = max(bounds.start - first, 0)
         owner = owners.get((topic.name, bounds.partition))
         return GroupPartition(topic.name, bounds.partition, position, bounds.end, records, lost, owner)
 

@@ -31,7 +31,9 @@ def take_live(followers: Followers, topic: Topic, listener: Listener, credit: Cr
         return None
 
     def attempt(wait: Wait) -> list[LiveRecords]:
-        found, most, most_bytes = [], credit.most, credit.most_bytes
+        found = []
+        most = credit.most
+        most_bytes = credit.most_bytes
         followed = followers.unread(positions, wait, whole_topic=True)
         if listener.changes != credit.epoch or listener.is_closed or not listener.is_notified:
             raise _Ended

@@ -96,8 +96,10 @@ class EnginePubSub(PubSub):
 
     def _follow_topics(self, joining: bool = False) -> None:
         """Updates the feeds. New topics are read from their start, or from their end if the interest is new."""
-        topics, missed = all_topics(self._context), set()
-        known, names = dict(self._catalog_seen), {each.id: each.name for each in topics.values()}
+        topics = all_topics(self._context)
+        missed = set()
+        known = dict(self._catalog_seen)
+        names = {each.id: each.name for each in topics.values()}
         for topic_id in [
             topic_id for topic_id, each in self._readings.items() if names.get(topic_id) != each.topic.name
         ]:
@@ -117,14 +119,16 @@ class EnginePubSub(PubSub):
                     places = self._first_places(topic, fresh)
                     self._readings[topic_id] = reading = _Reading(topic, Feed(topic, places), holder)
             if reading is not None:
-                reading.named, reading.patterns = named, patterns
+                reading.named = named
+                reading.patterns = patterns
             else:  # it may have been corrected again
                 missed.add(topic.name)
         self._catalog_seen = tuple(names.items())
         self._left = {name: left for name, left in self._left.items() if name in missed}
 
     def _first_places(self, topic: Topic, is_new: bool) -> dict[int, Place]:
-        offsets, left = topic.offsets(), self._left.get(topic.name)
+        offsets = topic.offsets()
+        left = self._left.get(topic.name)
         if left and topic.row.continues(left[0]):
             return resumed(topic.row, offsets, *left)
         return {at.partition: (at.start if is_new else at.end, at.lineage) for at in offsets}
@@ -159,8 +163,10 @@ class EnginePubSub(PubSub):
 
     def _have_topics_changed(self, wait: Wait | None) -> bool:
         """A waiting call relies on notifications until its last attempt, so a live message costs no query."""
-        listener, followers = self._listener, self._context.followers
-        wakes, now = listener.other_wakes, time.monotonic()
+        listener = self._listener
+        followers = self._context.followers
+        wakes = listener.other_wakes
+        now = time.monotonic()
         if wait is not None and not wait.is_last and wakes == self._listed[0] and now < self._listed[1]:
             return False
         is_armed = listener.is_notified and followers.has_reader(listener)
@@ -170,7 +176,8 @@ class EnginePubSub(PubSub):
 
     def _take(self, wait: Wait | None) -> bool:
         """Buffers the next record of some topic, as one message for each match."""
-        readings, now = list(self._readings.values()), time.monotonic()
+        readings = list(self._readings.values())
+        now = time.monotonic()
         order = [(self._first + step) % len(readings) for step in range(len(readings))]
         order.sort(key=lambda index: readings[index].idle_until > now)
         for index in order:

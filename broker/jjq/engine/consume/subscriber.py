@@ -64,7 +64,8 @@ class EngineSubscriber(Subscriber):
 
     def _must_check_cursor(self, wait: Wait | None, *, pops: bool) -> bool:
         """Whether an attempt that found nothing must look for a seek or a deletion. Both notify the listener."""
-        changes, now = self._listener.changes, time.monotonic()
+        changes = self._listener.changes
+        now = time.monotonic()
         seen, due_at = self._cursor_checks.get(pops, (-1, 0.0))
         if wait is not None and not wait.is_last and seen == changes and now < due_at:
             return False
@@ -121,7 +122,8 @@ class EngineSubscriber(Subscriber):
 
         A feed that has checked the cursor's offset against a later lineage, as after a restore, stays in that lineage.
         """
-        places, moved = feed.places(), False
+        places = feed.places()
+        moved = False
         for partition, (offset, lineage) in self.cursors().items():
             if partition not in places or places[partition][0] != offset or places[partition][1] < lineage:
                 moved |= feed.move(partition, (offset, lineage))
@@ -320,7 +322,11 @@ class EngineSubscriber(Subscriber):
     def _reset_if_fenced(self) -> None:
         """Drops the polling position, and the lock, which may have expired."""
         if self._fenced:
-            lock, self._lock, self._polling, self._polled, self._fenced = self._lock, None, None, {}, False
+            lock = self._lock
+            self._lock = None
+            self._polling = None
+            self._polled = {}
+            self._fenced = False
             if lock is not None:
                 lock.close()
 
@@ -330,7 +336,8 @@ class EngineSubscriber(Subscriber):
             self._check_open()
             # A read-only store needs no lock, because its cursors never move.
             if self._lock is None and not self._context.read_only:
-                self._lock, self._polls = self._consumer_lock(), True
+                self._lock = self._consumer_lock()
+                self._polls = True
 
     def _consumer_lock(self) -> Lock:
         lock = self._context.coordinator.lock_subscriber(self.id)
@@ -355,7 +362,8 @@ class EngineSubscriber(Subscriber):
                     for partition, place in places.items():
                         self._polling.move(partition, place)
                         self._polled[partition] = place
-                expected, self.seeks = self.seeks + 1, self._context.catalog.seeks(self.id)
+                expected = self.seeks + 1
+                self.seeks = self._context.catalog.seeks(self.id)
                 self._fenced = self._polling is not None and self.seeks != expected
                 self._context.coordinator.notify_topic(self._topic.id)
                 self._pinned = None
@@ -379,7 +387,8 @@ class EngineSubscriber(Subscriber):
         In that case the feed moves to the cursor. A polling feed moves only forwards.
         """
         partition = loss.partition
-        cursor, place = self.cursors()[partition], feed.place(partition)
+        cursor = self.cursors()[partition]
+        place = feed.place(partition)
         if (cursor[1], cursor[0]) > (place[1], place[0]) or (durable and cursor != place):
             feed.move(partition, cursor)
             return
@@ -425,7 +434,8 @@ class EngineSubscriber(Subscriber):
         self._closed = True
         self._listener.close()  # before taking the mutex, so that waiting calls raise now
         with self._mutex:
-            lock, self._lock = self._lock, None
+            lock = self._lock
+            self._lock = None
             self._popping = self._polling = None
             if lock is not None:
                 lock.close()

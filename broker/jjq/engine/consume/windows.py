@@ -54,7 +54,11 @@ class Window:
 
     def clear(self) -> None:
         self.part = None
-        self.batch, self.decoded, self.checked, self.wants_prefetch, self.at_end = None, 0, False, False, False
+        self.batch = None
+        self.decoded = 0
+        self.checked = False
+        self.wants_prefetch = False
+        self.at_end = False
         self.ready.clear()
 
 
@@ -62,7 +66,9 @@ class WindowReader:
     """Fills the windows of one feed. `pins` caches and prefetches segments."""
 
     def __init__(self, topic: Topic, columns: Sequence[str] | None, pins: SegmentPins | None) -> None:
-        self._topic, self._columns, self._pins = topic, columns, pins
+        self._topic = topic
+        self._columns = columns
+        self._pins = pins
         self._raw = topic.schema is None and columns is None
         self._bytes = _WINDOW_BYTES[1]
         self.read_ahead = log_reader(topic).source.read_ahead
@@ -98,8 +104,11 @@ class WindowReader:
         """Gives an empty window the records from its position to the end of the partition."""
         records = [record for batch in batches for record in batch][window.offset - batches[0][0].offset :]
         window.bytes = window.most_bytes = sum(batch.size for batch in batches)
-        window.end, window.part = records[-1].offset + 1, None
-        window.wants_prefetch, window.at_end, window.checked = False, True, False
+        window.end = records[-1].offset + 1
+        window.part = None
+        window.wants_prefetch = False
+        window.at_end = True
+        window.checked = False
         window.ready.extend(records)
         self._pin_active(window)
 
@@ -108,7 +117,8 @@ class WindowReader:
 
     def _decode(self, window: Window, rows: int) -> bool:
         while window.batch is not None and not window.ready:
-            part, size = window.batch.slice(window.decoded, max(rows, DECODE_ROWS)), window.batch_bytes
+            part = window.batch.slice(window.decoded, max(rows, DECODE_ROWS))
+            size = window.batch_bytes
             while size > _DECODE_BYTES and (size := part.nbytes) > _DECODE_BYTES and part.num_rows > 1:
                 part = part.slice(0, max(1, min(part.num_rows // 2, part.num_rows * _DECODE_BYTES // size)))
             records = to_records(self._topic.name, part, self._raw)
@@ -116,7 +126,8 @@ class WindowReader:
             window.decoded += part.num_rows  # as in `take`
             window.ready.extend(records)
             if window.decoded >= window.batch.num_rows:
-                window.batch, window.decoded = None, 0
+                window.batch = None
+                window.decoded = 0
             # The position may have moved past rows that were not yet decoded.
             while window.ready and window.ready[0].offset < window.offset:
                 window.ready.popleft()
@@ -138,9 +149,11 @@ class WindowReader:
             if part.wanted.offset != window.offset:
                 return False
             window.part = None  # after an error, the next refresh checks the partition again
-            found, window.part = self._read(window, part), part
+            found = self._read(window, part)
+            window.part = part
             return found
-        partition, reader = window.partition, log_reader(self._topic)
+        partition = window.partition
+        reader = log_reader(self._topic)
         if window.checked and self._raw:
             rows, last = reader.live.singles(partition, window.offset)
             if rows and self._same_file(window):
@@ -151,7 +164,8 @@ class WindowReader:
                 window.bytes = sum(map(len, filter(None, values))) + sum(map(len, filter(None, keys)))
                 window.most_bytes = window.bytes
                 window.ready.extend(plain_records(self._topic.name, partition, at, stamps, keys, values))
-                window.end, window.wants_prefetch = at + len(rows), False
+                window.end = at + len(rows)
+                window.wants_prefetch = False
                 return True
         if window.checked:
             user = self._topic.select(self._topic._with_deleted(self._columns))
@@ -181,14 +195,16 @@ class WindowReader:
             return False
         self._buffer(window, found, part.max_bytes)
         if self._pins is not None:
-            reader, slices = part.reader.origin, part.slices
+            reader = part.reader.origin
+            slices = part.slices
             self._pins.enter(
                 reader, window.partition, [s.segment for s in slices if s.segment and s.start < window.end]
             )
             here = next((each for each in slices if window.end < each.end), slices[-1]).segment
             window.crossed = True
             if here is not None and window.end < part.offsets.end:
-                stop, compressed = window.end + window.rows, self._topic.config.compression is not None
+                stop = window.end + window.rows
+                compressed = self._topic.config.compression is not None
                 window.wants_prefetch = reader.is_worth_loading(window.partition, here, stop, compressed)
         return True
 
@@ -209,8 +225,11 @@ class WindowReader:
         self._pins.ask(log_reader(self._topic), window.partition, window.end, window.rows)
 
     def _buffer(self, window: Window, batch: pa.RecordBatch, max_bytes: int) -> bool:
-        window.batch, window.batch_bytes, window.decoded = batch, batch.nbytes, 0
-        window.end, window.wants_prefetch = window.offset + batch.num_rows, False
+        window.batch = batch
+        window.batch_bytes = batch.nbytes
+        window.decoded = 0
+        window.end = window.offset + batch.num_rows
+        window.wants_prefetch = False
         row_bytes = max(1, window.batch_bytes // batch.num_rows)
         window.rows = max(16, min(MAX_ROWS, max_bytes // row_bytes))
         return True

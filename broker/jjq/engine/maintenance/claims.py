@@ -21,7 +21,8 @@ def hold_topic(context: Context, topic: TopicRow, wait_s: float) -> Iterator[boo
 
     In a shared store, segments are still sealed and expired. The caller must plan again if one of its inputs is gone.
     """
-    coordinator, until = context.coordinator, time.monotonic() + wait_s
+    coordinator = context.coordinator
+    until = time.monotonic() + wait_s
     with contextlib.ExitStack() as held:
         if not coordinator.shares_maintenance:
             yield held.enter_context(wait_for(coordinator.maintenance_lock, wait_s))

@@ -80,7 +80,8 @@ def _periods(segments: Sequence[Segment], config: TopicConfig) -> Iterator[tuple
         yield segments, False
         return
     for period, group in itertools.groupby(segments, lambda segment: segment.appended_at // length):
-        own, ended = list(group), period != segments[-1].appended_at // length
+        own = list(group)
+        ended = period != segments[-1].appended_at // length
         if config.timestamps == "producer" or own[0].min_ts < period * length:
             yield [own.pop(0)], ended  # it may have begun in an earlier period
         yield own, ended
@@ -162,7 +163,8 @@ def _fill(tier: Sequence[Segment], segment_bytes: int) -> Iterator[tuple[list[Se
     for segment in tier:
         if len(group) == MAX_INPUTS or size + segment.length > segment_bytes:
             yield group, size
-            group, size = [], 0
+            group = []
+            size = 0
         group.append(segment)
         size += segment.length
     yield group, size

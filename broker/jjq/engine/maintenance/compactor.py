@@ -60,8 +60,11 @@ class Compactor:
         after_swap: Callable[[], None],
     ) -> None:
         self._after_swap = after_swap
-        self._context, self._housekeeping, self._due_at = context, housekeeping, due_at
-        self._report, self._stop = run.report, run.stop
+        self._context = context
+        self._housekeeping = housekeeping
+        self._due_at = due_at
+        self._report = run.report
+        self._stop = run.stop
         self._meter = ProgressMeter(run.progress, label="compact")
         self._skipped: set[str] = set()  # the inputs of failed jobs wait for the next run
         self._failed: set[PartitionRow] = set()
@@ -91,11 +94,13 @@ class Compactor:
     def _plan(self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow], merge: bool) -> list[_Job]:
         configs = {each: TopicConfig.from_dict(topics[each].config) for each in {row.topic_id for row in rows}}
         fewest_files = self._housekeeping.writes_to_bucket
-        partitions, jobs = [(row, configs[row.topic_id]) for row in rows], []
+        partitions = [(row, configs[row.topic_id]) for row in rows]
+        jobs = []
         for row, segments, skipped in self._housekeeping.compactable(partitions, bucket_is_down=self._bucket_is_down):
             if not merge:
                 skipped.update(each.uuid for each in segments if each.kind == "arrow")
-            config, skip = configs[row.topic_id], frozenset(self._skipped | skipped)
+            config = configs[row.topic_id]
+            skip = frozenset(self._skipped | skipped)
             sizes = self._context.storage.counted_bytes(row.topic_id, row.partition, segments)
             runs = compaction.plan_with_sizes(segments, sizes, config, skip, fewest_files=fewest_files)
             is_requested = merge and self._stop is None  # rewriting a whole topic would hold up a background run
@@ -122,7 +127,8 @@ class Compactor:
 
     def _share(self, jobs: Sequence[_Job]) -> None:
         """Runs the jobs that no other process has claimed or finished."""
-        coordinator, catalog = self._context.coordinator, self._context.catalog
+        coordinator = self._context.coordinator
+        catalog = self._context.catalog
         for number, group in enumerate(_groups(jobs)):
             if self._is_stopped() or self._bucket_is_down:
                 return
@@ -174,8 +180,10 @@ class Compactor:
         return False
 
     def _rewrite(self, job: _Job, ahead: _ReadAhead) -> None:
-        context, files = self._context, job.files
-        remaining, prefix = job.run.inputs, job.run.prefix_max_ts
+        context = self._context
+        files = job.files
+        remaining = job.run.inputs
+        prefix = job.run.prefix_max_ts
         while remaining:
             output = SegmentWriter(
                 context.sink, context.metadata(files.topic.id), files, remaining[0], prefix, job.run.level
@@ -189,7 +197,8 @@ class Compactor:
             self._written.append((job, output))
             if not self._has_room() and not self._swap_written():
                 return  # the next plan shows what is left
-            remaining, prefix = remaining[len(inputs) :], inputs[-1].prefix_max_ts
+            remaining = remaining[len(inputs) :]
+            prefix = inputs[-1].prefix_max_ts
 
     def _scan(self, files: PartitionSegments, ahead: _ReadAhead, segment: Segment) -> Batches:
         if (opened := ahead.take(segment)) is None:
@@ -212,7 +221,8 @@ class Compactor:
 
     def _swap_written(self) -> bool:
         """Makes the waiting outputs durable and swaps them in. Returns False if any was given up."""
-        waiting, swapped = len(self._written), 0
+        waiting = len(self._written)
+        swapped = 0
         if waiting:
             with self._reporting([job for job, _ in self._written]):
                 SegmentWriter.persist([output for _, output in self._written])
@@ -232,7 +242,8 @@ class Compactor:
 
     def _swap(self, outputs: Sequence[SegmentWriter]) -> int:
         """Swaps outputs in with one transaction, and returns how many were still needed."""
-        catalog, rewrites = self._context.catalog, [each.rewrite for each in outputs]
+        catalog = self._context.catalog
+        rewrites = [each.rewrite for each in outputs]
         try:
             if len(rewrites) > 1:
                 swapped = catalog.history.swap_all(rewrites, self._due_at())
@@ -259,13 +270,15 @@ class Compactor:
 def _groups(jobs: Sequence[_Job]) -> Iterator[list[_Job]]:
     """Divides jobs into those that are claimed together. Sealing comes first, and never shares a claim with a merge."""
     for is_merge in (False, True):
-        group, size = list[_Job](), 0
+        group = list[_Job]()
+        size = 0
         for job in (job for job in jobs if job.run.is_merge == is_merge):
             group.append(job)
             size += job.run.bytes
             if size >= _CLAIM_BYTES or len(group) == _UPLOAD_FILES:
                 yield group
-                group, size = [], 0
+                group = []
+                size = 0
         if group:
             yield group
 
@@ -289,7 +302,8 @@ class _ReadAhead:
     def _opener(self, job: _Job, segment: Segment) -> Callable[[], SealedReader] | None:
         if not self._packs.has(segment):
             return job.files.opener(segment)
-        packs, schema = self._packs, self._context.metadata(job.row.topic_id).physical(segment.schema_version)
+        packs = self._packs
+        schema = self._context.metadata(job.row.topic_id).physical(segment.schema_version)
         return lambda: ColdReader(packs.objects, segment, schema, packs.open(str(segment.key)))
 
     def close(self) -> None:

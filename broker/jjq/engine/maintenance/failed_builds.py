@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 from jjq.base.backoff import Backoff
 
-_FIRST_S, _LONGEST_S = 20.0, 900.0
+_FIRST_S = 20.0
+_LONGEST_S = 900.0
 
 
 class _Failure(NamedTuple):

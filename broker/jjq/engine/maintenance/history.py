@@ -32,8 +32,12 @@ class History:
     """The history's part of one maintenance run."""
 
     def __init__(self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, snapshots: Snapshots) -> None:
-        self._context, self._catalog, self._housekeeping = context, context.catalog, housekeeping
-        self._run, self._report, self._snapshots = run, run.report, snapshots
+        self._context = context
+        self._catalog = context.catalog
+        self._housekeeping = housekeeping
+        self._run = run
+        self._report = run.report
+        self._snapshots = snapshots
         self._tombstones = Tombstones(context)
 
     def due(
@@ -52,7 +56,8 @@ class History:
 
     def drop(self, topic: TopicRow, expired: Sequence[Expired], floors: Mapping[tuple[str, int], Floor]) -> None:
         """Moves the bases past the expired segments that the awaited consumers have read."""
-        config, ranges = TopicConfig.from_dict(topic.config), []
+        config = TopicConfig.from_dict(topic.config)
+        ranges = []
         for each in expired:
             floor = floors.get((topic.id, each.partition))
             if floor is not None and floor.offset < each.end:
@@ -61,14 +66,16 @@ class History:
                 )
             ranges.append(OffsetRange(each.partition, 0, each.end if floor is None else min(each.end, floor.offset)))
         bases = {each.partition: each for each in self._catalog.snapshots.bases(topic.id)}
-        parts, starts = [], {}
+        parts = []
+        starts = {}
         for wanted, (offsets, segments) in zip(
             ranges, self._context.reader(topic.id, topic.name).source.cover(ranges), strict=True
         ):
             base = bases.get(wanted.partition)
             end = max((each.end for each in segments if each.end <= wanted.end), default=offsets.start)
             if end > offsets.start and (base is None or self._is_worth_it(base, end, config)):
-                start, starts[wanted.partition] = offsets.start if base is None else base.start, offsets.start
+                start = offsets.start if base is None else base.start
+                starts[wanted.partition] = offsets.start
                 parts.append(TablePart(wanted.partition, start, end, offsets.lineage, ((start, end),)))
             elif end > offsets.start and self._run.stop is None:
                 self._report.waiting.append(
@@ -134,7 +141,8 @@ class History:
         return 0 <= self._run.now() - base.created_at < least_age
 
     def _commit(self, topic: TopicRow, starts: dict[int, int], bases: list[TableSnapshot]) -> None:
-        waits, references = TopicConfig.from_dict(topic.config).retention_waits, dict(self._references(topic, bases))
+        waits = TopicConfig.from_dict(topic.config).retention_waits
+        references = dict(self._references(topic, bases))
         is_due = partial(retention.has_same_limits, topic)
         due_at = self._snapshots.due_at()
         records_due_at = self._snapshots.records_due_at()

@@ -60,7 +60,8 @@ def drop(
     report.expired_bytes += sum(each.length for _, each in dropped)
     gone = Counter(partition for partition, _ in dropped)
     for each in expired:
-        floor, kept = slowest.get(each.partition), each.segments - gone[each.partition]
+        floor = slowest.get(each.partition)
+        kept = each.segments - gone[each.partition]
         if floor is not None and floor.offset < each.end and kept > 0:
             report.waiting.append(
                 f"{topic.name} partition {each.partition}: keeping {counted(kept, 'expired segment')} for "

@@ -89,7 +89,8 @@ class Maintenance:
         failed_builds: FailedBuilds | None = None,
     ) -> None:
         self._failed_builds = failed_builds or FailedBuilds()
-        self._context, self._catalog = context, context.catalog
+        self._context = context
+        self._catalog = context.catalog
         self._grace_us = GRACE_US if grace_us is None else grace_us
         self._now = context.now_us if now is None else lambda: now
         self._stop = stop or threading.Event()
@@ -333,11 +334,14 @@ class Maintenance:
 
     def _build(self, step: Callable[..., object], topic: TopicRow, *arguments: object) -> None:
         """Runs a step that writes a topic's snapshots. A cache must not be built while the base below it moves."""
-        report, build = self.report, (topic.id, step.__name__)
+        report = self.report
+        build = (topic.id, step.__name__)
         if earlier := self._failed_builds.postponed(build):
             report.errors += earlier  # the run must not look successful
             return
-        count, size, errors = report.snapshots, report.snapshot_bytes, len(report.errors)
+        count = report.snapshots
+        size = report.snapshot_bytes
+        errors = len(report.errors)
         with self._claim("table", topic.id) as held:
             if held:
                 with SNAPSHOTS.timed():

@@ -92,7 +92,8 @@ class MaintenanceScheduler:
             del context
 
     def _maintain(self, context: Context) -> None:
-        self._run_began, failed = time.monotonic(), True
+        self._run_began = time.monotonic()
+        failed = True
         try:
             context.release_deleted()
             context.release_removed_files()
@@ -120,7 +121,8 @@ class MaintenanceScheduler:
             return False  # retention would empty a backup that is only being read
         context.is_live = True
         last = last_run(context) or {}
-        now, self._has_errors = context.now_us(), "errors" in last.get("did", {})
+        now = context.now_us()
+        self._has_errors = "errors" in last.get("did", {})
         # A time in the future means that the clock was set back, and is ignored.
         if 0 <= now - int(last.get("at", 0)) < INTERVAL_S * 1_000_000 * 0.9:
             return False

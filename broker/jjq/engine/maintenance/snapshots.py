@@ -33,7 +33,8 @@ TAIL_SHARE = 0.5
 MIN_TAIL_ROWS = 4096
 _UPLOAD_BYTES = 128 << 20  # of finished files that wait in the temporary directory
 # How long a cache stays after the next one was built. Space on a disk is scarcer than in a bucket.
-KEPT_ON_DISK_US, KEPT_IN_BUCKET_US = 60 * MINUTE_US, 24 * 60 * MINUTE_US
+KEPT_ON_DISK_US = 60 * MINUTE_US
+KEPT_IN_BUCKET_US = 24 * 60 * MINUTE_US
 _SPACING = 4  # the gap between kept caches may be this many times their distance from the newest
 
 
@@ -41,7 +42,9 @@ class Snapshots:
     """The snapshots' part of one maintenance run."""
 
     def __init__(self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, garbage: Garbage) -> None:
-        self._context, self._catalog, self._housekeeping = context, context.catalog, housekeeping
+        self._context = context
+        self._catalog = context.catalog
+        self._housekeeping = housekeeping
         self._run = run
         self._report = run.report
         self.due_at = garbage.rewritten_due_at  # for replaced snapshots
@@ -87,9 +90,11 @@ class Snapshots:
     def _superseded(self, snapshots: Iterable[TableSnapshot]) -> list[TableSnapshot]:
         """The earlier caches to drop: old ones, and those too near the next. The kept ones thin out with age."""
         usual = KEPT_IN_BUCKET_US if self._housekeeping.writes_to_bucket else KEPT_ON_DISK_US
-        kept_us, found = usual if self._run.grace_us is None else self._run.grace_us, []
+        kept_us = usual if self._run.grace_us is None else self._run.grace_us
+        found = []
         for _, own in itertools.groupby(snapshots, lambda each: (each.topic_id, each.partition, each.is_base)):
-            caches, kept = list(own), None
+            caches = list(own)
+            kept = None
             for cache, later in itertools.pairwise(caches):
                 is_close = kept is not None and later.end - kept.end <= _SPACING * (caches[-1].end - later.end)
                 if is_close or kept_us <= max(0, self._run.now() - later.created_at):
@@ -107,11 +112,13 @@ class Snapshots:
             return
         newest = {(each.topic_id, each.partition): each for each in self._catalog.snapshots.current(None)}
         for name, offsets in self._offsets(list(tables)):
-            topic, parts = tables[name], []
+            topic = tables[name]
+            parts = []
             if offsets.id != topic.id:
                 continue  # it was replaced since it was listed
             for each in offsets.partitions:
-                known, start = newest.get((topic.id, each.partition)), history.emptied_at(topic, each.partition)
+                known = newest.get((topic.id, each.partition))
+                start = history.emptied_at(topic, each.partition)
                 if known is None and each.start != start:
                     continue  # records have expired
                 tail, rows = (each.end - start, 0) if known is None else (each.end - known.end, known.rows)
@@ -165,7 +172,8 @@ class Snapshots:
         self, locator: Locator, planned: reading.Planned, is_base: bool, deletes_from: Mapping[int, int] | None
     ) -> Iterator[list[TableSnapshot]]:
         """Yields groups of finished files. Each group is uploaded or synced together."""
-        topic, group = locator.topic, list[TableSnapshot]()
+        topic = locator.topic
+        group = list[TableSnapshot]()
         most_bytes = _UPLOAD_BYTES if self._housekeeping.writes_to_bucket else SYNC_BYTES
         keeps_deletes = moved_keys.can_hide(topic)
         found = reading.winning_records(
@@ -188,7 +196,8 @@ class Snapshots:
                     )
                 )
                 if sum(each.length for each in group) >= most_bytes:
-                    full, group = group, []
+                    full = group
+                    group = []
                     yield full
         except BaseException as error:
             discard(self._context.storage, group)
@@ -226,7 +235,8 @@ class _Stopped(Exception):
 
 def _described(locator: Locator, plan: Plan, tail: Sequence[Slice], is_base: bool) -> TableSnapshot:
     """The row of a new snapshot, without what `write` adds."""
-    (part, earlier, at), topic = plan, locator.topic
+    (part, earlier, at) = plan
+    topic = locator.topic
     now = locator.context.now_us()
 
     def reach(max_ts: int, written_at: int) -> int:
@@ -241,7 +251,8 @@ def _described(locator: Locator, plan: Plan, tail: Sequence[Slice], is_base: boo
     )
     for each in tail:
         assert each.segment is not None
-        intact_from, at = each.start if each.start > at else intact_from, each.end
+        intact_from = each.start if each.start > at else intact_from
+        at = each.end
         if each.segment.appended_at:
             stamps.append(reach(each.segment.max_ts, each.segment.appended_at))
             if topic.config.timestamps == "broker":  # staged rows count from their commit

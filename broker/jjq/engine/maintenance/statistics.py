@@ -21,7 +21,8 @@ _BACKGROUND_S = 60  # a background run then leaves the older files to the next o
 
 def copy_statistics(context: Context, stop: threading.Event | None) -> None:
     """Handles the topics that have more than a few new files, newest file first. A background run passes `stop`."""
-    driver, deadline = context.catalog.driver, time.monotonic() + _BACKGROUND_S
+    driver = context.catalog.driver
+    deadline = time.monotonic() + _BACKGROUND_S
     missing = driver.rows("segments_without_statistics")
     counts = Counter(row[0] for row in missing)
     due = [row for row in missing if counts[row[0]] > FEW_FILES]

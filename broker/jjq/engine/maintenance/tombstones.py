@@ -71,7 +71,8 @@ class Tombstones:
         bases = self._catalog.snapshots.bases() if stored or any(retentions.values()) else []
         self._ages, due, at = {}, [], now()
         for base in bases:
-            key, retention_us = (base.topic_id, base.partition), retentions.get(base.topic_id)
+            key = (base.topic_id, base.partition)
+            retention_us = retentions.get(base.topic_id)
             if retention_us or (retention_us == 0 and key in stored and stored[key].removed < base.end):
                 ages = self._ages[key] = stored.get(key, _Ages()).at(at, retention_us, base)
                 due += [base] if ages.removed < ages.expired else []

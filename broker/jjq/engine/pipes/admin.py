@@ -36,7 +36,8 @@ class EnginePipes:
     """Implements `Pipes`. Decoding loads on first use."""
 
     def __init__(self, context: Context) -> None:
-        self._context, self._catalog = context, PipeCatalog(context.catalog.driver)
+        self._context = context
+        self._catalog = PipeCatalog(context.catalog.driver)
 
     def create(
         self,
@@ -63,7 +64,8 @@ class EnginePipes:
         from jjq.engine.pipes.target import check_settings, declared_columns, find_source, inherited
 
         settings = with_compiled_proto(settings, declared_columns(settings))
-        context, known = self._context, self._catalog.all()
+        context = self._context
+        known = self._catalog.all()
         name = name or default_name(known, settings)
         if same := next((each for each in known if each.name == name), None):
             return self._existing(same, settings, exist_ok)
@@ -79,7 +81,8 @@ class EnginePipes:
         target = check_settings(context, settings)
         if not (settings.key or (target and target.config.get("key"))):
             _check_no_twin(known, source.id, settings)
-        earliest, places = self._catalog.earliest(source.id), start_positions(source, start)
+        earliest = self._catalog.earliest(source.id)
+        places = start_positions(source, start)
         continued = {} if target is None else self._continued(source, target, start, places)
         if target is not None:
             settings = replace(settings, key=tuple(target.config.get("key") or ()))
@@ -93,7 +96,8 @@ class EnginePipes:
                 if self._catalog.add(ids | {"name": name, "created_at": context.now_us()}, settings, starts, earliest):
                     return self._describe([self._find(name)])[0]
                 return self._existing(self._find(name), settings, exist_ok)
-            earliest, places = self._catalog.earliest(source.id), start_positions(source, start)
+            earliest = self._catalog.earliest(source.id)
+            places = start_positions(source, start)
 
     def _continued(self, source: Topic, row: TopicRow, start: Any, places: dict[int, Place]) -> dict[int, Place]:
         """The positions that replace `earliest` after a deleted pipe. Raises InvalidArgument if rows would repeat."""
@@ -243,7 +247,8 @@ class EnginePipes:
             p.name: _info(p, progress.get(p.id, {}), sources.get(p.source_id), rescued.get(p.id, 0)) for p in pipes
         }
         for hidden in (each for each in pipes if each.rebuild):
-            info, name = found.pop(hidden.name), hidden.visible_name
+            info = found.pop(hidden.name)
+            name = hidden.visible_name
             if name in found:
                 summary = {each: getattr(info, each) for each in ("state", "problem", "lag", "rows")}
                 found[name] = replace(found[name], rebuild=summary)

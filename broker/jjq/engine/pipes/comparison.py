@@ -110,9 +110,13 @@ class Comparison:
         return found
 
     def _row_losses(self, old: Topic, new: Topic, letters: pa.Array) -> Iterator[str]:
-        changed, missing, revived, copies = Counter[str](), [], 0, 0
+        changed = Counter[str]()
+        missing = []
+        revived = 0
+        copies = 0
         for before, after in _in_parts(old, new):
-            origins, new_origins = _origins(before), _origins(after)
+            origins = _origins(before)
+            new_origins = _origins(after)
             matches = pc.index_in(origins, new_origins)
             missing.append(before.select([*_POSITION, "_key"]).filter(matches.is_null()))
             matched = matches.drop_null()
@@ -133,7 +137,8 @@ class Comparison:
 
     def _may_have_removed_rows(self, old: Topic) -> bool:
         """If not, further rows are from before the pipe's `start`. Expired rows would get a new lifetime."""
-        offsets, first = old.offsets(), sum(numbered_from(old.row))
+        offsets = old.offsets()
+        first = sum(numbered_from(old.row))
         is_trimmed = EMPTIED in old.row.config or (not old.key and sum(each.start for each in offsets) > first)
         written = sum(at.rows for at in self.progress.values())
         return self.was_replaced or is_trimmed or sum(each.end for each in offsets) - first != written
@@ -150,7 +155,9 @@ class Comparison:
 
     def _changed(self, before: pa.Table, after: pa.Table) -> Counter[str]:
         """Counts the values that differ, by column, unless the rebuild's own settings ask for that."""
-        old, new, found = self.old.settings, self.new.settings, Counter[str]()
+        old = self.old.settings
+        new = self.new.settings
+        found = Counter[str]()
         # Without an epoch unit no number became a time, so a first unit explains no change.
         has_new_unit = old.epoch_unit not in (None, new.epoch_unit)
         declared = {field.name.lower(): field.type for field in declared_columns(new)}
@@ -220,7 +227,8 @@ def _identities(batches: Iterable[pa.RecordBatch]) -> pa.Table:
 
 def _in_parts(*topics: Topic) -> Iterator[list[pa.Table]]:
     """Reads each table once, and yields parts of them that fit in memory. Rows of one origin are in the same part."""
-    spills, schemas = [], []
+    spills = []
+    schemas = []
     for topic in topics:
         spills.append(Spill(lambda rows: group_by_hash(_origins(rows).fill_null(0))))
         with _current(topic, metadata=["_key"]) as batches:

@@ -30,12 +30,14 @@ def after_gaps(
     `rejected` has the key digests of the batch's other records by index, and `earlier` the source partition and offset
     of each key's last gap before the batch.
     """
-    by_index, is_behind = {each.index: each for each in events if each.op != TRUNCATE}, dict[str, bool]()
+    by_index = {each.index: each for each in events if each.op != TRUNCATE}
+    is_behind = dict[str, bool]()
     for index in sorted([*by_index, *rejected]):
         if (event := by_index.get(index)) is None:
             is_behind[rejected[index]] = True
             continue
-        old, is_affected = digest(key_of(event.old_key or event.row, event.key_names)), False
+        old = digest(key_of(event.old_key or event.row, event.key_names))
+        is_affected = False
         if event.is_delete or (event.unchanged and event.op != CREATE):
             is_affected = is_behind.get(old, False)
             if old not in is_behind and old in earlier:
@@ -61,7 +63,9 @@ def mark_after_losses(events: Sequence[Event], losses: Mapping[str, Losses], tar
         (e, loss) for e in events if e.op != TRUNCATE and (loss := losses.get(e.topic, {}).get(str(e.partition)))
     ]
     needed = [e.old_key or e.moved_from or e.row for e, _ in affected if e.unchanged or e.is_delete]
-    names, stored, is_current = target.key or (), [], dict[Key, bool]()
+    names = target.key or ()
+    stored = []
+    is_current = dict[Key, bool]()
     if not needed:
         return
     with contextlib.suppress(SchemaMismatch):  # a key can be wider than the table's so far

@@ -49,7 +49,8 @@ class Blocked(Exception):
     """An event is valid, but the table would be wrong after it. This stops a pipe, whatever its `on_error`."""
 
     def __init__(self, index: int, reason: str) -> None:
-        self.index, self.reason = index, reason
+        self.index = index
+        self.reason = reason
 
 
 class Mirrored(NamedTuple):
@@ -63,7 +64,8 @@ class Mirrored(NamedTuple):
 
 class Mirror:
     def __init__(self, settings: PipeSettings, registry_wait_s: float | None) -> None:
-        self._settings, self._rescues = settings, settings.on_error == "rescue"
+        self._settings = settings
+        self._rescues = settings.on_error == "rescue"
         self._avro = None if settings.registry is None else AvroRecords(Registry(settings.registry, registry_wait_s))
         self._decoder: tuple[pa.Schema, RecordDecoder] | None = None  # with the columns that it was given
 
@@ -87,15 +89,18 @@ class Mirror:
         if self._decoder is None or self._decoder[0] != declared:
             self._decoder = declared, RecordDecoder(self._settings, declared, changes.key_schema(target), self._avro)
         self._decoder[1].use_table(None if target is None else target.schema)
-        tables, truncates = state.get("tables", {}), dict(state.get("truncates", {}))
-        rejected, notes = dict(refused), Notes()
+        tables = state.get("tables", {})
+        truncates = dict(state.get("truncates", {}))
+        rejected = dict(refused)
+        notes = Notes()
         events = list(self._events(self._decoder[1], records, rejected))
         events = gaps.without_outdated(events, target, self._settings.source)
         skipped = self._check_gaps(records, events, rejected, target, state.get("skipped", {}), letters)
         events = [each for each in events if each.index not in rejected]
         key = (target.key if target else self._settings.key) or next((e.key_names for e in events if e.key_names), ())
         stored = target if tables or (target and any(each.end for each in target.offsets())) else None
-        allowed, described = bool(self._settings.allow_new_columns), [each for each in events if each.sent_columns]
+        allowed = bool(self._settings.allow_new_columns)
+        described = [each for each in events if each.sent_columns]
         known = _last_columns(state, described, stored, declared)
         types = types_from_json(state.get("types", {}))
         type_changes = TypeChanges(types, None if stored is None else stored.schema, declared, notes, allowed=allowed)
@@ -198,7 +203,8 @@ class Mirror:
     def _schema(self, present: pa.Schema, events: Sequence[Event]) -> pa.Schema:
         """The target's columns, with those that the events add or widen."""
         schema = pa.schema(field for field in present if field.name not in _OWN_COLUMNS)
-        limit, seen = max(self._settings.max_columns, width(schema)), set()
+        limit = max(self._settings.max_columns, width(schema))
+        seen = set()
         for event in events:
             if event.layout is None or event.layout in seen:
                 continue
@@ -263,7 +269,8 @@ def _last_columns(
     state: Mapping[str, Any], events: Sequence[Event], stored: Topic | None, declared: pa.Schema
 ) -> dict[str, Columns]:
     """For a source table that is new to the pipe, the target shows which columns it had, but not their order."""
-    times, sent = state.get("times", {}), state.get("sent", {})
+    times = state.get("times", {})
+    sent = state.get("sent", {})
     known = {
         table: Columns(names, None if number is None else Position(number, times.get(table), sent.get(table)))
         for table, (names, number) in state.get("tables", {}).items()
@@ -310,7 +317,9 @@ def _rows(
     rescued: Mapping[int, str] | None,
     alterations: Alterations,
 ) -> Decoded:
-    tables, headers, indices = [schema.empty_table()], [pa.array([], HEADERS)], []
+    tables = [schema.empty_table()]
+    headers = [pa.array([], HEADERS)]
+    indices = []
     for stored, own in alterations.corrections():  # these keep their source position
         if RESCUED.name in stored.schema.names and RESCUED.name not in schema.names:
             schema = schema.append(RESCUED)

@@ -78,7 +78,8 @@ def _rising(times: pa.Array) -> pa.Array:
     if pc.max(pc.subtract(rising, times)).as_py() <= _DISORDER_US:
         return rising
     values = times.to_pylist()
-    ordinary, start = _longest_rising(values), 0
+    ordinary = _longest_rising(values)
+    start = 0
     for index, following in itertools.pairwise([*ordinary, ordinary[-1]]):
         limit = values[following] + _DISORDER_US  # a single earlier record may itself be the wrong one
         for each in range(start, index):

@@ -58,8 +58,11 @@ _ACCEPT = Hint(
 
 def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss: bool) -> None:
     """See `Store.rebuild_pipe`."""
-    catalog, settings = PipeCatalog(context.catalog.driver), _new_settings(context, pipe, changes)
-    source, identity, dead = targets.find_source(context, settings), uuid.uuid4().hex, str(settings.dead_letter)
+    catalog = PipeCatalog(context.catalog.driver)
+    settings = _new_settings(context, pipe, changes)
+    source = targets.find_source(context, settings)
+    identity = uuid.uuid4().hex
+    dead = str(settings.dead_letter)
     targets.check_settings(context, settings, replacing=True)
     for name in (settings.target, dead):
         swap.check_unused(context, name, pipes=[pipe.id])
@@ -90,7 +93,8 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
 
 def _newly_described(pipe: PipeRow, hidden: PipeRow) -> set[str]:
     """The columns with a field that only the rebuild's `proto` has. See `protobuf_columns.Layout` for the tags."""
-    old, new = pipe.notes.get("fields", {}), hidden.notes.get("fields", {})
+    old = pipe.notes.get("fields", {})
+    new = hidden.notes.get("fields", {})
     added = new.keys() - old.keys() if old and pipe.settings.proto != hidden.settings.proto else ()
     return {column_name(new["/".join(tag.split("/")[:2])]) for tag in added}
 
@@ -134,7 +138,8 @@ def _check_source(context: Context, pipe: PipeRow, source: Topic, starts: dict[i
 
 def _has_moved_back(context: Context, pipe: PipeRow, source: Topic) -> bool:
     """Whether the end of the source has fallen below records that the pipe had decoded."""
-    offsets, reader = source.offsets(), context.reader(source.id, source.name)
+    offsets = source.offsets()
+    reader = context.reader(source.id, source.name)
     return any(
         (at.rows + at.dead > at.offset and not pipe.settings.mirrors)  # the pipe was told to skip such a loss
         or (at.lineage != offsets[p].lineage and reader.check_lineage(p, at.offset, at.lineage) is not None)
@@ -147,7 +152,8 @@ def _check_not_redacted(context: Context, pipe: PipeRow, accept_loss: bool) -> N
 
     Comparing the tables is not enough, because that ignores record keys, headers and the values of dead letters.
     """
-    settings, rebuilt_at = pipe.settings, pipe.created_at if "rebuilt" in pipe.notes else 0
+    settings = pipe.settings
+    rebuilt_at = pipe.created_at if "rebuilt" in pipe.notes else 0
     for row in filter(None, map(context.catalog.topic, (settings.target, str(settings.dead_letter)))):
         if REDACTED in row.config or table_redacted_at(row) > rebuilt_at:  # it may be a copy of a redacted topic
             problem = (
@@ -198,13 +204,15 @@ def were_skipped(context: Context, hidden: PipeRow, records: pa.RecordBatch) -> 
     dead, target = map(context.catalog.topic, (str(hidden.settings.dead_letter), hidden.settings.target))
     if pipe is None or not (pipe.settings.on_rejection == "stop" or pipe.settings.mirrors) or dead is None:
         return [False] * len(records)
-    offset, identity = SOURCE.names[2], [*SOURCE.names, "value"]
+    offset = SOURCE.names[2]
+    identity = [*SOURCE.names, "value"]
 
     def similar(batch: pa.RecordBatch, names: list[str]) -> list[tuple[Any, ...]]:
         found = batch.select(names).filter(pc.is_in(batch[offset], records[offset]))
         return [tuple(each.values()) for each in found.to_pylist()]
 
-    letters, retried = set[tuple[Any, ...]](), set[tuple[Any, ...]]()
+    letters = set[tuple[Any, ...]]()
+    retried = set[tuple[Any, ...]]()
     for batch in stored_rows(context, open_topic(context, dead), ["value"], ["_partition", "_headers"]):
         letters.update(similar(targets.with_origins(batch, ""), identity))
     if letters and target is not None and has_origins(target.schema):
@@ -215,10 +223,12 @@ def were_skipped(context: Context, hidden: PipeRow, records: pa.RecordBatch) -> 
 
 def create_draft(context: Context, hidden: PipeRow, schema: pa.Schema) -> TopicRow:
     """Creates the table of a rebuild. Raises Overtaken if another process was first."""
-    settings, rebuild = hidden.settings, hidden.rebuild
+    settings = hidden.settings
+    rebuild = hidden.rebuild
     assert rebuild is not None
     given = {"key": settings.key or None, "sequence_by": settings.sequence_by, "history": settings.history}
-    partitions, users = settings.partitions or hidden.partitions, [rebuild.pipe_id, hidden.id]
+    partitions = settings.partitions or hidden.partitions
+    users = [rebuild.pipe_id, hidden.id]
     if (
         old := context.catalog.topic(settings.target)
     ) is not None:  # declared columns would otherwise move to the front
@@ -235,7 +245,8 @@ def create_draft(context: Context, hidden: PipeRow, schema: pa.Schema) -> TopicR
 
 def finish(context: Context, hidden: PipeRow) -> None:
     """Swaps the drafts in, and gives the pipe the settings and positions of its rebuild. Raises Overtaken."""
-    settings, rebuild = hidden.settings, hidden.rebuild
+    settings = hidden.settings
+    rebuild = hidden.rebuild
     assert rebuild is not None
     if hidden.target_id is None and context.catalog.topic(settings.target):
         raise InvalidArgument("no record of the source became a row, so the present table is kept")
@@ -276,7 +287,8 @@ def _after_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup: co
     )
     cleanup.callback(_discard, context, copy.id)
     copy = start_at(context, copy, [end + gap for end in ends])
-    records, files = Records(source, dict(enumerate(ReadPoint.of(source).places))), list[StagedFile]()
+    records = Records(source, dict(enumerate(ReadPoint.of(source).places)))
+    files = list[StagedFile]()
     if source._bases():  # which are not segments
         stage_records(lambda: EngineStage(context), open_topic(context, copy), records.read_whole(), files)
     if pieces := [piece for part in records.plan() for piece in part.pieces]:
@@ -291,7 +303,9 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str
     That takes the new table's ID. Both raise Overtaken if the present pipe is ahead, or if its topics or the drafts
     change after the comparison has begun.
     """
-    catalog, settings, rebuild = PipeCatalog(context.catalog.driver), hidden.settings, hidden.rebuild
+    catalog = PipeCatalog(context.catalog.driver)
+    settings = hidden.settings
+    rebuild = hidden.rebuild
     assert rebuild is not None
     names = settings.target, str(settings.dead_letter)
 
@@ -299,7 +313,8 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str
         return [None if row is None else open_topic(context, row) for row in map(context.catalog.topic, names)]
 
     opened = present()
-    versions, progress = list(map(_version, opened)), catalog.progress()
+    versions = list(map(_version, opened))
+    progress = catalog.progress()
     if (pipe := next((each for each in catalog.all() if each.id == rebuild.pipe_id), None)) is None:
         raise Overtaken
     reached = progress.get(pipe.id, {})
@@ -307,12 +322,14 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str
     unreachable = {p for p, at in reached.items() if pipe.source_id != hidden.source_id or at.offset > ends[p]}
     check_reached(context.catalog.driver, hidden, unreachable)
     table = None if hidden.target_id is None else open_topic(context, context.topic_row(hidden.target_id))
-    old, new = Output(pipe.settings, *opened), Output(settings, table, letters)
+    old = Output(pipe.settings, *opened)
+    new = Output(settings, table, letters)
     report = {"before": old.summary(), "after": new.summary()}
     # A rebuild also leaves inherited positions, but the pipe has then written all of its table.
     was_replaced = "rebuilt" not in pipe.notes and bool(old.table and catalog.inherited(pipe.source_id, old.table.id))
     retries = catalog.inherited(old.letters.id, old.table.id) if old.letters and old.table else {}
-    retried, described = retries.get(0, Progress()).offset, _newly_described(pipe, hidden)
+    retried = retries.get(0, Progress()).offset
+    described = _newly_described(pipe, hidden)
     comparison = Comparison(context, old, new, reached, was_replaced, retried, described)
     if not rebuild.accepts_loss and (losses := comparison.losses()):
         if list(map(_version, present())) != versions:

@@ -46,7 +46,9 @@ def without_superseded(
     for batch in stored_rows(context, target, [*SOURCE.names, *own], ["_key", "_timestamp"]):
         for change in _with_microseconds(batch.filter(pc.is_in(batch["_key"], keys))):
             changes.setdefault(change["_key"], []).append(change)
-    horizon, is_current, is_known = _history_start(target), [], []
+    horizon = _history_start(target)
+    is_current = []
+    is_known = []
     for key, letter, retried in zip(keys.to_pylist(), _with_microseconds(letters), is_retry.to_pylist(), strict=True):
         is_delete = letter[DELETED]
         rivals = (
@@ -62,7 +64,9 @@ def without_superseded(
 
 def _are_new(context: Context, target: Topic, letters: pa.RecordBatch) -> pa.Array:
     """Whether each letter is the first with its origin and timestamp, counting the target's rows."""
-    seen, found, offset = set[tuple[Any, ...]](), [], SOURCE.names[2]
+    seen = set[tuple[Any, ...]]()
+    found = []
+    offset = SOURCE.names[2]
     for batch in stored_rows(context, target, SOURCE.names, ["_timestamp"]) if has_origins(target.schema) else ():
         similar = batch.select(letters.schema.names).filter(pc.is_in(batch[offset], letters[offset]))
         seen.update(tuple(each.values()) for each in _with_microseconds(similar))
@@ -118,7 +122,10 @@ class LetterKeys:
 
         An `unused` delete leaves no trace in the table, so retrying an earlier letter of its key would revive the row.
         """
-        kept, earlier, stored, keys = {}, set(), self.latest(dead), self._keys_of(records)
+        kept = {}
+        earlier = set()
+        stored = self.latest(dead)
+        keys = self._keys_of(records)
         for index in sorted([*unused, *rejected]):
             key = keys[index].as_py()
             if index in rejected:

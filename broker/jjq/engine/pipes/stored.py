@@ -37,7 +37,8 @@ def replace_types(context: Context, topic: Topic, wanted: Mapping[Path, pa.Field
     It does nothing if the schema has changed since `topic` was opened. Otherwise the batches in flight of all pipes into
     the topic are overtaken, because their values have not been checked.
     """
-    version, columns = topic.schema_version, list({path[0] for path in wanted})
+    version = topic.schema_version
+    columns = list({path[0] for path in wanted})
     changes: dict[Path, pa.Field | None] = dict(wanted)
 
     def check(batches: Iterable[pa.RecordBatch]) -> None:
@@ -76,7 +77,8 @@ def updated_rows(context: Context, target: Topic) -> int:
     """The records of a keyed target that repeat another's source position, as a row does after SQL's UPDATE."""
     if not (target.key and has_origins(target.schema)):
         return 0
-    names, parts = SOURCE.names[1:], dict[int, list[pa.RecordBatch]]()
+    names = SOURCE.names[1:]
+    parts = dict[int, list[pa.RecordBatch]]()
     for batch in filter(len, stored_rows(context, target, names, ["_partition"])):
         parts.setdefault(batch["_partition"][0].as_py(), []).append(batch.select([*names, "_offset"]))
     repeats = 0

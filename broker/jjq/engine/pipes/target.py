@@ -40,7 +40,8 @@ _ORIGIN = tuple(PREFIX + each for each in ("topic", "partition", "offset"))
 _OWN_HEADERS = (*_ORIGIN, PREFIX + "pipe", PREFIX + "reason")
 _HEADER_BYTES = 1 << 16  # room for those headers
 # Rows count as mostly null if they exceed this size, and are this many times as large as their source records.
-_SPARSE_ROW_BYTES, _SPARSE_FACTOR = 512, 4
+_SPARSE_ROW_BYTES = 512
+_SPARSE_FACTOR = 4
 
 
 def _table_settings(settings: PipeSettings) -> dict[str, Any]:
@@ -81,7 +82,8 @@ def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
 
 def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeSettings:
     """A pipe that retries dead letters reads times and rescues as the original does, and would create the same table."""
-    names, parent = ["epoch_unit", "timezone", "placeholder"], original.settings
+    names = ["epoch_unit", "timezone", "placeholder"]
+    parent = original.settings
     if parent.mirrors:
         retry = replace(retry, format=parent.format)
         names += ["registry", "allow_new_columns", "decimals"]
@@ -107,7 +109,8 @@ def check_may_leave_letters(context: Context, settings: PipeSettings) -> None:
 
 def as_stored(settings: PipeSettings, target: TopicRow) -> PipeSettings:
     """Takes the table's settings from the target, which may have been created or altered outside the pipe."""
-    config, history = TopicConfig.from_dict(target.config), settings.history
+    config = TopicConfig.from_dict(target.config)
+    history = settings.history
     if history is None or normalise({"history": history})["history_us"] != config.history_us:
         history = None if config.history_us is None else format_duration(config.history_us)
     return replace(
@@ -190,7 +193,8 @@ def alter_target(context: Context, pipe: str, settings: PipeSettings, given: Col
     if (target := context.catalog.topic(settings.target)) is None:
         check_settings(context, settings)
         return
-    stored, added = as_stored(settings, target), declared_columns(settings)
+    stored = as_stored(settings, target)
+    added = declared_columns(settings)
     check_settings(context, stored)
     types = {each.name.lower(): each.type for each in target.schema or ()}
     fixed = ("key", "sequence_by", *["partitions"] * bool(stored.key and settings.partitions))
@@ -293,7 +297,8 @@ def with_origins(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
 def dead_letters(records: pa.RecordBatch, reasons: Mapping[int, str], pipe: str) -> dict[str, pa.Array]:
     """The columns of the letters for some records, as a topic without a schema takes them."""
     order = sorted(reasons)
-    chosen, headers = records.take(order), []
+    chosen = records.take(order)
+    headers = []
     for index, row in zip(order, chosen.select([*SOURCE.names, "_headers"]).to_pylist(), strict=True):
         *origin, own = row.values()
         added = (str(each).encode() for each in (*origin, pipe, reasons[index]))
@@ -319,7 +324,8 @@ def sequenced(decoded: Decoded, key: tuple[str, ...], name: str, target: Topic |
     A delete without one gets its key's highest value so far, so it wins. If the key has no row, it is left out.
     """
     names = decoded.schema.names
-    [name], key = match_names([name], names), tuple(match_names(key, names))
+    [name] = match_names([name], names)
+    key = tuple(match_names(key, names))
     values = decoded.columns[names.index(name)] if name in names else pa.nulls(len(decoded.indices))
     if values.null_count and DELETED in names:
         is_open = pc.and_(values.is_null(), decoded.columns[names.index(DELETED)].fill_null(False))
@@ -327,7 +333,8 @@ def sequenced(decoded: Decoded, key: tuple[str, ...], name: str, target: Topic |
             values = _highest_so_far(decoded, key, name, is_open, target)
             decoded.columns[names.index(name)] = values
         keep = pc.invert(pc.and_(is_open, values.is_null()))
-        decoded, values = decoded.only(keep, None), values.filter(keep)
+        decoded = decoded.only(keep, None)
+        values = values.filter(keep)
     return decoded.only(pc.invert(values.is_null(nan_is_null=True)), f"the sequence_by column {name!r} has no value")
 
 
@@ -336,10 +343,12 @@ def _highest_so_far(
 ) -> pa.Array:
     table = pa.Table.from_arrays(decoded.columns, schema=decoded.schema)
     keys, _ = KeyFormat(decoded.schema, key).apply(decoded.columns)
-    values, stored_keys = table[name].chunks, []
+    values = table[name].chunks
+    stored_keys = []
     if target is not None:
         found = target.get_many(table.select(key).filter(is_open), columns=[name], metadata=["_key"])
-        values, stored_keys = [*found[name].cast(values[0].type).chunks, *values], found["_key"].to_pylist()
+        values = [*found[name].cast(values[0].type).chunks, *values]
+        stored_keys = found["_key"].to_pylist()
     candidates = pa.concat_arrays(values)
     ranks = pc.rank(candidates, tiebreaker="dense").to_pylist()
     usable = pc.invert(candidates.is_null(nan_is_null=True)).to_pylist()

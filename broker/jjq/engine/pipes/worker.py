@@ -70,7 +70,9 @@ class Worker:
     """`progress` is what this process last saw. Every change raises Overtaken if that is out of date."""
 
     def __init__(self, context: Context, pipe: PipeRow, registry_wait_s: float | None) -> None:
-        self._context, self.pipe, self._settings = context, pipe, pipe.settings
+        self._context = context
+        self.pipe = pipe
+        self._settings = pipe.settings
         self.progress: dict[int, Progress] = {}
         self._decoder = Decoder(self._settings, rescue=self._settings.on_error == "rescue", wait_s=registry_wait_s)
         self._opened: Topic | None = None  # the target, until its settings or schema change
@@ -111,13 +113,15 @@ class Worker:
         """Commits the records, which have a value and `METADATA`, up to the first that stops the pipe."""
         records = targets.with_origins(_without_redacted(batch.records), self._settings.source)
         refused = {_position(records, index): _IS_OBJECT for index in targets.large_objects(records)}
-        conflicts, count = 0, len(records)
+        conflicts = 0
+        count = len(records)
         while True:
             try:
                 is_first = self._mirror and self.pipe.target_id is None and self.pipe.partitions == 1
                 size = min(_FIRST_EVENTS if is_first else count, len(records))
                 if self._attempt(Batch(records, batch.ends).first(size), refused):
-                    records, conflicts = records.slice(size), 0
+                    records = records.slice(size)
+                    conflicts = 0
                     if not len(records) or self.pipe.state != "running":
                         (self._mirror or self._decoder).end_batch()
                         return
@@ -128,7 +132,8 @@ class Worker:
                     raise
 
     def _target(self) -> Topic | None:
-        context, pipe = self._context, self.pipe
+        context = self._context
+        pipe = self.pipe
         if pipe.target_id is None:
             if pipe.rebuild or (row := context.catalog.topic(self._settings.target)) is None:
                 return None
@@ -252,7 +257,8 @@ class Worker:
         return open_topic(context, targets.dead_letter_topic(context, self._settings, self._source()))
 
     def _columns_of(self, target: Topic | None) -> _Columns:
-        settings, version = self._settings, None if target is None else (target.id, target.schema_version)
+        settings = self._settings
+        version = None if target is None else (target.id, target.schema_version)
         if self._columns is None or self._columns.version != version:
             if target is None:
                 declared = targets.declared_columns(settings)
@@ -293,7 +299,8 @@ class Worker:
         key = settings.key if target is None else target.key or ()
         sequence_by = settings.sequence_by if target is None else target.config.sequence_by
         _, declared, own = self._columns_of(target)
-        rules, topics = Rules(key, sequence_by, declared), records[SOURCE.names[0]]
+        rules = Rules(key, sequence_by, declared)
+        topics = records[SOURCE.names[0]]
         decode = functools.partial(
             self._decoder.decode, records["value"], topics=topics, headers=records["_headers"], max_bytes=_DECODED_BYTES
         )
@@ -344,8 +351,10 @@ class Worker:
         target: Topic | None,
     ) -> Move:
         """`stop` has the partition, offset and reason of a record that stops the pipe."""
-        rows, letters = counts(kept), counts(dead)
-        before, after = {each: self.at(each) for each in batch.ends}, {}
+        rows = counts(kept)
+        letters = counts(dead)
+        before = {each: self.at(each) for each in batch.ends}
+        after = {}
         for partition, (offset, lineage) in batch.ends.items():
             totals = before[partition].rows + rows[partition], before[partition].dead + letters[partition]
             blocked = BLOCKED if stop and partition == stop[0] else MAY_SKIP * self._may_skip(partition, offset)
@@ -363,7 +372,8 @@ class Worker:
         if dead.config.timestamps != "producer":
             del letters["timestamp"]
         stage.write(dead, pa.table(letters), partition=0)
-        digests, now = list(map(targets.large_objects(records).get, sorted(rejected))), self._context.now_us()
+        digests = list(map(targets.large_objects(records).get, sorted(rejected)))
+        now = self._context.now_us()
 
         def keep_objects(tx: Statements, positions: Positions) -> None:
             copy_references(tx, self.pipe.source_id, dead.id, 0, positions[dead.name][0][0], digests, now)
@@ -394,14 +404,16 @@ def _stage_rows(
     table = pa.Table.from_arrays(decoded.columns, schema=decoded.schema)
     runs: Mapping[Any, int] = {None: len(table)}
     if not target.key:
-        partitions, runs = records["_partition"], counts(records)
+        partitions = records["_partition"]
+        runs = counts(records)
         if max(runs) >= target.partitions:
             width = pa.scalar(target.partitions, partitions.type)
             partitions = pc.subtract(partitions, pc.multiply(pc.divide(partitions, width), width))
             runs = counts(pa.record_batch({"_partition": partitions}))
         if len(runs) > 1:
             order = pc.sort_indices(partitions)
-            table, records = table.take(order), records.drop_columns("value").take(order)
+            table = table.take(order)
+            records = records.drop_columns("value").take(order)
     extra = {"headers": records["_headers"]} | ({} if target.key else {"keys": records["_key"]})
     if target.config.timestamps == "producer":
         extra["timestamps"] = records["_timestamp"]

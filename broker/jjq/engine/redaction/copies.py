@@ -13,7 +13,8 @@ from jjq.storage.context import Context
 
 def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
     """Follows pipes and channels in both directions and Spark queries forwards, and goes on from those topics."""
-    catalog, pipes = context.catalog, PipeCatalog(context.catalog.driver)
+    catalog = context.catalog
+    pipes = PipeCatalog(context.catalog.driver)
     names = catalog.topic_ids()
     links = [(channel.topic, channel.dead_letter, "dead_letters") for channel in catalog.channels()]
     for settings in (pipe.settings for pipe in pipes.all()):
@@ -32,7 +33,8 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
     links += [(target, source, "source") for source, target, _ in links]
     tables = Tables(context)
     links += _query_links(context, tables)
-    kinds, existing = {topic.name: ""}, set(names.values())
+    kinds = {topic.name: ""}
+    existing = set(names.values())
     while new := {to: kind for source, to, kind in links if source in kinds and to not in kinds and to in existing}:
         kinds |= new
     replaced = {visible_name(row.name) for row in hidden_topics.replaced(context, None)}

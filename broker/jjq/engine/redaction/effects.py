@@ -24,7 +24,9 @@ def uncovered_offsets(topic: Topic, plan: Sequence[Slice], read: latest.Read, er
     keys = pa.chunked_array([rows["_key"].cast(pa.large_binary()) for rows in matches], pa.large_binary())
     if not len(keys := keys.drop_null().unique()):
         return []
-    last_erased, last_kept, gone = dict[bytes, int](), dict[bytes, int](), set(erased.to_pylist())
+    last_erased = dict[bytes, int]()
+    last_kept = dict[bytes, int]()
+    gone = set(erased.to_pylist())
     for changes in latest.changes_in(topic, plan, read, []):
         affected = pc.is_in(changes[0], keys)
         for key, offset in zip(*(column.filter(affected).to_pylist() for column in changes), strict=True):
@@ -40,7 +42,8 @@ def older_values(topic: Topic, positions: Sequence[list[int]]) -> list[dict[str,
 
 def unread_changes(context: Context, topic: Topic, erased: Mapping[int, pa.Array]) -> list[dict[str, Any]]:
     """An entry of `copies` for each keyed table whose pipe has not read all of these offsets, given by partition."""
-    pipes, found = PipeCatalog(context.catalog.driver), []
+    pipes = PipeCatalog(context.catalog.driver)
+    found = []
     for pipe in (pipe for pipe in pipes.all() if pipe.source_id == topic.id and not pipe.rebuild):
         target = context.catalog.topic(pipe.settings.target)
         if pipe.is_keyed or pipe.settings.mirrors or (target is not None and target.config.get("key")):

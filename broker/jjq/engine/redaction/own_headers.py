@@ -12,7 +12,8 @@ from jjq.columns.headers import headers_array, null_headers
 from jjq.engine.channels.dead_letter_topics import PREFIX
 
 # Producers can set these headers too, so a value is kept only if it has the form that jjq writes.
-_NUMBER, _NAME = re.compile(rb"-?\d{1,19}"), re.compile(rb"[\w.#-]+")
+_NUMBER = re.compile(rb"-?\d{1,19}")
+_NAME = re.compile(rb"[\w.#-]+")
 _FORMS = {NOT_BEFORE: _NUMBER}
 _FORMS |= {PREFIX + name: _NUMBER for name in ("partition", "offset", "timestamp", "attempts")}
 _FORMS |= {PREFIX + name: _NAME for name in ("topic", "topic-id", "channel", "pipe")}

@@ -46,7 +46,8 @@ _ONE_OUTPUT = {"segment_bytes": 1 << 40}  # repair prefers a copy to its origina
 
 def await_held(context: Context, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
     """Waits for the Kafka transactions that hold matching records, which would otherwise appear afterwards."""
-    selection, ends = Selection(topic, where, columns), functools.cache(topic.offsets)
+    selection = Selection(topic, where, columns)
+    ends = functools.cache(topic.offsets)
     user, metadata = selection.projection()
 
     def matches(partition: int, batch: pa.RecordBatch) -> bool:
@@ -62,7 +63,9 @@ class Redaction:
     """Covers the records that exist when it is created. Between its steps, it holds no lock."""
 
     def __init__(self, context: Context, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
-        self._context, self._topic, self._reader = context, topic, context.reader(topic.id, topic.name)
+        self._context = context
+        self._topic = topic
+        self._reader = context.reader(topic.id, topic.name)
         self._ranges = [OffsetRange(bounds.partition, bounds.start, bounds.end) for bounds in topic.offsets()]
         topic.refresh()  # after the offsets, so that the schema covers their records
         self._selection = Selection(topic, where, columns)
@@ -73,9 +76,11 @@ class Redaction:
 
     def steps(self, only_count: bool) -> Iterator[RedactionStep]:
         """Searches the whole topic and only then rewrites segments, so that a refused condition changes nothing."""
-        reader, found = self._reader.pinned(self._ranges), list[OffsetRange]()
+        reader = self._reader.pinned(self._ranges)
+        found = list[OffsetRange]()
         plans = [self._selection.filter.prune(reader.plan(*span, skip_lost=True), reader) for span in self._ranges]
-        done, total = 0, sum(part.end - part.start for plan in plans for part in plan)
+        done = 0
+        total = sum(part.end - part.start for plan in plans for part in plan)
         matches: dict[int, list[pa.Array]] = {}
         for batch in self._read([part for plan in plans for part in plan], *self._selection.projection(["_partition"])):
             for partition, rows in by_partition(batch):
@@ -96,7 +101,8 @@ class Redaction:
 
     def _find_effects(self, matches: dict[int, pa.Array]) -> Iterator[RedactionStep]:
         """Notes what follows from erasing the record keys at these offsets, which are given by partition."""
-        topic, positions = self._topic, list[list[int]]()
+        topic = self._topic
+        positions = list[list[int]]()
         for done, (partition, offsets) in enumerate(matches.items(), 1):
             if not self._selection.is_everything:
                 self._keys_end[str(partition)] = offsets[-1].as_py() + 1
@@ -163,9 +169,14 @@ class Redaction:
 
     def _rewrite(self, part: Slice, segment: Segment) -> int | None:
         """Returns the number of changed records, or None if the segment was replaced or removed meanwhile."""
-        context, selection, topic, partition = self._context, self._selection, self._topic.row, part.partition
+        context = self._context
+        selection = self._selection
+        topic = self._topic.row
+        partition = part.partition
         files = context.storage.segments(replace(topic, config=topic.config | _ONE_OUTPUT), partition)
-        records, objects, (user, metadata) = 0, dict[int, str](), selection.projection()
+        records = 0
+        objects = dict[int, str]()
+        (user, metadata) = selection.projection()
 
         def scan(_: Segment) -> Batches:
             nonlocal records
@@ -191,7 +202,8 @@ class Redaction:
             output.write([segment], scan, persist=False)
             if records:
                 SegmentWriter.persist([output])
-                garbage, due_at = segment_keys(topic.id, partition, [segment]), context.now_us() + GRACE_US
+                garbage = segment_keys(topic.id, partition, [segment])
+                due_at = context.now_us() + GRACE_US
                 if not context.catalog.history.swap(*output.rewrite, garbage, due_at, drop_references):
                     return None
                 self._replaced.add(segment.uuid)

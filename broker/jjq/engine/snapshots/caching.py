@@ -52,7 +52,8 @@ class _Admitted:
 
     def _is_stale(self, uuid: str, used_at: float) -> bool:
         """Whether to evict a file. After a recent use, no query is needed: the reader just found it in the catalog."""
-        context, idle = self._context(), time.monotonic() - used_at
+        context = self._context()
+        idle = time.monotonic() - used_at
         try:
             return context is None or idle > _IDLE_S or (idle > CHECK_S and not context.catalog.uploads.live(uuid))
         except JjqError:

@@ -29,18 +29,21 @@ class Unusable(Exception):
 
     def __init__(self, snapshot: TableSnapshot, path: str, problem: str) -> None:
         super().__init__(f"{path}: the snapshot {problem}")
-        self.snapshot, self.path = snapshot, path
+        self.snapshot = snapshot
+        self.path = path
 
 
 class SnapshotFile:
     """An open snapshot. Opening and reading raise Unusable. `cached` keeps the bytes from a bucket on local disk."""
 
     def __init__(self, context: Context, topic: str, snapshot: TableSnapshot, *, cached: bool = True) -> None:
-        self.snapshot, self._reader = snapshot, context.reader(snapshot.topic_id, topic)
+        self.snapshot = snapshot
+        self._reader = context.reader(snapshot.topic_id, topic)
         self._slice = Slice(
             snapshot.topic_id, self._reader.topic, snapshot.partition, snapshot.start, snapshot.end, 0, 0
         )
-        source, file = self._reader.source, snapshot.file
+        source = self._reader.source
+        file = snapshot.file
         if cached and self._reader.is_remote:
             cache_on_disk(context, file)
         with self._translated():
@@ -69,7 +72,8 @@ class SnapshotFile:
         self, spans: Sequence[tuple[int, int]], user: pa.Schema, metadata: Sequence[str]
     ) -> Iterator[pa.RecordBatch]:
         """The rows with an offset in one of the ordered spans. `metadata` must have `_offset`."""
-        columns, output = columns_of(self._file.schema, user, metadata), output_schema(user, metadata)
+        columns = columns_of(self._file.schema, user, metadata)
+        output = output_schema(user, metadata)
         with self._translated():
             for start, end in spans:
                 if start >= self.snapshot.end or not (batches := self._index.batches_in(start, end)):
@@ -82,7 +86,8 @@ class SnapshotFile:
 
     def rows_with(self, keys: Collection[bytes], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """The rows with one of the keys, in offset order. `metadata` must have `_key`."""
-        columns, output = columns_of(self._file.schema, user, metadata), output_schema(user, metadata)
+        columns = columns_of(self._file.schema, user, metadata)
+        output = output_schema(user, metadata)
         with self._translated():
             for number, positions in self._index.candidates(self._file, keys).items():
                 batch = self._file.batch(number, columns)

@@ -35,7 +35,8 @@ def without_future_rows(
     """
     if file is None or part.before is None or not (spans := file.spans_since(part.before)):
         return rows
-    topic, found = locator.topic, []
+    topic = locator.topic
+    found = []
     for batch in merged(topic, file, tail, read, spans, *working_columns(topic, pa.schema([]), ("_timestamp",))):
         is_future = pc.greater_equal(batch["_timestamp"].cast(pa.int64()), part.before)
         wanted = pc.and_(is_future, pc.greater_equal(batch["_offset"], part.start))
@@ -50,10 +51,8 @@ def without_future_rows(
 
 
 def _unknown_value(topic: str, part: TablePart, future: pa.Table) -> DataLoss:
-    offset, advice = (
-        future["_offset"][0].as_py(),
-        "write such keys again with their right timestamps, or leave them out",
-    )
+    offset = future["_offset"][0].as_py()
+    advice = "write such keys again with their right timestamps, or leave them out"
     return DataLoss(
         f"partition {part.partition} of topic {topic!r} has {counted(len(future), 'key')} with a later timestamp and no "
         f"earlier value left in the history; the first is {short_repr(future['_key'][0].as_py())} at "

@@ -40,7 +40,9 @@ class Locator(LogAccess):
         self, context: Context, topic: Topic, skip: bool, *, with_gaps: bool = False, with_deletes: bool = False
     ) -> None:
         super().__init__(topic, skip)
-        self.context, self._with_gaps, self._with_deletes = context, with_gaps, with_deletes
+        self.context = context
+        self._with_gaps = with_gaps
+        self._with_deletes = with_deletes
         self._seen: list[TableSnapshot] = []
         self._partitions: list[int] = []
         self._avoided: set[str] = set()

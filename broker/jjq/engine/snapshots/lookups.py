@@ -70,7 +70,8 @@ def _tail_changes(locator: Locator, plans: Sequence[Plan]) -> list[dict[bytes, C
         index = indexes.get((topic.id, part.partition), empty.basis) or empty
         found[part.partition] = index.find(part.keys or ())
         if any(offset >= part.end for _, offset in found[part.partition].values()):  # indexed by a later read
-            index, found[part.partition] = empty, {}
+            index = empty
+            found[part.partition] = {}
         if index.end < part.end:
             behind[part.partition] = part, index
     if behind:
@@ -96,7 +97,8 @@ def _in_snapshot(
     locator: Locator, plan: Plan, changes: dict[bytes, Change], user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """The snapshot's rows that win. Removes the changes that lose to them."""
-    keys, sequence_by = plan.part.keys or (), locator.topic.config.sequence_by
+    keys = plan.part.keys or ()
+    sequence_by = locator.topic.config.sequence_by
     if sequence_by is None:
         wanted = {key: key for key in keys if key not in changes}
     else:

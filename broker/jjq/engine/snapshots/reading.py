@@ -76,7 +76,8 @@ def winning_records(
     locator: Locator, planned: Planned, user: pa.Schema, metadata: Sequence[str], *, for_snapshot: bool = False
 ) -> Iterator[tuple[TablePart, Iterator[pa.RecordBatch]]]:
     """Yields each part with its `merged` records. The requests of several partitions overlap."""
-    context, topic = locator.context, locator.topic
+    context = locator.context
+    topic = locator.topic
     times = latest.times_of(each.part for each, _ in planned)
     slices = [each for _, tail in planned for each in tail]
     tails = latest.by_partition(slices, latest.read_before(times, locator.read), user, metadata)

@@ -35,7 +35,8 @@ class TailIndex(NamedTuple):
         """Adds the winners among the records from this index's end to a later one."""
         if not len(changes[0]):
             return self._replace(end=end)
-        runs, merged = list(self.runs), [changes]
+        runs = list(self.runs)
+        merged = [changes]
         while runs and len(runs[-1][0]) <= ratio * sum(len(each[0]) for each in merged):
             merged.insert(0, runs.pop())
         runs.append(_sorted(merged))

@@ -60,12 +60,18 @@ class Handover:
         expected: TopicOffsets | None,
         new_rows: Sequence[StagedFile],
     ) -> None:
-        self._context, self._open, self.draft, self._new_rows = context, open_topic, draft, new_rows
-        self._name, self._keeps_offsets = visible_name(draft.name), draft.swap.keeps_offsets
+        self._context = context
+        self._open = open_topic
+        self.draft = draft
+        self._new_rows = new_rows
+        self._name = visible_name(draft.name)
+        self._keeps_offsets = draft.swap.keeps_offsets
         self._copied = [Copied(*entry) for entry in draft.swap.copied]
         if expected is None or len(expected.partitions) != len(self._copied):
             raise InvalidArgument(f"the correction of topic {self._name!r} needs the offsets at which it was read")
-        self._expected, self._seen_by, self._old_starts = expected, list[str](), list[int]()
+        self._expected = expected
+        self._seen_by = list[str]()
+        self._old_starts = list[int]()
         self._is_piped = False
         self._shifts = [0 if self._keeps_offsets else part.end - part.rows for part in self._copied]
 
@@ -117,7 +123,8 @@ class Handover:
         return self._context.reader(topic.id, topic.name).source.offsets(range(topic.partitions))
 
     def _check(self, reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> None:
-        state, now = self.draft.swap, SwapState.of(old, offsets)
+        state = self.draft.swap
+        now = SwapState.of(old, offsets)
         may_have_expired = now.removed != state.removed and may_expire(old) and not state.is_strict
         if may_have_expired and not overwrites.was_trimmed(reads, old.id, state.removed or 0):
             now = now._replace(removed=state.removed)
@@ -159,7 +166,8 @@ class Handover:
                 raise Precondition.KEYS_UNCHANGED.failed(self._name, key=short_repr(both[0].as_py()))
 
     def _append(self, tail: Sequence[Slice], files: Sequence[StagedFile] = (), inline_bytes: int = 0) -> None:
-        context, old_id = self._context, self._expected.id
+        context = self._context
+        old_id = self._expected.id
         starts = [bounds.end for bounds in self._offsets(self.draft)] if context.catalog.objects.has_any(old_id) else []
         if tail:
             fill(context, self._open, self.draft.id, old_id, tail, inline_bytes=inline_bytes, is_tail=True)
@@ -171,7 +179,8 @@ class Handover:
     def _blocked(
         self, reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]
     ) -> TopicInUse | None:
-        positions, lags = continuations.consumer_positions(reads, old), Counter[str]()
+        positions = continuations.consumer_positions(reads, old)
+        lags = Counter[str]()
         self._is_piped = any(who.startswith("pipe ") for who, _, _ in positions)
         self._seen_by = sorted({who for who, p, offset in positions if 0 <= self._copied[p].first_changed < offset})
         blocking = {who for who, p, offset in positions if offset < self._copied[p].floor or not self._keeps_offsets}
@@ -202,7 +211,8 @@ class Handover:
 
     def check(self, tx: Statements, old: TopicRow) -> None:
         """The last check, in the swap's transaction, since consumers and trims do not wait for the topic's lock."""
-        offsets, added = versions.closed_offsets(tx, old.id), Counter[int]()
+        offsets = versions.closed_offsets(tx, old.id)
+        added = Counter[int]()
         self._check(tx, old, offsets)
         self._old_starts = [bounds.start for bounds in offsets]
         if (error := self._blocked(tx, old, offsets)) is not None:
@@ -234,7 +244,8 @@ class Handover:
         return new, offsets
 
     def _continuation(self, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> Continuation:
-        last, floors = old.swap.continuation, [part.floor for part in self._copied]
+        last = old.swap.continuation
+        floors = [part.floor for part in self._copied]
         kept, highest = (last.kept, dict(enumerate(last.highest_floors))) if last and last.kept else (0, {})
         keeping = last if self._keeps_offsets and last and last.kept else None  # the topics before with these offsets
         first_id = first_of_series(last, old.id, self.draft.id)

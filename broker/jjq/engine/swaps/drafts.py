@@ -35,7 +35,8 @@ def staged_for(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -
 
     It copies those that were staged for the topic that it replaces. A correction also takes those of an earlier attempt.
     """
-    name, own = visible_name(draft.name), [file for file in files if file.topic_id == draft.id]
+    name = visible_name(draft.name)
+    own = [file for file in files if file.topic_id == draft.id]
     old = context.catalog.topic(name) if len(own) < len(files) else None
     for topic_id in dict.fromkeys(file.topic_id for file in files if file.topic_id != draft.id):
         others = [file for file in files if file.topic_id == topic_id]
@@ -68,10 +69,13 @@ def fill(
         raise InvalidArgument(f"topic {draft.name!r} is not a draft of topic {source.name!r}")
     if any(isinstance(part, StagedFile) and part.topic_id != draft.id for part in parts):
         raise InvalidArgument(f"a file was not staged for the draft {draft.name!r}")
-    log, kept, rewritten = LogAccess(source.pinned(), False), list[KeptFile](), list[StagedFile]()
+    log = LogAccess(source.pinned(), False)
+    kept = list[KeptFile]()
+    rewritten = list[StagedFile]()
     try:
         planned = _planned(log, parts)
-        copyable, least = _copyable(context, source, draft, planned), _SMALL_BYTES if is_tail else 0
+        copyable = _copyable(context, source, draft, planned)
+        least = _SMALL_BYTES if is_tail else 0
         kept = context.storage.copier.copy(source.id, [file for file in copyable if file.length >= least])
         copies = {file.source.uuid: file for file in kept}
         partitions = [[copies.pop(_whole(part), part) for part in own] for own in planned]
@@ -152,7 +156,8 @@ def _copyable(context: Context, source: Topic, draft: Topic, planned: Sequence[S
     """The segments for which a stage of the draft would write the same records to the same partition."""
     if any(getattr(source.config, name) != getattr(draft.config, name) for name in _LAYOUT_SETTINGS):
         return
-    schema, physical = context.metadata(draft.id).physical(draft.schema_version), context.metadata(source.id).physical
+    schema = context.metadata(draft.id).physical(draft.schema_version)
+    physical = context.metadata(source.id).physical
     fits = functools.cache(lambda version: physical(version).equals(schema, check_metadata=True))
     for part in itertools.chain(*planned) if source.partitions == draft.partitions else ():
         if isinstance(part, Slice) and part.segment and _whole(part) and fits(part.segment.schema_version):

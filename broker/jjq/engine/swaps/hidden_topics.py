@@ -31,7 +31,8 @@ KEPT_US = DAY_US  # how long a replaced topic is kept
 _PLANNING_US = 10 * 10**6  # allowed between a load's read point and the creation of its draft
 _CHECKED = 64  # retired topics that a swap considers; loads may still need the oldest
 _EARLIER_KEPT = 2  # replaced topics of a name, besides the latest
-_DISCARDED, _MAX_DISCARDED = Meta.DISCARDED_DRAFTS.key(), 200
+_DISCARDED = Meta.DISCARDED_DRAFTS.key()
+_MAX_DISCARDED = 200
 
 
 def draft_name(name: str) -> str:
@@ -52,16 +53,19 @@ def _find(context: Context, name: str | None, *, retired: bool = False) -> list[
 
 def statistics(context: Context, name: str | None) -> dict[str, list[dict[str, Any]]]:
     """The entries `hidden` and `retired` of `Store.stats`. Shared bytes are also counted for a newer topic."""
-    found, retired_ids = _find(context, name, retired=True), retired(context)
+    found = _find(context, name, retired=True)
+    retired_ids = retired(context)
     names = {visible_name(row.name) for row, _, _ in found}
     current = [row.id for row in context.catalog.topics(names)] if names else []
     newest_first = sorted((row for row, _, _ in found), key=lambda row: (row.id in retired_ids, -row.created_at))
     shared = context.storage.copier.shared_bytes([*current, *(row.id for row in newest_first)])
     drafts = [row.id for row, _, _ in found if not is_replaced(row.name)]
     used = context.storage.topics.used_bytes(drafts) if drafts else {}
-    hidden, totals = [], dict[str, dict[str, Any]]()
+    hidden = []
+    totals = dict[str, dict[str, Any]]()
     for row, _, closed_bytes in found:
-        topic, size = visible_name(row.name), max(closed_bytes, used.get(row.id, 0))
+        topic = visible_name(row.name)
+        size = max(closed_bytes, used.get(row.id, 0))
         sizes = {"bytes": size, "shared_bytes": min(size, shared[row.id])}
         sizes |= _own_tiers(context, row, size - sizes["shared_bytes"])
         if row.id in retired_ids:

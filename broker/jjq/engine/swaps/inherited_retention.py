@@ -21,9 +21,11 @@ def after_swap(tx: Statements, old: TopicRow, new: TopicRow, change: Change | No
     is_copy = change is not None and (change.removed is not None or change.operation in ("restore", "revert"))
     if not is_copy or not (config.retention_segments or config.retention_bytes):
         return new
-    before, after = _segments(tx, old), _segments(tx, new)
+    before = _segments(tx, old)
+    after = _segments(tx, new)
     old_rows, new_rows = (sum(segment.rows for own in side.values() for segment in own) for side in (before, after))
-    ends, weights = list[list[int]](), list[list[int | None]]()
+    ends = list[list[int]]()
+    weights = list[list[int | None]]()
     for partition, segments in after.items():
         inherited = inherit(before.get(partition, []), weighting(old, partition), segments, config, new_rows - old_rows)
         ends += [[partition, end] for end in sorted(inherited.closed_early)]

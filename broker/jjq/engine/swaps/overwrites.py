@@ -70,11 +70,14 @@ class LastLoad(NamedTuple):
 
 def last_load(context: Context, topic: TopicRow, since: int) -> LastLoad | None:
     """Returns None if the topic has had no load since that time, or since it was last swapped in."""
-    driver, found, since = context.catalog.driver, None, max(since, topic.swap.swapped_at)
+    driver = context.catalog.driver
+    found = None
+    since = max(since, topic.swap.swapped_at)
     if text := context.catalog.meta(Meta.LAST_LOAD.key(topic.id)):  # as version 0.7.0 recorded it
         point, rows, at, swapped_at = json.loads(text)
         if at >= since and swapped_at == topic.swap.swapped_at:
-            found, since = LastLoad(ReadPoint.from_json(point), rows), at
+            found = LastLoad(ReadPoint.from_json(point), rows)
+            since = at
     [(number,)] = driver.rows("last_load", origin=topic.origin, topic_id=topic.id, since=since)
     if number is None:
         return found

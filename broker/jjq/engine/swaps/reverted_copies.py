@@ -21,7 +21,8 @@ def take_over(tx: Statements, original: TopicRow, copy: TopicRow, offsets: Seque
     before = closed_offsets(tx, original.id)
 
     def moved(partition: int, at: Progress) -> Progress:
-        old, new = before[partition], offsets[partition]
+        old = before[partition]
+        new = offsets[partition]
         offset = min(at.offset, old.end) - old.end + new.end
         if at.offset < old.start:  # a position in a base has no known offset in the copy, so the pipe must stop
             offset = max(0, min(offset, new.start - 1))

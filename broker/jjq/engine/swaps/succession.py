@@ -16,7 +16,8 @@ def begin(
     """Returns the topic to save, and its offsets. `issued_s` is the `last_epoch_s` of the topic that had the name."""
     if not was_draft:  # its producers have gone on counting elsewhere
         tx.run("drop_topic_producers", topic_id=new.id)
-    now_s, lineage = epoch_s(new.created_at, 0), max(bounds.lineage for bounds in offsets)
+    now_s = epoch_s(new.created_at, 0)
+    lineage = max(bounds.lineage for bounds in offsets)
     if not lineage and issued_s < now_s:
         return new, offsets
     number = max(lineage + 1, issued_s, now_s - 1)

@@ -96,7 +96,9 @@ def draft(
 
     The replacement of a marked topic starts `gap` offsets after that topic's ends.
     """
-    old, defaults, state = context.catalog.topic(name), None, SwapRecord(mode=mode, pipes=list(pipes))
+    old = context.catalog.topic(name)
+    defaults = None
+    state = SwapRecord(mode=mode, pipes=list(pipes))
     _check_lasting(name, settings, *([old.config] if old else []))
     offsets: list[PartitionOffsets] = []
     if old is not None:
@@ -115,7 +117,8 @@ def draft(
         offsets = context.reader(old.id, name).source.offsets(range(old.partitions))
         state = SwapState.of(old, offsets).added_to(state)
         if mode == "overwrite" or (mode == CORRECT and schema is None):
-            defaults, partitions = TopicConfig.from_dict(old.config), partitions or old.partitions
+            defaults = TopicConfig.from_dict(old.config)
+            partitions = partitions or old.partitions
             if schema is None and old.schema is not None:
                 schema = without_deleted(old.schema) if defaults.key else old.schema
     stored = {SWAP: state.stored()}
@@ -188,7 +191,8 @@ def swap(
 
 
 def _check_unchanged(offsets: _Offsets, new: TopicRow, old: TopicRow | None, expected: TopicOffsets | None) -> None:
-    name, state = visible_name(new.name), new.swap
+    name = visible_name(new.name)
+    state = new.swap
     if old is not None and state.mode == "create":
         raise _exists(name)
     now = None if old is None else SwapState.of(old, offsets(old.id))
@@ -215,7 +219,8 @@ def swap_once(
     if not (batch.staged or new.swap.copied):
         return _swap_once(context, new, expected, batch)
     with _discarding_on_error(context, new):  # or a retry would add the rows again
-        given, batch = batch.staged, batch._replace(staged=())
+        given = batch.staged
+        batch = batch._replace(staged=())
         files = staged_for(context, new, given)
         if not new.swap.copied:
             context.sink.discard([file for file in given if file not in files])
@@ -240,7 +245,8 @@ def _swap_once(
     batch: CommitRequest,
     handover: Handover | None = None,
 ) -> TopicRow:
-    name, writer = new.name, batch.writer
+    name = new.name
+    writer = batch.writer
 
     def record(tx: Statements) -> None:
         if writer is not None:
@@ -334,7 +340,8 @@ def _move(
     A replaced topic that is in the way gets its `earlier_name`. Earlier topics beyond the limit are retired.
     Only a rename has no `label`.
     """
-    catalog, moved_subscribers = context.catalog, list[str]()
+    catalog = context.catalog
+    moved_subscribers = list[str]()
 
     def attempt() -> list[TopicRow]:
         # During another swap, two of these reads can find the same topic.
@@ -405,7 +412,8 @@ def _lock(context: Context, stack: contextlib.ExitStack, rows: Iterable[TopicRow
 
 def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], offsets: _Offsets, now: int) -> list[TopicRow]:
     now = max(now, *(row.named_at + 1 for row, _ in moves))  # repair relies on the order, even if the clock steps back
-    renamed, names = [], {row.id: name for row, name in moves}
+    renamed = []
+    names = {row.id: name for row, name in moves}
     for row, name in moves:
         state = row.swap
         if row.name.startswith(DRAFT):
@@ -446,7 +454,8 @@ def _take_name(
 
     `found` has the topics by their former names.
     """
-    given, was_draft = label.change if label else None, source.name.startswith(DRAFT)
+    given = label.change if label else None
+    was_draft = source.name.startswith(DRAFT)
     original = found.get(replaced_name(new.name)) if was_draft and given == _COPY_OF_REPLACED else None
     if (old := found.get(new.name)) is not None:
         new = inherited_retention.after_swap(tx, original or old, new, given, was_draft)

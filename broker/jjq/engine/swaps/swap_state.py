@@ -30,7 +30,8 @@ class SwapState(NamedTuple):
             name: value for name, value in row.config.items() if name != CLOSED_EARLY
         }  # the swap itself adds that
         definition = zlib.crc32(json.dumps([row.partitions, row.schema_version, config], sort_keys=True).encode())
-        records, lineages = sum(each.end for each in offsets), sum(each.lineage for each in offsets)
+        records = sum(each.end for each in offsets)
+        lineages = sum(each.lineage for each in offsets)
         return cls(row.id, definition, records, lineages, sum(each.start for each in offsets))
 
     def added_to(self, draft: SwapRecord) -> SwapRecord:

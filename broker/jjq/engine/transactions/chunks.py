@@ -41,7 +41,8 @@ class Spill(NamedTuple):
 
 
 def encode(context: Context, topic: TopicRow, partition: int, request: Append, now: int) -> Frame:
-    schema, sink = context.metadata(topic.id).physical(request.version), pa.BufferOutputStream()
+    schema = context.metadata(topic.id).physical(request.version)
+    sink = pa.BufferOutputStream()
     stamps = stamp_array(request.stamps or [now] * request.rows, request.rows, False)
     with pa.ipc.new_stream(sink, schema) as stream:
         stream.write_batch(batch_for(request, schema, request.version).add_column(0, schema.field(0), stamps))

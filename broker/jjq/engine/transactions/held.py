@@ -39,7 +39,8 @@ class HeldTransactions:
     """Writes are durable. Those that take a row raise Overtaken unless its revision is current."""
 
     def __init__(self, context: Context) -> None:
-        self._context, self._driver = context, context.catalog.driver
+        self._context = context
+        self._driver = context.catalog.driver
         self.encode = functools.partial(chunks.encode, context)
         self.spilled = functools.partial(chunks.spilled, context)
 
@@ -114,7 +115,8 @@ class HeldTransactions:
 
     def unstable_offsets(self, group: str) -> dict[tuple[str, int], str]:
         """The topics and partitions in which transactions hold an offset of this group, and the ID of one of them."""
-        found, now = self._driver.rows("held_offsets", name=group), self._context.now_us()
+        found = self._driver.rows("held_offsets", name=group)
+        now = self._context.now_us()
         for name in {name for _, _, name, due_at in found if due_at < now}:
             self.end_if_due(self.find(name))
         return {(topic, partition): name for topic, partition, name, _ in found}

@@ -24,7 +24,8 @@ class Holder:
     """One reader's hold on an ephemeral topic, for one thread at a time."""
 
     def __init__(self, context: Context, topic: Topic) -> None:
-        self._context, self.topic = context, topic
+        self._context = context
+        self.topic = topic
         ends = {bounds.partition: bounds.end for bounds in topic.offsets()}
         self._hold = context.coordinator.hold_topic(topic.id, publish=topic.config.when_full != "drop_oldest")
         self._released = False
@@ -75,7 +76,8 @@ def reap_all(context: Context, idle_us: int, names: Sequence[str] | None = None)
     """Reaps the ephemeral topics, or the named ones, that have been idle for `idle_us`. Returns their names."""
     if names is None:
         names = [name for name, _ in context.catalog.ephemeral_topics()]
-    gone, subscriptions = [], context.coordinator.subscriptions() if names else []
+    gone = []
+    subscriptions = context.coordinator.subscriptions() if names else []
     for name in names:
         if any(each.matches(name) for each in subscriptions):
             continue
@@ -91,7 +93,8 @@ class Bound:
     """Enforces `max_records` before and after each append. Thread-safe."""
 
     def __init__(self, context: Context, topic: TopicState) -> None:
-        self._context, self._topic = context, topic
+        self._context = context
+        self._topic = topic
         self._max = topic.config.max_records or topics.DEFAULT_MAX_RECORDS
         self._policy = topic.config.when_full
         # Cached lower bounds, by partition, of the first unread offset and the first stored offset.

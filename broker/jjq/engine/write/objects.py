@@ -48,7 +48,8 @@ def push_upload(
     context: Context, topic_id: str, data: Upload, record: ObjectRecord, push: Callable[..., Position]
 ) -> Position:
     """Stores a complete upload and pushes its record. Call it inside the `upload` block."""
-    references, reference = context.catalog.objects, uuid.uuid4().hex
+    references = context.catalog.objects
+    reference = uuid.uuid4().hex
     references.reserve(reference, data.digest, data.size, topic_id, context.now_us())
     if (current := successor(context.catalog.driver, topic_id)) is not None:  # a later correction copies the reference
         references.drop_reference(reference)
@@ -90,7 +91,8 @@ def open_object(context: Context, digest: str) -> IO[bytes]:
 
 def sweep(context: Context) -> tuple[int, int]:
     """Removes unreferenced objects. Returns their number and total bytes."""
-    references, now = context.catalog.objects, context.now_us()
+    references = context.catalog.objects
+    now = context.now_us()
     references.drop_expired_references(now, _MARGIN_US)
     if references.has_pending() or context.objects.has_unfinished():
         # Without running uploads, everything unfinished belongs to a dead push. Otherwise this waits for a later run.

@@ -92,7 +92,8 @@ def _has_written_current(context: Context, request: CommitRequest, name: str) ->
     """Whether this batch or a later one of its writer went to the topic that now has the name."""
     assert request.writer is not None
     writer, batch, _ = request.writer
-    batches, topic = context.catalog.driver.rows("writer_batches", writer_id=writer), context.catalog.topic(name)
+    batches = context.catalog.driver.rows("writer_batches", writer_id=writer)
+    topic = context.catalog.topic(name)
     ids = {topic_ids_in(positions).get(name) for number, positions in batches if number >= batch}
     return topic is not None and not ids.isdisjoint([topic.id, *topic.swap.originals])
 
@@ -111,7 +112,8 @@ def _not_in_topic(request: CommitRequest, name: str) -> WriterConflict:
 
 def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
     """After a restart, Spark repeats only the last micro-batch in its offset log, and with the same offsets."""
-    before, now = record.run, RunId.parse(request.run_id)
+    before = record.run
+    now = RunId.parse(request.run_id)
     from_older_connector = record.query_id is not None and request.rows_may_differ
     if (now.is_micro_batch or from_older_connector) and record.batch < record.last_batch:
         reason = f"and so was batch {record.last_batch}, but Spark repeats only the last one"
@@ -215,7 +217,8 @@ def _check_run(context: Context, request: CommitRequest, record: BatchRecord, sa
     """A run may repeat its own batch only with the same files, as it does after a lost reply."""
     if request.run_id is None:
         return
-    before, now = record.run, RunId.parse(request.run_id)
+    before = record.run
+    now = RunId.parse(request.run_id)
     if _differ(before.call, now.call):
         raise _conflict(
             request,

@@ -158,7 +158,9 @@ def commit(
     versioned: bool = True,
 ) -> Commit:
     """See `Store.commit`, and `CommitBatch` for the other arguments. `engine.conditions` applies `read_at`."""
-    staged, writer, run_id = request.staged, request.writer, request.run_id
+    staged = request.staged
+    writer = request.writer
+    run_id = request.run_id
     if request.is_new_batch:
         repeated = find_renamed_repeat(context, request)
     else:
@@ -190,7 +192,8 @@ def commit_moved(
     context: Context, request: CommitRequest, successors: Mapping[str, TopicRow], run: Callable[[CommitRequest], Commit]
 ) -> Commit:
     """Stages the files of corrected topics again for their successors, and commits the request with those."""
-    outdated, moved = [file for file in request.staged if file.topic_id in successors], list[StagedFile]()
+    outdated = [file for file in request.staged if file.topic_id in successors]
+    moved = list[StagedFile]()
     try:
         for old_id, new in successors.items():
             moved += restage(context, new, [file for file in outdated if file.topic_id == old_id], new)
@@ -208,7 +211,8 @@ def commit_moved(
 
 def find_successors(context: Context, request: CommitRequest) -> dict[str, TopicRow]:
     """The topics that continue those of the staged files, by the old IDs. Files cannot leave their read point."""
-    names, fixed = {file.topic_id: file.topic for file in request.staged}, {point.topic_id for point in request.read_at}
+    names = {file.topic_id: file.topic for file in request.staged}
+    fixed = {point.topic_id for point in request.read_at}
     driver = context.catalog.driver
     found = {key: row for key, name in names.items() if key not in fixed and (row := successor(driver, key, name))}
     for file in request.staged:
@@ -235,7 +239,8 @@ def restage(
             for batch in read_staged(context.sink, metadata, metadata.staged_schema(file).names, file).to_batches():
                 yield batch.append_column("_partition", pa.repeat(file.partition, len(batch)))
 
-    copies, merges = list[StagedFile](), any(isinstance(file, MergingFile) for file in files)
+    copies = list[StagedFile]()
+    merges = any(isinstance(file, MergingFile) for file in files)
     stage_records(
         lambda: EngineStage(context), topics.state_of(context, target), batches(), copies, merge_schema=merges
     )

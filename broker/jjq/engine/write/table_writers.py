@@ -26,7 +26,8 @@ def resolve(context: Context, request: CommitRequest, draft: str | None = None) 
     topic = catalog.topic(name) or (None if draft is None else catalog.topic(draft))
     if topic is None or _exists(context, given):  # an older broker stores the name as it is
         return request
-    own, has_rows = f"{app}{PER_TABLE}{topic.origin}", bool(request.staged or draft)
+    own = f"{app}{PER_TABLE}{topic.origin}"
+    has_rows = bool(request.staged or draft)
     batches = dict(catalog.driver.rows("writer_batches", writer_id=app))
     filled = {number: names for number, positions in batches.items() if (names := json.loads(positions))}
     here = [n for n in filled if name in filled[n] or {topic.id, topic.origin} & {*topic_ids_in(batches[n]).values()}]

@@ -72,7 +72,9 @@ def _cut(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
     if any(offset > ends[partition] for partition, offset in offsets.items()):
         raise StoreError(f"topic {topic.name!r} was not trimmed, because a failover has just moved its end back")
     covered = source.cover([OffsetRange(partition, offset, ends[partition]) for partition, offset in offsets.items()])
-    starts, copies, originals = dict(offsets), list[SegmentWriter](), list[Segment]()
+    starts = dict(offsets)
+    copies = list[SegmentWriter]()
+    originals = list[Segment]()
     try:
         for bounds, segments in covered:
             partition = bounds.partition
@@ -101,7 +103,8 @@ def _cut(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
 def _copy(
     context: Context, topic: TopicRow, partition: int, segment: Segment, start: int, copies: list[SegmentWriter]
 ) -> None:
-    files, kept = context.storage.segments(topic, partition), replace(segment, base=start)
+    files = context.storage.segments(topic, partition)
+    kept = replace(segment, base=start)
 
     def scan(_: Segment) -> Batches:
         for base, batch in files.scan(segment):

@@ -18,7 +18,9 @@ _POLL_S = 1.0
 _SOON = timedelta(days=14)
 _HAS_PASSWORD = "the key has a password"  # noqa: S105 - an error message
 _FIRST = re.compile(rb"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
-_VERSION, _UTC_TIME = 0xA0, 0x17  # tags in DER
+# tags in DER
+_VERSION = 0xA0
+_UTC_TIME = 0x17
 
 log = logging.getLogger("jjq.server")
 
@@ -79,7 +81,8 @@ def warn_if_expiring(settings: ServerSettings, now: datetime | None = None) -> N
     found = None if path is None else _validity(path)
     if found is None:
         return
-    (begins, ends), now = found, now or datetime.now(UTC)
+    (begins, ends) = found
+    now = now or datetime.now(UTC)
     if now < begins:
         log.warning("the certificate in %s is not valid until %s; clients will reject it", path, begins)
     elif ends <= now:
@@ -104,9 +107,11 @@ def _validity(cert: Path) -> tuple[datetime, datetime] | None:
 
 def _elements(data: bytes) -> list[tuple[int, bytes]]:
     """Split DER data into (tag, content) pairs."""
-    found, at = [], 0
+    found = []
+    at = 0
     while at < len(data):
-        length, start = data[at + 1], at + 2
+        length = data[at + 1]
+        start = at + 2
         if length > 127:  # long form: the low bits count the length bytes
             start += length - 128
             length = int.from_bytes(data[at + 2 : start], "big")
@@ -127,7 +132,8 @@ async def reload_certificates(context: ssl.SSLContext, settings: ServerSettings)
     used = seen = _signature(settings)
     while True:
         await asyncio.sleep(_POLL_S)
-        before, seen = seen, _signature(settings)
+        before = seen
+        seen = _signature(settings)
         if seen == used or seen != before:  # wait until both files have stopped changing
             continue
         used = seen

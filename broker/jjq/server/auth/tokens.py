@@ -150,7 +150,8 @@ class TokenFile:
         bytes_per_s: int | None = None,
     ) -> tuple[str, Token]:
         """Return a new secret and its stored token. Raises TokenExists, InvalidName or InvalidArgument."""
-        secret, now = _new(), self.now_us()
+        secret = _new()
+        now = self.now_us()
         if not (read or write or admin):
             raise InvalidArgument(
                 f"token {short_repr(name)} has no permissions",
@@ -177,7 +178,8 @@ class TokenFile:
 
     def rotate(self, name: str, *, keep_us: int = 0) -> tuple[str, Token]:
         """Replace a token's secret. The old secret stays valid for `keep_us`."""
-        secret, now = _new(), self.now_us()
+        secret = _new()
+        now = self.now_us()
         with self._changing() as tokens:
             old = self._find(tokens, name)
             tokens[name] = replace(

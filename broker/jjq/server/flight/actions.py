@@ -49,7 +49,10 @@ class FlightState:
     """State shared by all Flight requests."""
 
     def __init__(self, store: Store, settings: ServerSettings, guard: Guard, requests: Requests) -> None:
-        self.store, self.settings, self.guard, self.requests = store, settings, guard, requests
+        self.store = store
+        self.settings = settings
+        self.guard = guard
+        self.requests = requests
         self.sessions = Sessions(settings.max_connections)
         self.cluster = cluster_of(store)
         self.stopping = False
@@ -343,7 +346,8 @@ def empty_topic(call: Call, topic_id: Any) -> None:
 @action
 def trim_topic(call: Call, topic_id: Any, offsets: Any) -> list[tuple[int, int]]:
     """Remove the records before each (partition, offset). Return the first offset of every partition."""
-    topic, before = call.topic("topic.trim", topic_id), {}
+    topic = call.topic("topic.trim", topic_id)
+    before = {}
     for each in listed(offsets, "offsets"):
         if not isinstance(each, list) or len(each) != 2:
             raise InvalidArgument("each of the offsets must be a partition and an offset")

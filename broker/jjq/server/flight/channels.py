@@ -20,7 +20,8 @@ from jjq.server.operations.deliveries import DeliveryTracker
 from jjq.server.operations.limits import response_bytes
 from jjq.server.operations.rights import get_channel
 
-_HOST_CHARS, _MAX_PID = 255, (1 << 31) - 1
+_HOST_CHARS = 255
+_MAX_PID = (1 << 31) - 1
 _GRACE_S = 60.0  # how long after its timeout a delivery can still be settled
 _SETTLEMENTS = {
     "acknowledged": "ack",

@@ -42,7 +42,8 @@ def locate(call: Call, ticket: Any) -> list[Any]:
 
 def split(call: Call, ticket: Ticket) -> list[tuple[str | None, Ticket]]:
     """Divide a ticket among the brokers that own its segments. None stands for this broker."""
-    topic, cluster = call.topic("read", ticket.topic_id), call.state.cluster
+    topic = call.topic("read", ticket.topic_id)
+    cluster = call.state.cluster
     if cluster is None or not 0 < len(ticket.ranges) <= MAX_RANGES:
         return [(None, ticket)]
 

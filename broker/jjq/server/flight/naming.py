@@ -38,7 +38,8 @@ def draft_topic(
 @action
 def begin_copy(call: Call, topic_id: Any, copied: Any, removed: Any = None, is_strict: Any = False) -> None:
     """Describe a correction to its empty draft. `copied` has six numbers for each partition."""
-    draft, parts = call.topic("commit", topic_id), []
+    draft = call.topic("commit", topic_id)
+    parts = []
     for entry in listed(copied, "copied"):
         if len(listed(entry, "copied")) != len(Copied._fields):
             raise InvalidArgument(f"copied must be a list of {', '.join(Copied._fields)}")

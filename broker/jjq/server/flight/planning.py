@@ -56,7 +56,8 @@ def plan_all(call: Call, topic_id: Any, ranges: Any, files: bool = False) -> lis
 def within(call: Call, topic_id: Any, ranges: Any, since: Any, until: Any, files: bool = False) -> list[Any]:
     """Plan each `partition, start, end, lineage`, pruning slices with no timestamp in `[since, until)`."""
     topic = call.topic("read", topic_id)
-    first, last = check_int(since, "since", -MAX_INT), check_int(until, "until", -MAX_INT)
+    first = check_int(since, "since", -MAX_INT)
+    last = check_int(until, "until", -MAX_INT)
     return [_packed(each, flag(files, "files")) for each in topic.reader.within(_planned(topic, ranges), first, last)]
 
 
@@ -66,7 +67,8 @@ def bounds(call: Call, topic_id: Any, ranges: Any, columns: Any, batches: bool =
 
     Each entry is `partition, start, end`, then `[low, high, nulls, rows]` or null for each column.
     """
-    topic, names = call.topic("read", topic_id), texts(columns, "columns")
+    topic = call.topic("read", topic_id)
+    names = texts(columns, "columns")
     if len(names) > MAX_COLUMNS or len(set(names)) < len(names):
         raise InvalidArgument(f"columns must be at most {MAX_COLUMNS:,} distinct names")
     return [
@@ -87,7 +89,9 @@ def _ranges(topic: Topic, given: Any, *names: str) -> list[list[int]]:
     found = [[topic.check_partition(each[0]), *map(check_int, each[1:], names)] for each in given]
     ends: dict[int, int] = {}
     for each in found:
-        partition, start, end = each[0], each[1], each[1 + names.index("end")]
+        partition = each[0]
+        start = each[1]
+        end = each[1 + names.index("end")]
         if start < ends.get(partition, 0):
             raise InvalidArgument(
                 f"ranges must be ordered and must not overlap: [{start}, {end}) of partition {partition} follows a range "

@@ -20,10 +20,13 @@ _REPLY_S = 0.5
 
 class _Redaction:
     def __init__(self, topic: str, steps: Iterator[RedactionStep]) -> None:
-        self.topic, self._steps, self._mutex = topic, steps, threading.Lock()
+        self.topic = topic
+        self._steps = steps
+        self._mutex = threading.Lock()
 
     def advance(self) -> RedactionStep:
-        records, until = 0, time.monotonic() + _REPLY_S
+        records = 0
+        until = time.monotonic() + _REPLY_S
         with self._mutex:
             for step in self._steps:
                 records += step.records

@@ -64,7 +64,8 @@ def _parse(given: Mapping[str, Any]) -> _Entry:
 
 def _append(call: Call, producer: bytes, entries: list[_Entry], *, is_resent: bool) -> list[dict[str, Any]]:
     """`is_resent` means that another broker, or this one before a restart, may have written any of the parts."""
-    in_cluster, checked = call.state.cluster is not None, dict[Topic, TopicAppend]()
+    in_cluster = call.state.cluster is not None
+    checked = dict[Topic, TopicAppend]()
     writes = [TopicAppend(entry.topic_id, entry.name, [], entry.among) for entry in entries]
     written: list[dict[int, tuple[int, int]]] = [{} for _ in entries]
     for entry, write, found in zip(entries, writes, written, strict=True):
@@ -107,7 +108,8 @@ def _search(call: Call, producer: bytes, entry: _Entry) -> dict[int, tuple[int, 
 
 def _check(call: Call, producer: bytes, entry: _Entry, write: TopicAppend) -> Topic:
     """Authorize and charge an entry, and give `write` its requests."""
-    rows, limit = sum(len(part[0]) for part in entry.parts.values()), call.state.settings.max_record_bytes
+    rows = sum(len(part[0]) for part in entry.parts.values())
+    limit = call.state.settings.max_record_bytes
     size = sum(
         [size_of(item) for part in entry.parts.values() for column in part for item in column or () if item is not None]
     )

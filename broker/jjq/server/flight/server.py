@@ -68,7 +68,10 @@ class FlightServer:
     ) -> None:
         """`ended` is called if the server exits unexpectedly."""
         self.requests = Requests()
-        self._store, self._settings, self._guard, self._ended = store, settings, guard, ended
+        self._store = store
+        self._settings = settings
+        self._guard = guard
+        self._ended = ended
         self._state: FlightState | None = None
         self._server: _Server | None = None
 
@@ -108,7 +111,8 @@ class FlightServer:
 
     def stop(self, grace: float) -> None:
         """Tell waiting clients to retry, and give running requests `grace` seconds. Idempotent."""
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is None or self._state is None:
             return
         self._state.stopping = True

@@ -75,7 +75,8 @@ class Session:
 
         `is_full` tells whether a response cache of the given size in bytes is over budget.
         """
-        self.id, self.caller = session_id, caller
+        self.id = session_id
+        self.caller = caller
         self._in_cluster = _BOUND.match(session_id) is not None
         self._is_full = is_full
         self.response_bytes = 0
@@ -192,7 +193,10 @@ class Session:
         for each, response in self._responses.items():
             if each < number and response.finished and not response.acknowledged and each not in waiting:
                 self.response_bytes -= response.size - _RESPONSE_BYTES
-                response.value, response.error, response.size, response.acknowledged = None, None, _RESPONSE_BYTES, True
+                response.value = None
+                response.error = None
+                response.size = _RESPONSE_BYTES
+                response.acknowledged = True
 
     def handle(self, number: int, kind: type[HandleT], create: Callable[[], HandleT]) -> HandleT:
         """Return a handle, creating it on first use."""
@@ -239,7 +243,8 @@ class Session:
         """Close all handles, interrupting requests that wait on them. Idempotent."""
         with self._mutex:
             self._closed = True
-            handles, self._handles = list(self._handles.values()), {}
+            handles = list(self._handles.values())
+            self._handles = {}
         for each in handles:
             try:
                 each.close()
@@ -315,7 +320,8 @@ class Sessions:
         instead: Callable[[], Any] | None = None,
     ) -> Any:
         """Call `Session.once` with a request's retry fields: `id`, `done`, `waiting`, `lost`, `broker` and `again`."""
-        number, done = check_int(about.get("id"), "id"), check_int(about.get("done", 0), "done")
+        number = check_int(about.get("id"), "id")
+        done = check_int(about.get("done", 0), "done")
         doubtful = about.get("again") and (about.get("broker") != self.broker or number <= session.forgotten)
         waiting = None if about.get("waiting") is None else _numbers(about["waiting"])
         lost = _numbers(about["lost"]) if "lost" in about else frozenset()
@@ -359,7 +365,8 @@ class Sessions:
     def close(self) -> None:
         self._stop.set()
         with self._mutex:
-            sessions, self._sessions = list(self._sessions.values()), {}
+            sessions = list(self._sessions.values())
+            self._sessions = {}
         for each in sessions:
             each.close()
         self._thread.join()

@@ -144,7 +144,8 @@ def _earlier_commit(call: Call, files: list[StagedFile]) -> dict[str, Any] | Non
 @action
 def fill_draft(call: Call, topic_id: Any, source_id: Any, parts: Any, origins: Any = None) -> None:
     """Commit to a draft. Each part is a staged file, or `partition, start, end, lineage` in a topic of its name."""
-    draft, source = call.topic("commit", topic_id), call.topic("read", source_id)
+    draft = call.topic("commit", topic_id)
+    source = call.topic("read", source_id)
     given = listed(parts, "parts")
     if origins is not None and not (isinstance(origins, dict) and all(type(end) is int for end in origins.values())):
         raise InvalidArgument("origins must map the IDs of staged files to offsets")

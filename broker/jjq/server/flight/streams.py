@@ -54,7 +54,8 @@ def plan_read(call: Call, descriptor: flight.FlightDescriptor) -> tuple[pa.Schem
     if not isinstance(args, Mapping):
         raise InvalidArgument("a command must be an object with a topic and read options")
     given = dict(args)
-    name, topic_id = given.pop("topic", None), given.pop("topic_id", None)
+    name = given.pop("topic", None)
+    topic_id = given.pop("topic_id", None)
     topic = call.named("read", name) if topic_id is None else call.topic("read", topic_id)
     sharded = flag(given.pop("sharded", False), "sharded")
     unknown = [each for each in given if each not in _READ]
@@ -128,7 +129,8 @@ class Upload(NamedTuple):
                 chunk = self.reader.read_chunk()
             except StopIteration:
                 return
-            batch, about = chunk.data, chunk.app_metadata
+            batch = chunk.data
+            about = chunk.app_metadata
             size = 0 if about is None else about.size
             check_limit("a message", size, settings.max_request_bytes, "max_request_bytes")
             if batch is not None:
@@ -193,7 +195,8 @@ class _AppendStream:
 
     def __init__(self, call: Call, command: Mapping[str, Any]) -> None:
         """Clients that retry send `session` and `producer` for deduplication."""
-        self._call, self._topic_id = call, command.get("append")
+        self._call = call
+        self._topic_id = command.get("append")
         self._name = command.get("name")  # by which the client knows the topic
         self._session = command.get("session")
         self._producer = command.get("producer")
@@ -205,7 +208,8 @@ class _AppendStream:
     def take(self, upload: Upload) -> None:
         for batch, about in upload.chunks():
             _refuse_if_stopping(self._call)
-            began, code = time.perf_counter(), "internal"
+            began = time.perf_counter()
+            code = "internal"
             self._call.state.requests.begin("append")
             try:
                 answer = self._answer(batch, b"" if about is None else about.to_pybytes())
@@ -239,7 +243,8 @@ class _AppendStream:
         partition, partition_count, number, done, value, key = one
         if self._session is None or self._producer is None:
             raise InvalidArgument("a single value needs a session and a producer")
-        call, push_id = self._call, (self._producer, number)
+        call = self._call
+        push_id = (self._producer, number)
         limit = call.state.settings.max_record_bytes
 
         def act() -> tuple[int, int]:
@@ -252,11 +257,10 @@ class _AppendStream:
 
     def _append(self, batch: pa.RecordBatch, about: Mapping[str, Any]) -> Any:
         """Returns the first offset and timestamp, or the reply if the batch has parts."""
-        call, parts = self._call, _parts(about["parts"]) if "parts" in about else []
-        partition, partition_count = (
-            check_int(about.get("partition", 0 if parts else None), "partition"),
-            check_int(about.get("among", 0), "among"),
-        )
+        call = self._call
+        parts = _parts(about["parts"]) if "parts" in about else []
+        partition = check_int(about.get("partition", 0 if parts else None), "partition")
+        partition_count = check_int(about.get("among", 0), "among")
         topic = call.state.topic_by_id(self._topic_id, self._name)
         limit = call.state.settings.max_record_bytes
         stamps = _stamps(about.get("stamps"), batch.num_rows)
@@ -363,7 +367,8 @@ def _stage(call: Call, args: Mapping[str, Any], upload: Upload) -> None:
     """Receive one staged write: `session`, `handle`, `number`, `rows`, `topic_id` and `Stage.write` arguments."""
     topic = call.topic("commit", args.get("topic_id"))
     call.session = call.state.sessions.get(str(args.get("session")), call.caller.name)
-    number, expected = check_int(args.get("number"), "number"), check_int(args.get("rows"), "rows")
+    number = check_int(args.get("number"), "number")
+    expected = check_int(args.get("rows"), "rows")
     with call.session:
         inline_bytes = check_int(args.get("inline_bytes", 0), "inline_bytes")
         handle = stage_of(call, check_int(args.get("handle"), "handle"), args.get("owner"), inline_bytes)

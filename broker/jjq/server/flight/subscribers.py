@@ -161,12 +161,14 @@ def poll(
         found = _subscriber(call, handle, subscriber, places)
         if call.state.cluster is not None:
             # Another thread may have created this handle while a reply from the previous broker was on its way.
-            given, polled = _places(places), found.polled()
+            given = _places(places)
+            polled = found.polled()
             if any(place > polled.get(partition, ()) for partition, place in given.items()):
                 found.poll_from(given, _seeks())
         limit = min(check_int(max_records, "max_records", 1), MAX_RECORDS)
         records = found.poll(limit, seconds, max_bytes=response_bytes(max_bytes))
-    skipped, after = found.skipped, tuple((partition, *place) for partition, place in found.polled().items())
+    skipped = found.skipped
+    after = tuple((partition, *place) for partition, place in found.polled().items())
     replies = records.encoded if isinstance(records, LiveRecords) else {}
     may_be_live = seconds and "is_ahead" in envelope.get({}) and (len(records) < limit or limit == 1)
     epoch = found.begin_live() if may_be_live else None
@@ -306,7 +308,8 @@ def publish(call: Call, name: Any, data: Any) -> int:
 def _subscription(call: Call, handle: int, interest: Any) -> PubSub:
     """Return a subscription, restoring `interest` if it is new. The client generates its own confirmations."""
     given = typed_fields(interest, "interest", list, list)
-    names, patterns = texts(given[0], "names"), texts(given[1], "patterns")
+    names = texts(given[0], "names")
+    patterns = texts(given[1], "patterns")
 
     def create() -> PubSub:
         for name in names:

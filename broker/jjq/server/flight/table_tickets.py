@@ -32,7 +32,8 @@ def table_snapshots(call: Call, topic_id: Any) -> list[Any]:
 @action
 def snapshot_outlines(call: Call, topic_id: Any, snapshots: Any, columns: Any) -> list[Any]:
     """Return `id, batches` for snapshots. A batch is its first offset, its rows and the statistics of each column."""
-    topic, names = call.topic("read", topic_id), texts(columns, "columns")
+    topic = call.topic("read", topic_id)
+    names = texts(columns, "columns")
     if len(names) > MAX_COLUMNS or len(set(names)) < len(names):
         raise InvalidArgument(f"columns must be at most {MAX_COLUMNS:,} distinct names")
     return list(topic.snapshot_outlines(texts(snapshots, "snapshots"), names).items())

@@ -117,7 +117,8 @@ class App:
             await Response(status_code=204, headers=_PREFLIGHT)(scope, receive, sending)
             return
 
-        counters, name = self._state.counters, "none"
+        counters = self._state.counters
+        name = "none"
         try:
             try:
                 operation, path_values = self._find(scope)
@@ -193,7 +194,8 @@ class App:
         return Json(answer) if isinstance(answer, (dict, list)) else answer
 
     def _error_response(self, error: Exception, scope: Scope) -> Response:
-        status, body = status_of(error), body_of(error, self._state.store)
+        status = status_of(error)
+        body = body_of(error, self._state.store)
         if status >= 500 and isinstance(error, JjqError):
             log.warning("%s %s: %s", scope["method"], scope["path"], error)
         headers = {"cache-control": "no-store"}

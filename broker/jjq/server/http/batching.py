@@ -162,7 +162,8 @@ class Batcher:
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self.pending -= len(done)
-        queue.expected, queue.busy = len(done) + len(queue.waiting), False
+        queue.expected = len(done) + len(queue.waiting)
+        queue.busy = False
         for future, result in done:
             if future.done():  # cancelled
                 continue

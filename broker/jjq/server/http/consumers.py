@@ -41,7 +41,8 @@ class Consumers:
         return len(self._consumers)
 
     def get(self, topic: str, channel: str, name: str, max_in_flight: int | None) -> Consumer:
-        key, cutoff = (topic, channel, name), time.monotonic() - _IDLE_S
+        key = (topic, channel, name)
+        cutoff = time.monotonic() - _IDLE_S
         for each in list(self._consumers.values()):
             if each.used_at < cutoff and not each.waiting and not each.tracker.prune():
                 self.drop(each)

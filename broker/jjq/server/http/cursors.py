@@ -114,7 +114,8 @@ class Resumption:
             if lineage != bounds.lineage or offset > bounds.end:
                 bounds, loss = check_place(topic(), bounds.partition, (offset, lineage))
                 if loss is not None:
-                    offset, self._loss = max(loss.earliest, bounds.start), self._loss or loss
+                    offset = max(loss.earliest, bounds.start)
+                    self._loss = self._loss or loss
             places[bounds.partition] = offset, bounds.lineage
 
     def places(self) -> dict[str, Places]:
@@ -131,7 +132,8 @@ class Resumption:
 def check_place(topic: Topic, partition: int, place: Place) -> tuple[PartitionOffsets, DataLoss | None]:
     """Return a partition's current offsets, and the error for a position that its end has moved back over."""
     (part,) = read([Wanted(topic, partition, *place, rows=0)])
-    loss, bounds = part.check(), part.offsets
+    loss = part.check()
+    bounds = part.offsets
     if place[1] > bounds.lineage and place[0] > bounds.start:
         # An older copy was restored, and the point where the histories diverge is unknown.
         loss = rewound(topic, partition, place[0], bounds.start)

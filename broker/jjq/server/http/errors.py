@@ -66,7 +66,8 @@ class RequestError(InvalidArgument):
 
     def __init__(self, message: str, code: str = "invalid_request", status: int | None = None, **details: Any) -> None:
         super().__init__(message, **details)
-        self.code, self.status = code, status
+        self.code = code
+        self.status = status
         self.retryable = code in _RETRYABLE and self.outcome is None
 
 

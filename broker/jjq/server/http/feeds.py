@@ -102,8 +102,14 @@ class Chunk:
         first: int = 0,
         lineage: int = 0,
     ) -> None:
-        self.partition, self.start, self.end, self.first = partition, start, end, first
-        self.offsets, self.frames, self.kinds, self.lineage = offsets, frames, kinds, lineage
+        self.partition = partition
+        self.start = start
+        self.end = end
+        self.first = first
+        self.offsets = offsets
+        self.frames = frames
+        self.kinds = kinds
+        self.lineage = lineage
         self.size = sum(map(len, frames))
         self._joined: dict[Any, bytes] = {}
         self._joined_bytes = 0
@@ -174,7 +180,10 @@ class TopicFeed:
     """One topic in one encoding. Used from the event loop; reads run in threads."""
 
     def __init__(self, store: Store, topic: Topic, encoding: Encoding, forget: Callable[[], object]) -> None:
-        self._store, self.topic, self.encoding, self._forget = store, topic, encoding, forget
+        self._store = store
+        self.topic = topic
+        self.encoding = encoding
+        self._forget = forget
         self._users: set[Recipient] = set()
         self._live: dict[Recipient, None] = {}
         self._starting = asyncio.Lock()
@@ -229,7 +238,8 @@ class TopicFeed:
         try:
             while True:
                 await Waiting(listener).until_in_thread(self._poll)
-                found, self._found = self._found, []
+                found = self._found
+                self._found = []
                 for chunk in found:
                     self._publish(chunk)
                 await asyncio.sleep(min(_LONGEST_PAUSE_S, _PAUSE_PER_CLIENT_S * len(self._live)))
@@ -273,7 +283,8 @@ class TopicFeed:
         assert self._feed is not None
         chunks = []
         for partition, group in itertools.groupby(records, lambda record: record.partition):
-            run, lineage = list(group), self._feed.place(partition)[1]
+            run = list(group)
+            lineage = self._feed.place(partition)[1]
             chunks.append(self._chunk(partition, run[0].offset, run[-1].offset + 1, run, 0, lineage))
         return chunks
 
@@ -300,7 +311,8 @@ class TopicFeed:
         if not lagging:
             return None
         partition = source.history_partition = lagging[bisect.bisect(lagging, source.history_partition) % len(lagging)]
-        start, end = positions.get(partition, 0), self.positions[partition]
+        start = positions.get(partition, 0)
+        end = self.positions[partition]
         if record_filter is not None:
             return await asyncio.to_thread(self._read, partition, start, min(end, start + _SCAN_ROWS), record_filter)
         if self._redactions.is_due():
@@ -321,7 +333,8 @@ class TopicFeed:
 
     def _read(self, partition: int, start: int, end: int, record_filter: RecordFilter | None = None) -> Chunk:
         """Read one chunk from `start`. Where records are lost, it is empty and ends after them."""
-        topic, max_bytes = self.topic, _BYTES if record_filter is None else MAX_INT
+        topic = self.topic
+        max_bytes = _BYTES if record_filter is None else MAX_INT
         (part,) = read([Wanted(topic, partition, start, rows=end - start, max_bytes=max_bytes)])
         found = (
             _next_batch(part)
@@ -375,7 +388,8 @@ class TopicWatcher:
         try:
             while True:
                 await Waiting(listener).until_in_thread(lambda _: self._poll())
-                before, now = self._names, self._seen
+                before = self._names
+                now = self._seen
                 self._names = now
                 created = {name for topic_id, name in now.items() if before.get(topic_id) != name}
                 gone = {topic_id for topic_id, _ in before.items() - now.items()}
@@ -429,7 +443,8 @@ def _has(known: asyncio.Future[Chunk], offset: int) -> bool:
 
 
 def _next_batch(part: Part) -> tuple[list[pa.RecordBatch], int] | Loss:
-    found, start = part.read(), part.wanted.offset
+    found = part.read()
+    start = part.wanted.offset
     if found is None:
         return [], start
     return found if isinstance(found, Loss) else ([found], start + found.num_rows)

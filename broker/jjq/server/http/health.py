@@ -34,7 +34,8 @@ class Health:
     """Used from one event loop. The probe has its own thread, so a hung disk cannot block the workers."""
 
     def __init__(self, store: Store) -> None:
-        self._store, self._shared = store, is_database_url(store.location)
+        self._store = store
+        self._shared = is_database_url(store.location)
         self._last = Verdict(True, "")
         self._last_at = 0.0
         self._probing: asyncio.Future[Verdict] | None = None

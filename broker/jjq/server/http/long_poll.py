@@ -38,7 +38,8 @@ async def long_poll(request: Request, topic: Topic, poll: Callable[[], Found], t
 
 async def poll_listener(request: Request, listener: Listener, poll: Callable[[], Found], timeout: float) -> Found:
     """Like `long_poll` for any listener, which is closed afterwards. The last poll begins after the timeout."""
-    waiting, latest = Waiting(listener, timeout, _POLL_S), list[Found]()
+    waiting = Waiting(listener, timeout, _POLL_S)
+    latest = list[Found]()
     over = asyncio.ensure_future(request.gone())
     over.add_done_callback(lambda _: None if over.cancelled() else waiting.stop())
 

@@ -133,8 +133,10 @@ class Scrape(Collector):
 
 def _request_metrics(prefix: str, result_label: str, requests: Requests) -> Iterator[Metric]:
     with requests.mutex:
-        running, answered = requests.running.copy(), requests.answered.copy()
-        seconds, buckets = requests.seconds.copy(), requests.buckets.copy()
+        running = requests.running.copy()
+        answered = requests.answered.copy()
+        seconds = requests.seconds.copy()
+        buckets = requests.buckets.copy()
     yield family(f"{prefix}_requests_total", "Completed requests.", answered, "operation", result_label)
     yield family(f"{prefix}_running", "Requests in progress, including streams.", running, "operation")
     yield family(f"{prefix}_request_seconds_total", "Time in requests, including streams.", seconds, "operation")

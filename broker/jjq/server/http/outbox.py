@@ -34,7 +34,8 @@ class Outbox:
 
     def take(self) -> bytes:
         """Return the data for the next write, which may be empty."""
-        chunks, size = [], 0
+        chunks = []
+        size = 0
         while self._waiting and size < _PIECE_BYTES:
             chunks.append(self._waiting.popleft())
             size += len(chunks[-1])

@@ -211,7 +211,8 @@ class Connection(HttpToolsProtocol):
         """Sends to an HTTP/1.0 client, for which a body of unknown length ends when the connection closes."""
         if message["type"] == "http.response.start":
             if all(name.lower() != b"content-length" for name, _ in message["headers"]):
-                self._close_delimited, cycle.chunked_encoding = True, False
+                self._close_delimited = True
+                cycle.chunked_encoding = False
                 self._reset_on_close(True)
         elif self._close_delimited:
             cycle.expected_content_length = len(message.get("body", b""))
@@ -287,7 +288,8 @@ class Connection(HttpToolsProtocol):
 
     def write_now(self, data: bytes) -> bool:
         """Write one chunk of a streamed response. Return False, writing nothing, if the client is not ready."""
-        cycle, transport = self.cycle, self.transport
+        cycle = self.cycle
+        transport = self.transport
         if self.flow.write_paused or cycle.disconnected or not cycle.chunked_encoding or transport.is_closing():
             return False
         transport.write(b"%x\r\n%b\r\n" % (len(data), data))

@@ -53,8 +53,12 @@ class Request:
     """A routed request. `arguments` holds its parsed parameters."""
 
     def __init__(self, state: HttpState, operation: Operation, scope: Scope, receive: Receive, send: Send) -> None:
-        self.state, self.store, self.operation, self.scope = state, state.store, operation, scope
-        self.receive, self.send = receive, send
+        self.state = state
+        self.store = state.store
+        self.operation = operation
+        self.scope = scope
+        self.receive = receive
+        self.send = send
         self.headers: Mapping[str, str] = _headers(scope)
         self.arguments: dict[str, Any] = {}
         self.caller = Caller("nobody")
@@ -79,7 +83,8 @@ class Request:
         if ticket is None or not self.state.guard.needs_tokens:
             return False
         path = self.scope["raw_path"].decode("latin-1").partition("?")[0]
-        self.caller, self._ticket = tickets.holder(self.state.guard, ticket, path, query), ticket
+        self.caller = tickets.holder(self.state.guard, ticket, path, query)
+        self._ticket = ticket
         return True
 
     def check_ticket(self) -> None:
@@ -217,7 +222,8 @@ class Request:
         length = self.headers.get("content-length", "")
         if length.isdecimal() and int(length) > limit:
             raise _too_large(limit)
-        size, more = 0, True
+        size = 0
+        more = True
         while more:
             message = await self._receive_body()
             if message["type"] == "http.disconnect":
@@ -314,7 +320,8 @@ def _headers(scope: Scope) -> dict[str, str]:
     """Return headers by lower-case name. Repeated list headers and cookies are joined; otherwise the last wins."""
     found: dict[str, str] = {}
     for raw_name, raw_value in scope["headers"]:
-        name, value = raw_name.decode("latin-1"), raw_value.decode("latin-1")
+        name = raw_name.decode("latin-1")
+        value = raw_value.decode("latin-1")
         if name in ("accept", "content-encoding", "transfer-encoding") and name in found:
             value = f"{found[name]},{value}"
         found[name] = f"{found[name]}; {value}" if name == "cookie" and name in found else value

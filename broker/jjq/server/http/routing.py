@@ -76,8 +76,12 @@ class Parameter:
         missing: str = "",
         **constraints: Any,
     ) -> None:
-        self.where, self.name, self.about = where, name, about
-        self.required, self.default, self.missing = required, default, missing
+        self.where = where
+        self.name = name
+        self.about = about
+        self.required = required
+        self.default = default
+        self.missing = missing
         self.key = name.lower().replace("-", "_")  # in `Request.arguments`
         self._parse = _PARSERS.get(kind, str)
         self._type: Any = Annotated[kind, msgspec.Meta(**constraints)] if constraints else kind

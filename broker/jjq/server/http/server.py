@@ -45,8 +45,13 @@ class HttpServer:
         peers: Mapping[str, ProtocolServer] | None = None,
     ) -> None:
         """`ended` is called if the server exits unexpectedly. `peers` supply the other protocols' statistics."""
-        self._peers, self.requests, self.session_count = peers or {}, Counters(), 0
-        self._store, self._settings, self._guard, self._ended = store, settings, guard, ended
+        self._peers = peers or {}
+        self.requests = Counters()
+        self.session_count = 0
+        self._store = store
+        self._settings = settings
+        self._guard = guard
+        self._ended = ended
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._server: uvicorn.Server | None = None
@@ -71,10 +76,14 @@ class HttpServer:
 
     def stop(self, grace: float) -> None:
         """Tell streaming clients to reconnect, and give running requests `grace` seconds."""
-        thread, server, loop, state = self._thread, self._server, self._loop, self._state
+        thread = self._thread
+        server = self._server
+        loop = self._loop
+        state = self._state
         if thread is None or server is None or loop is None or state is None:
             return
-        self._thread, self._stopping = None, True
+        self._thread = None
+        self._stopping = True
         # uvicorn takes whole seconds, and 0 would allow no time at all.
         server.config.timeout_graceful_shutdown = max(1, round(grace))
 
@@ -88,7 +97,8 @@ class HttpServer:
         thread.join()
 
     def _bind(self) -> socket.socket:
-        host, port = self._settings.host, self._settings.http_port
+        host = self._settings.host
+        port = self._settings.http_port
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         listening = socket.create_server((host, port), family=family, backlog=_BACKLOG)
         if hasattr(socket, "TCP_NOTSENT_LOWAT"):

@@ -23,7 +23,8 @@ class SharedCall(Generic[Result]):
     """Concurrent callers share one call, so one that hangs holds only one thread. Used from one event loop."""
 
     def __init__(self, call: Callable[[], Result]) -> None:
-        self._call, self._ended_at = call, 0.0
+        self._call = call
+        self._ended_at = 0.0
         self._latest: asyncio.Future[Result] | None = None
 
     async def result(self, fresh_s: float) -> Result:

@@ -73,7 +73,9 @@ class Stream:
 
         `begins_at` is the resume ID for a client that disconnects before its first event.
         """
-        self.request, self._source, self._check = request, source, check
+        self.request = request
+        self._source = source
+        self._check = check
         self._state: HttpState = request.state
         self.outbox = Outbox(self._state.settings.buffer_bytes)
         self._task: asyncio.Task[Any] | None = None
@@ -160,11 +162,13 @@ class Stream:
 
     def _tick(self) -> None:
         """Schedule heartbeats and detect stalls with one timer. A timer per write would double a write's cost."""
-        now, every = self._clock(), self._state.settings.heartbeat_s
+        now = self._clock()
+        every = self._state.settings.heartbeat_s
         if self._writing_since is None:
             left = self._sent_at + every - now
             if left <= 0:
-                self._beat_is_due, left = True, every
+                self._beat_is_due = True
+                left = every
                 self.outbox.ready.set()
         else:
             left = self._writing_since + _STALLED_S - now
@@ -195,7 +199,8 @@ class Stream:
         try:
             await self.request.send({"type": "http.response.body", "body": data, "more_body": more})
         finally:
-            self._sent_at, self._writing_since = self._clock(), None
+            self._sent_at = self._clock()
+            self._writing_since = None
 
     def put(self, data: bytes) -> None:
         """Queue live data, and disconnect the client if its outbox is full."""
@@ -245,7 +250,8 @@ class TopicSource:
     def __init__(
         self, topic: Topic, encoding: Encoding, places: Mapping[int, Place], record_filter: RecordFilter | None = None
     ) -> None:
-        self._encoding, self.record_filter = encoding, record_filter
+        self._encoding = encoding
+        self.record_filter = record_filter
         self._move_to(topic, places)
         self.history_partition = -1
         self._stream: Stream | None = None

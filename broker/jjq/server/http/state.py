@@ -46,9 +46,13 @@ class HttpState:
         counters: Counters,
         peers: Mapping[str, ProtocolServer],
     ) -> None:
-        self.store, self.settings, self.guard, self.calls = store, settings, guard, calls
+        self.store = store
+        self.settings = settings
+        self.guard = guard
+        self.calls = calls
         self.operations = tuple(operations)
-        self.counters, self.peers = counters, peers
+        self.counters = counters
+        self.peers = peers
         self.batcher = Batcher(self._push_batch)
         self.hub = Hub(store)
         self.consumers = Consumers(store)
@@ -56,7 +60,8 @@ class HttpState:
         self.stopping = asyncio.Event()
         self.searches = asyncio.Semaphore(_SEARCHES)  # slow requests must not occupy every worker
         self.topics = TopicHandles(self._open)
-        self.push, self.cached_topic = self.topics.push, self.topics.get
+        self.push = self.topics.push
+        self.cached_topic = self.topics.get
         # Cookies ignore ports, so brokers on one host need different names unless they share their tokens.
         tokens = "" if cluster_of(store) is not None else settings.tokens_file
         self.cookie = f"jjq-token-{hashed(f'{store_id(store)} {tokens}')[:12]}"
@@ -66,7 +71,8 @@ class HttpState:
 
     def open_events_topic(self) -> Topic:
         """Open or create the events topic. Raises InvalidArgument if it has the wrong layout."""
-        store, settings = self.store, self.settings
+        store = self.store
+        settings = self.settings
         try:
             topic = store.topic(settings.events_topic)
         except TopicNotFound:
@@ -98,7 +104,8 @@ class HttpState:
         return self.push(name, lambda topic: topic.push_many(values, keys=if_any(keys), headers=if_any(headers)))
 
     def broker_stats(self) -> dict[str, Any]:
-        counters, streams = self.counters, list(self.hub.streams)
+        counters = self.counters
+        streams = list(self.hub.streams)
         return {
             "uptime_s": round(time.time() - counters.started_at, 1),
             "requests": counters.answered.copy().total(),

@@ -82,7 +82,9 @@ class KafkaError(Exception):
 
     def __init__(self, code: Code, message: str | None = None, *records: int | None) -> None:
         super().__init__(message or code.name)
-        self.code, self.message, self.records = code, message, [each for each in records if each is not None]
+        self.code = code
+        self.message = message
+        self.records = [each for each in records if each is not None]
 
 
 class ProtocolError(Exception):

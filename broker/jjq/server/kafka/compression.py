@@ -37,7 +37,8 @@ def check_size(size: int, limit: int) -> None:
 
 
 def _stream(codec: str, data: bytes, limit: int, use_memory: Callable[[int], object]) -> bytes:
-    chunks, size = [], 0
+    chunks = []
+    size = 0
     with pa.CompressedInputStream(pa.BufferReader(data), codec) as stream:
         while chunk := stream.read(_CHUNK_BYTES):
             size += len(chunk)
@@ -50,7 +51,8 @@ def _stream(codec: str, data: bytes, limit: int, use_memory: Callable[[int], obj
 def _snappy(data: bytes, limit: int, use_memory: Callable[[int], object]) -> bytes:
     blocks = [data]
     if data.startswith(_XERIAL):
-        blocks, position = [], _XERIAL_HEADER
+        blocks = []
+        position = _XERIAL_HEADER
         while position < len(data):
             start = position + 4
             position = start + int.from_bytes(data[position:start])

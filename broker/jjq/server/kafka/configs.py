@@ -22,8 +22,11 @@ from jjq.server.kafka.codes import Code, KafkaError
 DEFAULTS: dict[str, Any] = {"timestamps": "producer"}
 SET, DELETE, APPEND, SUBTRACT = range(4)
 _FOREVER_MS = 100 * 365 * 86_400_000  # programs write Long.MAX_VALUE for no limit
-_INT_MAX, _LONG_MAX = (1 << 31) - 1, (1 << 63) - 1
-_POLICY, _RETENTION, _FLUSH = "cleanup.policy", ("retention.ms", "retention.bytes"), ("flush.messages", "flush.ms")
+_INT_MAX = (1 << 31) - 1
+_LONG_MAX = (1 << 63) - 1
+_POLICY = "cleanup.policy"
+_RETENTION = ("retention.ms", "retention.bytes")
+_FLUSH = ("flush.messages", "flush.ms")
 _SUSPENDED = "suspended.history.us"  # in a topic's `kafka_settings`, while its policy does not allow its history
 
 Parser = Callable[[str], Any]  # raises ValueError with what it expects
@@ -191,7 +194,8 @@ class Configs:
     """A topic's configuration in Kafka's terms. `default` is that of a new topic. Methods raise KafkaError."""
 
     def __init__(self, config: TopicConfig, default: TopicConfig) -> None:
-        self._config, self._default = config, default
+        self._config = config
+        self._default = default
         stored = dict(config.kafka_settings)
         self._values = {name: text for name, text in stored.items() if name in _STORED}  # those that are not defaults
         for name, each in _APPLIED.items():  # the policy comes first
@@ -206,7 +210,8 @@ class Configs:
         return replace(self._default, segment_age_us=replace(self._config, segment_age_us=None).roll_age_us)
 
     def _is_in_effect(self, name: str, text: str) -> bool:
-        config, each = self._config, _APPLIED[name]
+        config = self._config
+        each = _APPLIED[name]
         try:
             value = self._setting(name, text)
             if name == _POLICY:
@@ -244,7 +249,8 @@ class Configs:
         if operation in (APPEND, SUBTRACT):
             if not is_list or text is None:
                 raise KafkaError(Code.INVALID_CONFIG, f"{name} is not a list, or the value is null; set it instead")
-            old, given = _items(self._values.get(name, "delete" if name == _POLICY else "")), _items(text)
+            old = _items(self._values.get(name, "delete" if name == _POLICY else ""))
+            given = _items(text)
             new = old + given if operation == APPEND else [each for each in old if each not in given]
             text = ",".join(dict.fromkeys(new))
         elif operation not in (SET, DELETE):

@@ -34,11 +34,14 @@ class Connection(asyncio.Protocol):
     transport: asyncio.Transport
 
     def __init__(self, connected: Callable[[Connection], None], tls: ssl.SSLContext | None, memory: Hold) -> None:
-        self._connected, self._tls, self.memory = connected, tls, memory
+        self._connected = connected
+        self._tls = tls
+        self.memory = memory
         self._input = bytearray()
         self._taken = 0  # the size of the frames that were last moved out of the input
         self._wanted = 0  # the size of an incomplete frame that is within the limit
-        self._changed, self._lost = asyncio.Event(), asyncio.Event()
+        self._changed = asyncio.Event()
+        self._lost = asyncio.Event()
         self._connected_at = self._active_at = time.monotonic()
         self._writable = True
         self._ended = False  # no more input will arrive, or be read
@@ -122,7 +125,8 @@ class Connection(asyncio.Protocol):
             return
         # uvloop reads in spite of the pause in `connection_made`, so the handshake may have begun to arrive.
         self.transport.pause_reading()
-        early, self._input = bytes(self._input), bytearray()
+        early = bytes(self._input)
+        self._input = bytearray()
         self.memory.settle()
         if self._ended:
             return
@@ -227,7 +231,8 @@ class Connection(asyncio.Protocol):
 
     def take_frames(self, session: Session, frames: deque[bytes]) -> None:
         """Move complete frames out of the input. Before authentication, each frame can change the limit of the next."""
-        start, self._wanted = 0, 0
+        start = 0
+        self._wanted = 0
         with memoryview(self._input) as data:
             while len(data) - start >= _PREFIX + 2 and (session.established or not frames):
                 size = int.from_bytes(data[start : start + _PREFIX])

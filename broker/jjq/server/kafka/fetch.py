@@ -72,10 +72,15 @@ class _Fetch:
     """Collects records over several polls, until there are enough."""
 
     def __init__(self, client: Client, request: Request, reading: WaitingRead) -> None:
-        body, self._request, self._version = request.body, request, request.version
+        body = request.body
+        self._request = request
+        self._version = request.version
         client.quiet.clear()
-        self._client, self._reading, self._min_bytes = client, reading, max(body.min_bytes, 1)
-        self._room, self._size = min(body.max_bytes, RESPONSE_BYTES), 0
+        self._client = client
+        self._reading = reading
+        self._min_bytes = max(body.min_bytes, 1)
+        self._room = min(body.max_bytes, RESPONSE_BYTES)
+        self._size = 0
         self._has_more = False  # a partition has records that did not fit
         self._is_full = False
         self._cursors: list[_Cursor] = []
@@ -98,8 +103,11 @@ class _Fetch:
 
     def poll(self, wait: Wait) -> bool:
         """Read what has arrived, and return whether the response is due."""
-        now, due = store_time_us(self._client.state.store), []  # before the offsets are read
-        self.hold_s, self._is_full = 0.0, False
+        # before the offsets are read
+        now = store_time_us(self._client.state.store)
+        due = []
+        self.hold_s = 0.0
+        self._is_full = False
         self._limit_room()
         for cursor, part in self._parts(wait):
             with self._reporting(cursor):
@@ -113,7 +121,8 @@ class _Fetch:
                     due.append((cursor, part))
         if due:
             # A read from a database or object storage can take long, so only its encoding occupies a slot.
-            slot, no_slot = self._client.state.conversions, contextlib.nullcontext()
+            slot = self._client.state.conversions
+            no_slot = contextlib.nullcontext()
             is_local = all(_is_local(part) for _, part in due)
             with slot if is_local else no_slot:
                 self._fill(due, no_slot if is_local else slot)
@@ -130,7 +139,8 @@ class _Fetch:
     def _fill(self, due: list[tuple[_Cursor, Part]], encoding: _Slot) -> None:
         """Add the records of the parts in turn. Those that a full response has no room for are not read."""
         self._limit_room()
-        before, reserved = self._size, max(self._room, 0)
+        before = self._size
+        reserved = max(self._room, 0)
         self._client.responses.grow(reserved)
         found = batches_of([part for _, part in due], METADATA)
         for cursor, part in due:
@@ -146,7 +156,9 @@ class _Fetch:
 
     def _parts(self, wait: Wait, *, retry: bool = True) -> list[tuple[_Cursor, Part]]:
         """Read at every cursor that has not failed."""
-        state, wanted, parts = self._client.state, [], []
+        state = self._client.state
+        wanted = []
+        parts = []
         for cursor in self._open_cursors():
             with self._reporting(cursor):
                 self._client.caller.authorize("read", cursor.name)
@@ -176,7 +188,8 @@ class _Fetch:
             (topic := _unmoving(self._client.state.topic(cursor.name))).keep_offsets()
         check_partition(cursor.partition, range(topic.partitions))
         self._switch_to_successor(cursor, topic)
-        served, room = self._served(cursor), max(min(cursor.room, self._room), 1)
+        served = self._served(cursor)
+        room = max(min(cursor.room, self._room), 1)
         lineage = None if served is None or served.topic_id != topic.id else served.lineage
         # Records that turn out not to fit have been read and encoded for nothing, so expect the size of the last ones.
         rows = min((room - room // 16) // max(_MIN_RECORD_BYTES, served.record_bytes if served else 0) + 1, _MAX_ROWS)
@@ -218,7 +231,9 @@ class _Fetch:
                 cursor.failed = True
 
     def _check(self, cursor: _Cursor, part: Part) -> None:
-        topic, offsets, served = part.wanted.topic, part.offsets, self._served(cursor)
+        topic = part.wanted.topic
+        offsets = part.offsets
+        served = self._served(cursor)
         check_epoch(cursor.epoch, epoch := epoch_of(topic.created_at, offsets.lineage))
         cursor.current_epoch = epoch
         if self._client.needs_idle_epochs and cursor.offset and not cursor.chunks:
@@ -271,17 +286,22 @@ class _Fetch:
 
     def _withholds(self, cursor: _Cursor) -> bool:
         """Make the large record at a cursor wait, if other responses fill the memory. Returns whether it waits."""
-        client, memory = self._client, self._client.state.response_memory
+        client = self._client
+        memory = self._client.state.response_memory
         client.withheld = cursor.position if memory.used - client.responses.size >= memory.limit else None
         if client.withheld is not None:
-            self.hold_s, self._is_full = _MEMORY_RETRY_S, True
+            self.hold_s = _MEMORY_RETRY_S
+            self._is_full = True
         return client.withheld is not None
 
     def _add(self, cursor: _Cursor, part: Part, chunks: list[Buffer], records: int, end: int) -> None:
         size = sum(map(len, chunks))
         cursor.chunks += chunks
-        cursor.offset, cursor.room, cursor.is_moved = end, cursor.room - size, False
-        self._size, self._room = self._size + size, self._room - size
+        cursor.offset = end
+        cursor.room = cursor.room - size
+        cursor.is_moved = False
+        self._size = self._size + size
+        self._room = self._room - size
         topic = part.wanted.topic
         served = Served(topic.id, part.offsets.lineage, end, size // records, self._client.fetches, topic.row)
         self._client.served[cursor.name, cursor.partition] = served
@@ -333,7 +353,8 @@ async def fetch(client: Client, request: Request) -> Reply:
             return reply
         wait_s = deadline - time.monotonic()
     with internals(client.state.store).waiting_read(wait_s) as reading, contextlib.ExitStack() as waiting:
-        fetching, first = _Fetch(client, request, reading), reading.next_attempt()
+        fetching = _Fetch(client, request, reading)
+        first = reading.next_attempt()
         if await asyncio.to_thread(fetching.poll, first) or first.is_last:
             return fetching.reply()
         try:

@@ -21,7 +21,9 @@ def encode_recent(topic: Topic, partition: int, recent: RecentBatch, epoch: int)
         values = own[0] if topic.schema is None else few_to_values(topic, recent.codec.types, own)
         records = zip([stamp // 1000 for stamp in stamps], keys, values, headers, strict=True)
         return encode_batches(recent.base, epoch, records, topic.config.timestamps == "broker", MAX_INT).data
-    batch, pieces, done = recent.columns(topic.name, partition, topic.select(None), METADATA), [], 0
+    batch = recent.columns(topic.name, partition, topic.select(None), METADATA)
+    pieces = []
+    done = 0
     while done < len(batch):
         chunks, count, _ = encode_stored(topic, batch.slice(done), recent.base + done, epoch, 1 << 30)
         pieces += chunks

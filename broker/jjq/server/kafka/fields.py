@@ -17,8 +17,11 @@ MAX_ELEMENTS = 200_000  # array elements in one request
 _FIXED = {"bool": "?", "int8": "b", "int16": "h", "int32": "i", "int64": "q", "uuid": "16s"}
 _ZERO: dict[str, Any] = {"bool": False, "uuid": bytes(16), "string": "", "bytes": b"", "struct": None}
 _WORDS = {"null": None, "true": True}
-_INT16, _INT32 = struct.Struct(">h"), struct.Struct(">i")
-_NULL, _PRESENT = b"\xff", b"\1"  # before a nullable struct
+_INT16 = struct.Struct(">h")
+_INT32 = struct.Struct(">i")
+# before a nullable struct
+_NULL = b"\xff"
+_PRESENT = b"\1"
 _LAST_VERSION = 1 << 15
 _TOKEN = re.compile(r"(\w+)(?:@(\d+)(?:-(\d+))?)?(\?\d*)?:(\[\]\w+|[\[{]|\w+)(?:=(-?\w+))?|[\]}]")
 
@@ -43,7 +46,8 @@ def parse(definition: str) -> tuple[Field, ...]:
     def until_closed(tokens: Iterator[re.Match[str]]) -> Iterator[Field]:
         for token in itertools.takewhile(lambda each: each[0] not in "]}", tokens):
             name, first, last, nullable, written, default = token.groups()
-            kind, is_array = written.strip("[]{") or "struct", written.startswith("[")
+            kind = written.strip("[]{") or "struct"
+            is_array = written.startswith("[")
             zero = [] if is_array else _ZERO.get(kind, 0)
             yield Field(
                 name,
@@ -75,7 +79,9 @@ class Input:
     __slots__ = ("data", "elements", "position")
 
     def __init__(self, data: bytes, position: int) -> None:
-        self.data, self.position, self.elements = data, position, 0
+        self.data = data
+        self.position = position
+        self.elements = 0
 
     def take(self, size: int) -> bytes:
         start = self.position
@@ -137,8 +143,11 @@ def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> Reader:
 
 def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
     """For a struct, or a field that begins with its length."""
-    is_text, nullable = field.kind == "string" and not field.is_array, version in field.nullable
-    prefix, code, element = _INT16 if is_text else _INT32, _FIXED.get(field.kind), None
+    is_text = field.kind == "string" and not field.is_array
+    nullable = version in field.nullable
+    prefix = _INT16 if is_text else _INT32
+    code = _FIXED.get(field.kind)
+    element = None
     if field.fields:
         element = present = reader(field.fields, version, flexible)
         if not field.is_array:
@@ -209,7 +218,8 @@ def writer(fields: tuple[Field, ...], version: int, flexible: bool) -> Writer:
 def _value_writer(field: Field, version: int, flexible: bool) -> Writer:
     is_text = field.kind == "string" and not field.is_array
     length = _compact_length if flexible else (_INT16 if is_text else _INT32).pack
-    code, element = _FIXED.get(field.kind), None
+    code = _FIXED.get(field.kind)
+    element = None
     if field.fields:
         element = writer(field.fields, version, flexible)
         if not field.is_array:
@@ -248,7 +258,8 @@ def _nullable_struct(present: Writer) -> Writer:
 
 
 def _compact_length(length: int) -> bytes:
-    value, encoded = length + 1, b""
+    value = length + 1
+    encoded = b""
     while value >= 0x80:
         encoded += (value & 0x7F | 0x80).to_bytes()
         value >>= 7

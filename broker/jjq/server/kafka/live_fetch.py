@@ -43,7 +43,9 @@ async def fetch_live(client: Client, request: Request, deadline: float) -> Reply
 
 class _LiveFetch:
     def __init__(self, client: Client, request: Request) -> None:
-        self._client, self._request, self._followers = client, request, followers_of(client.state.store)
+        self._client = client
+        self._request = request
+        self._followers = followers_of(client.state.store)
         self._has_waited = False
         self._room = 0  # the bytes that the running attempt may still encode
         self._keys: set[tuple[str, int]] = set()
@@ -56,8 +58,10 @@ class _LiveFetch:
                 self._keys.add((served.topic_id, partition))
 
     async def answer(self, deadline: float) -> Reply | None:
-        began, client = time.monotonic(), self._client
-        keys, listener = self._keys, client.listener
+        began = time.monotonic()
+        client = self._client
+        keys = self._keys
+        listener = client.listener
         if listener is None or (keys != client.followed and (began > client.followed_until or keys - client.followed)):
             listener = await self._follow(keys, began)
         if not listener.is_notified:
@@ -73,7 +77,9 @@ class _LiveFetch:
             await asyncio.to_thread(listener.arm)
             on_failure.pop_all()
         client.stop_following()
-        client.listener, client.followed, client.followed_until = listener, wanted, now + _FOLLOW_S
+        client.listener = listener
+        client.followed = wanted
+        client.followed_until = now + _FOLLOW_S
         return listener
 
     async def _attempt_anywhere(self, wait: Wait) -> Reply | None:
@@ -81,7 +87,8 @@ class _LiveFetch:
         try:
             return self._attempt(wait, may_block=False)
         except WouldBlock:
-            stale, self._stale = self._stale, []
+            stale = self._stale
+            self._stale = []
         if stale:
             await self._client.state.polls.update(stale, wait)
             with contextlib.suppress(WouldBlock):
@@ -90,20 +97,28 @@ class _LiveFetch:
 
     def _attempt(self, wait: Wait, *, may_block: bool) -> Reply | None:
         """The response, if it is due."""
-        client, body, topics = self._client, self._request.body, self._topics(may_block)
+        client = self._client
+        body = self._request.body
+        topics = self._topics(may_block)
         remaining = iter(self._unread(topics, wait, may_block))
         self._room = _RESPONSE_BYTES if may_block else _LOOP_BYTES
-        responses, reached, size, version = [], dict[tuple[str, int], Served](), 0, self._request.version
+        responses = []
+        reached = dict[tuple[str, int], Served]()
+        size = 0
+        version = self._request.version
         for requested, topic in zip(body.topics, topics, strict=True):
-            name, replies = requested.topic, []
+            name = requested.topic
+            replies = []
             for asked, unread in zip(requested.partitions, remaining, strict=False):
                 if unread is None:
                     raise _NotLive
-                key, inputs = (name, asked.partition), (version, asked, topic, unread.offsets)
+                key = (name, asked.partition)
+                inputs = (version, asked, topic, unread.offsets)
                 if (quiet := client.quiet.get(key)) is not None and quiet[:-1] == inputs:
                     replies.append(quiet.reply)
                     continue
-                records, end = self._records(topic, asked, unread, may_block), unread.offsets.end
+                records = self._records(topic, asked, unread, may_block)
+                end = unread.offsets.end
                 if (size := size + len(records)) > _RESPONSE_BYTES or len(records) > asked.partition_max_bytes:
                     raise _NotLive
                 replies.append(self._reply(topic, asked, unread, records))
@@ -126,7 +141,9 @@ class _LiveFetch:
         return {"responses": responses} if is_due else None
 
     def _topics(self, may_block: bool) -> list[Topic]:
-        client, names, topics = self._client, [requested.topic for requested in self._request.body.topics], []
+        client = self._client
+        names = [requested.topic for requested in self._request.body.topics]
+        topics = []
         for topic in map(client.state.topics(names).get if may_block else client.state.recent_topic, names):
             if topic is None:
                 raise _NotLive if may_block else WouldBlock
@@ -138,7 +155,8 @@ class _LiveFetch:
     def _unread(self, topics: list[Topic], wait: Wait, may_block: bool) -> list[Unread | None]:
         positions: list[ReaderPosition] = []
         for requested, topic in zip(self._request.body.topics, topics, strict=True):
-            row, name = topic.row, requested.topic
+            row = topic.row
+            name = requested.topic
             for asked in requested.partitions:
                 served = self._client.served[name, asked.partition]
                 if served.topic_id != row.id or name != row.name:
@@ -151,7 +169,8 @@ class _LiveFetch:
             raise
 
     def _records(self, topic: Topic, asked: Any, unread: Unread, may_block: bool) -> bytes:
-        served, claimed = self._client.served[topic.name, asked.partition], asked.current_leader_epoch
+        served = self._client.served[topic.name, asked.partition]
+        claimed = asked.current_leader_epoch
         if topic.id != served.topic_id:
             raise _NotLive
         if claimed != (epoch := epoch_of(topic.created_at, served.lineage)) and is_own(claimed):

@@ -21,7 +21,9 @@ _LOG_DIR = "/jjq"  # tools expect an absolute path, and the real location is not
 
 def describe_log_dirs(client: Client, request: Request) -> Reply:
     """Each broker lists the partitions that it leads, so the sizes from all brokers add up to the store's."""
-    nodes, asked, topics = client.state.nodes(), request.body.topics, []
+    nodes = client.state.nodes()
+    asked = request.body.topics
+    topics = []
     wanted = None if asked is None else {(each.topic, number) for each in asked for number in each.partitions}
     names = None if wanted is None else {name for name, _ in wanted}
     for topic in client.state.store.topics():
@@ -51,7 +53,8 @@ def delete_records(client: Client, request: Request) -> Reply:
 
 def _trim(topic: Topic, asked: Sequence[Any], replies: Sequence[Reply]) -> None:
     topic.keep_offsets()
-    ends, offsets = {each.partition: each.end for each in topic.offsets()}, {}
+    ends = {each.partition: each.end for each in topic.offsets()}
+    offsets = {}
     for each, reply in zip(asked, replies, strict=True):
         if (end := ends.get(each.partition_index)) is None:
             reply["error_code"] = Code.UNKNOWN_TOPIC_OR_PARTITION

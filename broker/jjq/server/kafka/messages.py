@@ -59,7 +59,8 @@ def decode(frame: bytes) -> Request:
 
 def encode(request: Request, reply: Reply) -> bytearray:
     """Encode the response to a request, with its length prefix."""
-    api, version = request.api, request.version
+    api = request.api
+    version = request.version
     parts = [bytes(9 if version >= api.first_flexible and api is not API_VERSIONS else 8)]  # ends with no tags
     _writer(api, version)(reply, parts)
     frame = bytearray().join(parts)

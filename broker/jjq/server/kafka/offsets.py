@@ -25,7 +25,9 @@ from jjq.server.operations.internals import (
     store_time_us,
 )
 
-_LATEST, _EARLIEST, _HIGHEST_TIMESTAMP = -1, -2, -3
+_LATEST = -1
+_EARLIEST = -2
+_HIGHEST_TIMESTAMP = -3
 
 
 class Partitions:
@@ -65,7 +67,8 @@ class Partitions:
         if (found := self._offsets.get(name)) is None:
             raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
         check_partition(partition, found.partitions)
-        topic, offsets = self._client.state.topic(name, found.id), found.partitions[partition]
+        topic = self._client.state.topic(name, found.id)
+        offsets = found.partitions[partition]
         check_epoch(epoch, epoch_of(topic.created_at, offsets.lineage))
         return topic, offsets
 
@@ -87,7 +90,8 @@ async def list_offsets(client: Client, request: Request) -> Reply:
 def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
     """The reply, and the seconds to wait before computing it again because a topic is too new, or 0."""
     client.check_token()
-    partitions, holds = Partitions(client, (each.name for each in request.body.topics)), [0.0]
+    partitions = Partitions(client, (each.name for each in request.body.topics))
+    holds = [0.0]
     by_time: dict[tuple[str, int], set[int]] = {}
     for topic in request.body.topics:
         for each in topic.partitions:

@@ -100,7 +100,8 @@ class ProduceGroup:
     """The leading produce requests of a connection's input. Call `write` or `refuse`, and then use `replies`."""
 
     def __init__(self, client: Client, memory: Hold) -> None:
-        self._client, self._memory = client, memory
+        self._client = client
+        self._memory = memory
         self._decoded = self._charged = 0  # bytes of memory
         self.largest = 0  # the size of the largest batch
         self.small_batches: list[str] = []  # the topic of each
@@ -144,7 +145,8 @@ class ProduceGroup:
         if not self._undecoded:
             self._take(frames)
             self.small_batches += [got.topic.name for got in self._received if len(got.batch.body) < SMALL_BYTES]
-            self._undecoded, self._received = _joinable(self._received), []
+            self._undecoded = _joinable(self._received)
+            self._received = []
         while self._undecoded:
             group = self._undecoded[0]
             budget = self._joint_budget if len(group) > 1 else group[0].budget
@@ -227,8 +229,10 @@ class ProduceGroup:
         self._charged = total
 
     def _add(self, request: Request, name: str, data: Any, budget: Budget, refusals: list[Callable[[], None]]) -> Reply:
-        client, reply = self._client, {"index": data.index}
-        self._batches, topic = self._batches + 1, None
+        client = self._client
+        reply = {"index": data.index}
+        self._batches = self._batches + 1
+        topic = None
         try:
             if request.body.acks not in (-1, 0, 1):
                 raise KafkaError(Code.INVALID_REQUIRED_ACKS)
@@ -252,7 +256,8 @@ class ProduceGroup:
 
     def _decode(self, group: list[_Received], budget: Budget) -> bool:
         """Prepare or refuse batches. Returns False if they must be decoded singly, so that an invalid one fails alone."""
-        first, opened = group[0], [each.batch for each in group]
+        first = group[0]
+        opened = [each.batch for each in group]
         try:
             with self._client.translated(Code.INVALID_RECORD):
                 batch = decode_together(opened, budget) if len(group) > 1 else decode_batch(first.batch, budget)
@@ -297,7 +302,8 @@ class ProduceGroup:
 
     async def write_shared(self) -> bool:
         """Continue a `write` after WouldBlock, in the shared writer. Returns False if it needs a thread of its own."""
-        writer, groups = self._client.state.writer, self._unanswered().values()
+        writer = self._client.state.writer
+        groups = self._unanswered().values()
         is_corrected = len({writes[0].topic.name for writes in groups}) < len(groups)  # two rounds would have no order
         if is_corrected or not self._has_begun:
             return False
@@ -341,7 +347,9 @@ class ProduceGroup:
 
     def _append(self, writes: Sequence[_Write], may_block: bool) -> None:
         """Append to one topic, and fill in the replies."""
-        client, topic, failure = self._client, writes[0].topic, None
+        client = self._client
+        topic = writes[0].topic
+        failure = None
         if not may_block and (topic.config.sync == "always" or topic.config.ephemeral):  # the latter is also trimmed
             raise WouldBlock
         requests = self._requests(writes)
@@ -366,7 +374,8 @@ class ProduceGroup:
 
     def _answer(self, write: _Write, refusal: KafkaError | None) -> None:
         write.is_answered = True
-        request, sequenced = write.request, write.request.sequenced
+        request = write.request
+        sequenced = write.request.sequenced
         failed = self._client.failed_batches.get(write.key)
         if refusal is not None:
             for _, reply in write.replies:
@@ -383,13 +392,15 @@ class ProduceGroup:
     def _refuse(
         self, name: str, reply: Reply, batch: Sequenced | None, error: KafkaError, *, exists: bool = True
     ) -> None:
-        client, partition = self._client, reply["index"]
+        client = self._client
+        partition = reply["index"]
         reply |= {"error_code": error.code, "base_offset": -1, "error_message": error.message}
         reply["record_errors"] = [{"batch_index": n, "batch_index_error_message": error.message} for n in error.records]
         client.state.refusals.batch(name, partition, client.host, error, exists=exists)
         if batch is None:
             return
-        failed, key = client.failed_batches, (name, partition, batch.producer)
+        failed = client.failed_batches
+        key = (name, partition, batch.producer)
         continues = key in failed and batch.follows(failed[key].last)
         failed[key] = Failed(failed[key].first if continues else batch._replace(resumes=False), batch)
         if len(failed) > _MAX_FAILED_BATCHES:
@@ -405,11 +416,13 @@ def _joinable(batches: Sequence[_Received]) -> deque[list[_Received]]:
     groups: deque[list[_Received]] = deque()
     growing: dict[tuple[str, int], tuple[list[_Received], int]] = {}  # with their sizes
     for each in batches:
-        key, size = (each.topic.name, each.partition), len(each.batch.body)
+        key = (each.topic.name, each.partition)
+        size = len(each.batch.body)
         group, total = growing.pop(key, ([], 0))
         is_alone = each.sequenced is not None or each.topic.config.ephemeral
         if is_alone or not group or total + size > LARGE_WRITE_BYTES:
-            group, total = [], 0
+            group = []
+            total = 0
             groups.append(group)
         group.append(each)
         if not is_alone:
@@ -443,7 +456,8 @@ def _check_sizes(batch: Batch, limit: int) -> None:
 
 def _request(topic: Topic, partition: int, batch: Batch, now: int) -> Append:
     topic.refresh_before_rounding()
-    records, request = batch.records, None
+    records = batch.records
+    request = None
     if not topic.key and configs.requires_keys(topic.config):
         _check_keys(records.keys)
     if isinstance(records, Columns):

@@ -49,12 +49,14 @@ def encode(columns: Columns, append_time: bool, max_bytes: int, overhead: int) -
 
     With `append_time`, each change of the timestamp starts another run.
     """
-    timestamps, rows = _numbers(columns.timestamps), len(columns.timestamps)
+    timestamps = _numbers(columns.timestamps)
+    rows = len(columns.timestamps)
     is_first = np.zeros(rows, bool)
     is_first[0] = True
     if append_time:
         is_first[1:] = timestamps[1:] != timestamps[:-1]
-    starts, runs = np.flatnonzero(is_first), is_first.cumsum()
+    starts = np.flatnonzero(is_first)
+    runs = is_first.cumsum()
     firsts = starts[runs - 1]
     head = _varints(np.zeros(rows, np.int64), timestamps - timestamps[firsts], np.arange(rows) - firsts)
     parts = [head, *_sized(columns.keys), *_sized(columns.values), _encode_headers(columns.headers)]
@@ -63,8 +65,10 @@ def encode(columns: Columns, append_time: bool, max_bytes: int, overhead: int) -
     ends = np.frombuffer(records.buffers()[1], np.int32, rows + 1)
     count = max(1, int(np.searchsorted(ends[1:] + overhead * runs, max_bytes, "right")))
     starts = starts[starts < count]
-    data, bounds = memoryview(records.buffers()[2]), np.append(starts, count)
-    highest, at = np.maximum.reduceat(timestamps[:count], starts).tolist(), ends[bounds].tolist()
+    data = memoryview(records.buffers()[2])
+    bounds = np.append(starts, count)
+    highest = np.maximum.reduceat(timestamps[:count], starts).tolist()
+    at = ends[bounds].tolist()
     pieces = (data[start:end] for start, end in itertools.pairwise(at))
     return map(Run, np.diff(bounds).tolist(), timestamps[starts].tolist(), highest, pieces)
 
@@ -98,9 +102,11 @@ def _join(*parts: Any) -> pa.Array:
 
 def _varints(*fields: Numbers) -> pa.Array:
     """For each row, the zigzag varints of its fields."""
-    columns, present = [], []
+    columns = []
+    present = []
     for numbers in fields:
-        rest, has = (numbers << 1 ^ numbers >> 63).view(np.uint64), np.ones(len(numbers), bool)
+        rest = (numbers << 1 ^ numbers >> 63).view(np.uint64)
+        has = np.ones(len(numbers), bool)
         while has.any():
             present.append(has)
             has = rest >= 0x80
@@ -139,9 +145,12 @@ def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[in
     `take_headers` is given the number of headers before they are built.
     """
     bodies, sizes, first_times = zip(*batches, strict=True)
-    data, count, stops = b"".join(bodies), sum(sizes), np.cumsum(sizes)
+    data = b"".join(bodies)
+    count = sum(sizes)
+    stops = np.cumsum(sizes)
     try:
-        raw, bounds = np.frombuffer(data, np.uint8), _bounds(data, count)
+        raw = np.frombuffer(data, np.uint8)
+        bounds = _bounds(data, count)
         size, at = _varint(raw, bounds[:-1])
         if bounds[stops].tolist() != list(itertools.accumulate(map(len, bodies))):
             return None
@@ -167,7 +176,8 @@ def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[in
             spans[:, :, ends[rows] + number], at[rows] = (name, value), value.end
         if (at != bounds[1:]).any() or spans[0, 2].any():
             return None
-        buffer, headers = pa.py_buffer(data), null_headers(count)
+        buffer = pa.py_buffer(data)
+        headers = null_headers(count)
         if ends[-1]:
             names, contents = (_gather(buffer, _Span(start, end, null > 0)) for start, end, null in spans)
             pairs = pa.StructArray.from_arrays([names.cast(pa.string()), contents], fields=list(HEADERS.value_type))
@@ -181,7 +191,8 @@ def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[in
 
 def _bounds(data: bytes, count: int) -> Numbers:
     """The start of each record, and the end of the last. The caller checks the lengths, which may be invalid."""
-    at, found = 0, [0] * (count + 1)
+    at = 0
+    found = [0] * (count + 1)
     for index in range(1, count + 1):
         if (low := data[at]) < 0x80:
             at += 1 + (low >> 1)
@@ -196,12 +207,16 @@ def _bounds(data: bytes, count: int) -> Numbers:
 def _varint(raw: np.ndarray[Any, Any], at: Numbers) -> tuple[Numbers, Numbers]:
     """The zigzag varints at these positions, and the positions after them."""
     byte = raw[at].astype(np.int64)
-    value, at, shift = byte & 0x7F, at + 1, 7
+    value = byte & 0x7F
+    at = at + 1
+    shift = 7
     while (more := byte >> 7).any():
         if shift > 49:
             raise ValueError("a varint is unusually long")
         byte = raw.take(at, mode="clip") * more
-        value, at, shift = value | (byte & 0x7F) << shift, at + more, shift + 7
+        value = value | (byte & 0x7F) << shift
+        at = at + more
+        shift = shift + 7
     return value >> 1 ^ -(value & 1), at
 
 

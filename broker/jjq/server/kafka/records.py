@@ -32,9 +32,13 @@ _ITEMS_BYTES = 16 << 10  # the memory charged for each 256 records or headers, b
 _PREFIX = struct.Struct(">qiibI")
 # Attributes, last offset delta, first and highest timestamp, producer ID, epoch, first sequence and record count.
 _HEADER = struct.Struct(">hiqqqhii")
-_LENGTH_END, _FORMAT_AT = 12, 16
+_LENGTH_END = 12
+_FORMAT_AT = 16
 _BATCH_OVERHEAD = _PREFIX.size + _HEADER.size
-_CODEC, _APPEND_TIME, _TRANSACTIONAL, _CONTROL = 0x07, 0x08, 0x10, 0x20
+_CODEC = 0x07
+_APPEND_TIME = 0x08
+_TRANSACTIONAL = 0x10
+_CONTROL = 0x20
 # A record of 16 bytes. Its key has the version 0 and the type 1, and its value the version and coordinator epoch 0.
 _COMMIT_MARKER = bytes.fromhex("20 000000 08 0000 0001 0c 0000 00000000 00")
 
@@ -128,7 +132,8 @@ def open_batch(data: bytes, budget: Budget, in_transaction: bool = False) -> Ope
     if producer_id >= 1 << ID_BITS:
         raise KafkaError(Code.INVALID_RECORD, "the producer ID was not issued by this store")
     budget.take_items(count)
-    body, limit = data[_BATCH_OVERHEAD:], budget.bytes
+    body = data[_BATCH_OVERHEAD:]
+    limit = budget.bytes
     if attributes & _CODEC:
         budget.bytes = 0  # a failure may have cost the whole budget, and must not be repeated for each partition
         body = decompress(attributes & _CODEC, body, limit, budget.use_memory)
@@ -162,7 +167,8 @@ def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> L
             if (size := data[at]) < 0x80:
                 at += 1
             elif (byte := data[at + 1]) < 0x80:
-                size, at = size & 0x7F | byte << 7, at + 2
+                size = size & 0x7F | byte << 7
+                at = at + 2
             else:
                 size, at = _unsigned(data, at)
             end = at + (size >> 1)
@@ -174,7 +180,8 @@ def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> L
             if (offset := data[at]) < 0x80:
                 at += 1
             elif (byte := data[at + 1]) < 0x80:
-                offset, at = offset & 0x7F | byte << 7, at + 2
+                offset = offset & 0x7F | byte << 7
+                at = at + 2
             else:
                 offset, at = _unsigned(data, at)
             if offset != index << 1 or size & 1:
@@ -195,7 +202,8 @@ def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> L
             else:
                 start = at + 1
                 if length >= 0x80:
-                    length, start = length & 0x7F | data[start] << 7, start + 1
+                    length = length & 0x7F | data[start] << 7
+                    start = start + 1
                 at = start + (length >> 1)
                 values.append(data[start:at])
             if data[at]:
@@ -242,14 +250,16 @@ def _unsigned(data: bytes, at: int) -> tuple[int, int]:
     value = shift = 0
     while (byte := data[at]) >= 0x80:
         value |= (byte & 0x7F) << shift
-        at, shift = at + 1, shift + 7
+        at = at + 1
+        shift = shift + 7
         if shift > 63:
             raise ValueError("a varint is too long")
     return value | byte << shift, at + 1
 
 
 def _encode_varint(number: int) -> bytes:
-    value, out = number << 1 ^ number >> 63, bytearray()
+    value = number << 1 ^ number >> 63
+    out = bytearray()
     while value >= 0x80:
         out.append(value & 0x7F | 0x80)
         value >>= 7
@@ -289,8 +299,10 @@ def encode_batches(
     With `append_time`, a batch has only one timestamp, so each change of it starts another batch. `offsets` are
     those of the records, if they are not consecutive.
     """
-    varints, batches = _VARINTS, list[Buffer]()
-    count, room = 0, max_bytes
+    varints = _VARINTS
+    batches = list[Buffer]()
+    count = 0
+    room = max_bytes
     for _, run in itertools.groupby(records, lambda record: record[0]) if append_time else [(0, records)]:
         parts: list[bytes] = []
         first_ts = max_ts = index = last = 0
@@ -314,7 +326,8 @@ def encode_batches(
             if room < 0 and (index or count):
                 break
             parts += length, body
-            index, last = index + 1, delta
+            index = index + 1
+            last = delta
             if timestamp > max_ts:
                 max_ts = timestamp
         if index:
@@ -336,7 +349,8 @@ def encode_columns(
         records = zip(timestamps, keys, values, headers or itertools.repeat(None), strict=False)
         data, count = encode_batches(offset, epoch, records, append_time, max_bytes)
         return [data], count
-    pieces, count = list[Buffer](), 0
+    pieces = list[Buffer]()
+    count = 0
     for run in record_arrays.encode(columns, append_time, max_bytes, _BATCH_OVERHEAD):
         pieces += _framed(offset + count, epoch, _APPEND_TIME * append_time, run)
         count += run.records

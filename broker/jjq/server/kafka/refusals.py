@@ -23,7 +23,8 @@ class Refusals:
     """Thread-safe."""
 
     def __init__(self, requests: Requests) -> None:
-        self._requests, self._mutex = requests, threading.Lock()
+        self._requests = requests
+        self._mutex = threading.Lock()
         self._logged: set[Hashable] = set()
         self._logged_since = float("-inf")
 
@@ -31,7 +32,8 @@ class Refusals:
         """Log a warning, unless this interval already has one about the subject."""
         with self._mutex:
             if (now := time.monotonic()) - self._logged_since >= _INTERVAL_S:
-                self._logged, self._logged_since = set(), now
+                self._logged = set()
+                self._logged_since = now
             if subject in self._logged or len(self._logged) >= _MAX_LINES:
                 return
             self._logged.add(subject)
@@ -39,9 +41,11 @@ class Refusals:
 
     def batch(self, topic: str, partition: int, host: str, error: KafkaError, *, exists: bool) -> None:
         """Record a refused batch. Clients choose the names of missing topics, so those may be counted without one."""
-        code, retriable = error.code.name.lower(), str(error.code in _RETRIABLE).lower()
+        code = error.code.name.lower()
+        retriable = str(error.code in _RETRIABLE).lower()
         with self._requests.mutex:
-            refused, key = self._requests.refused, (topic, code, retriable)
+            refused = self._requests.refused
+            key = (topic, code, retriable)
             if not exists and key not in refused and len(refused) >= _MAX_SERIES:
                 key = "", code, retriable
             refused[key] += 1

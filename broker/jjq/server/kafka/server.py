@@ -37,7 +37,8 @@ class KafkaServer(TcpServer[Connection, Session]):
         peers: Mapping[str, ProtocolServer] | None = None,
     ) -> None:
         super().__init__("kafka", settings.kafka_port or 0, settings, ended)
-        self._store, self._guard = store, guard
+        self._store = store
+        self._guard = guard
         self.requests = Requests()
         self._stopped = threading.Event()
         self._core = SharedCore()

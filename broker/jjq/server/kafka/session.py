@@ -92,12 +92,16 @@ def handlers(coordinator: Coordinator) -> dict[str, Handler]:
 
 class Session:
     def __init__(self, client: Client, table: dict[str, Handler], requests: Requests, memory: Hold) -> None:
-        self._client, self._handlers, self._requests, self._memory = client, table, requests, memory
+        self._client = client
+        self._handlers = table
+        self._requests = requests
+        self._memory = memory
         self._sasl_version: int | None = None  # of the handshake, while its token is awaited
         self._open = False  # the broker had no tokens when the client connected
         self._is_patient = False  # the client retries the requests of a transaction itself
         self._last_group = 0  # its number of produce requests
-        self.throttle, self.responses = Throttle(client), client.responses
+        self.throttle = Throttle(client)
+        self.responses = client.responses
         self.is_throttled = False  # it has written nothing of the running request, which can be abandoned
         self.established = False  # the client has authenticated, or need not
         self.failed = False  # close after sending the output
@@ -127,7 +131,9 @@ class Session:
             self.failed = (await asyncio.to_thread(self._authenticate, frames.popleft())).get("error_code", 0) != 0
             return [] if self.failed else [bytearray(4)]
         api = api_of(frames[0])
-        name, began, result = "unknown" if api is None else api.name, time.monotonic(), "closed"
+        name = "unknown" if api is None else api.name
+        began = time.monotonic()
+        result = "closed"
         work.set(_WORK.get(name, Work.OTHER))
         self._requests.begin(name)
         try:
@@ -187,7 +193,8 @@ class Session:
 
     async def _produce(self, frames: deque[bytes], source: Input) -> list[tuple[Request, Reply]]:
         self._check_established()
-        batch, state = produce.ProduceGroup(self._client, self._memory), self._client.state
+        batch = produce.ProduceGroup(self._client, self._memory)
+        state = self._client.state
         began = time.monotonic()
         is_small = state.is_local and _read_small(batch, frames)
         if is_small:
@@ -262,12 +269,15 @@ class Session:
             code = Code.ILLEGAL_SASL_STATE
         elif request.body.mechanism != _MECHANISM:
             code = Code.UNSUPPORTED_SASL_MECHANISM
-        self.failed, self._sasl_version = code != Code.NONE, request.version
+        self.failed = code != Code.NONE
+        self._sasl_version = request.version
         return {"error_code": code, "mechanisms": [_MECHANISM]}
 
     def _authenticate(self, message: bytes) -> Reply:
         """The message has an authorisation ID, a user name and a password (RFC 4616). Only the password counts."""
-        expected, self._sasl_version, self.failed = self._sasl_version is not None, None, True
+        expected = self._sasl_version is not None
+        self._sasl_version = None
+        self.failed = True
         if not expected:
             return {"error_code": Code.ILLEGAL_SASL_STATE, "error_message": "send SaslHandshake first"}
         parts = message.decode(errors="replace").split("\0")
@@ -278,7 +288,8 @@ class Session:
         except Unauthorized as error:
             reason = f"{error.message}; the SASL password must be a jjq token"
             return {"error_code": Code.SASL_AUTHENTICATION_FAILED, "error_message": reason}
-        self.established, self.failed = True, False
+        self.established = True
+        self.failed = False
         return {"error_message": None}
 
 

@@ -24,7 +24,8 @@ class SmallBatches:
     """Used from the event loop."""
 
     def __init__(self, store: Store) -> None:
-        self._store, self._logged_at = store, -math.inf
+        self._store = store
+        self._logged_at = -math.inf
         self._begin_window()
 
     def _begin_window(self) -> None:

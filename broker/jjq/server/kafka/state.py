@@ -85,26 +85,33 @@ class State:
     """Thread-safe. Its methods may block."""
 
     def __init__(self, store: Store, settings: ServerSettings, guard: Guard, node: Node, requests: Requests) -> None:
-        self.store, self.settings, self.guard = store, settings, guard
+        self.store = store
+        self.settings = settings
+        self.guard = guard
         self.is_local = cluster_of(store) is None
         # Fetch responses have a budget of their own, so that slow consumers cannot delay producers.
         self.response_memory = RequestMemory(settings.request_memory_bytes)
         # A record is copied several times before its size is known and charged, so only a few fetches do that at once.
         self.conversions = threading.Semaphore(CONVERSIONS)
         self.refusals = Refusals(requests)
-        self._nodes, self._nodes_at = Nodes(node, {str(node.id): node}), float("-inf")
+        self._nodes = Nodes(node, {str(node.id): node})
+        self._nodes_at = float("-inf")
         self._mutex = threading.Lock()
         self._address_lock: Lock | None = None
         self._topics = TopicHandles(store.topic_on_first_use)
-        self.forget_topic, self.recent_topic = self._topics.forget, self._topics.get_asked
-        self.writer, self.small_batches = SharedWriter(store), SmallBatches(store)
+        self.forget_topic = self._topics.forget
+        self.recent_topic = self._topics.get_asked
+        self.writer = SharedWriter(store)
+        self.small_batches = SmallBatches(store)
         self.polls = SharedPolls(store)
         self.transactions = transactions_of(store)
 
     def nodes(self) -> Nodes:
         """The brokers that serve Kafka's protocol. Any of them can serve any partition, so they need not agree."""
         if time.monotonic() - self._nodes_at > _NODES_FRESH_S:
-            own, cluster, found = self._nodes.own, cluster_of(self.store), {}
+            own = self._nodes.own
+            cluster = cluster_of(self.store)
+            found = {}
             own_id = None if cluster is None else cluster.own_id
             for url, broker_id in ({} if cluster is None else cluster.serving("kafka")).items():
                 host, _, port = url.partition("://")[2].rpartition(":")
@@ -230,7 +237,8 @@ class Client:
             self.listener.close()
 
     def authenticate(self, secret: str) -> None:
-        self._caller, self.authenticated = self.state.guard.caller(secret), True
+        self._caller = self.state.guard.caller(secret)
+        self.authenticated = True
 
     def can_somewhere(self, action: str) -> bool:
         try:

@@ -18,8 +18,12 @@ from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client, Nodes, log
 from jjq.server.operations.internals import internals
 
-_TOPIC, _BROKER = 2, 4  # resource types
-_FROM_TOPIC, _FROM_DEFAULT = 1, 5  # sources of a configuration value
+# resource types
+_TOPIC = 2
+_BROKER = 4
+# sources of a configuration value
+_FROM_TOPIC = 1
+_FROM_DEFAULT = 5
 _BY_ID_FROM = 12  # the first Metadata version that accepts topic IDs
 
 
@@ -33,14 +37,18 @@ def kafka_id(topic_id: str, created_at: int) -> bytes:
 
 
 def metadata(client: Client, request: Request) -> Reply:
-    store, nodes, asked, caller = client.state.store, client.state.nodes(), request.body.topics, client.caller
+    store = client.state.store
+    nodes = client.state.nodes()
+    asked = request.body.topics
+    caller = client.caller
     everything = asked is None or (not asked and request.version == 0)
     wanted = dict.fromkeys(
         each.topic_id if request.version >= _BY_ID_FROM and any(each.topic_id) else each.name for each in asked or ()
     )
     if None in wanted:
         raise ProtocolError("a metadata request must identify its topics")
-    names, ids = [each for each in wanted if type(each) is str], [each for each in wanted if type(each) is bytes]
+    names = [each for each in wanted if type(each) is str]
+    ids = [each for each in wanted if type(each) is bytes]
     found = internals(store).lineages(None if everything or ids else names) if everything or wanted else {}
     if everything:
         names = [name for name in found if caller.can(ANY, name)]
@@ -132,7 +140,8 @@ def _authorize(client: Client, operation: str, name: str, validate_only: bool = 
 
 
 def create_topics(client: Client, request: Request) -> Reply:
-    store, replies = client.state.store, []
+    store = client.state.store
+    replies = []
     for each in request.body.topics:
         replies.append({"name": each.name})
         with outcome(client, replies[-1], Code.INVALID_CONFIG):
@@ -173,7 +182,8 @@ def delete_topics(client: Client, request: Request) -> Reply:
 
 
 def create_partitions(client: Client, request: Request) -> Reply:
-    store, replies = client.state.store, []
+    store = client.state.store
+    replies = []
     for each in request.body.topics:
         replies.append({"name": each.name})
         with outcome(client, replies[-1], Code.INVALID_PARTITIONS):
@@ -205,7 +215,8 @@ def describe_configs(client: Client, request: Request) -> Reply:
 
 def _setting(name: str, value: str, default: bool, request: Request) -> Reply:
     """Describe a setting. No setting inherits from another, so its only synonym is itself."""
-    own, source = {"name": name, "value": value}, _FROM_DEFAULT if default else _FROM_TOPIC
+    own = {"name": name, "value": value}
+    source = _FROM_DEFAULT if default else _FROM_TOPIC
     synonyms = [{**own, "source": source}] if request.body.include_synonyms else []
     return {**own, "config_source": source, "is_default": default, "synonyms": synonyms}
 
@@ -241,7 +252,8 @@ def _check_is_topic(resource: Any) -> None:
 
 def alter_configs(client: Client, request: Request) -> Reply:
     """Unless the request is incremental, the settings that it leaves out return to their defaults."""
-    store, replies = client.state.store, []
+    store = client.state.store
+    replies = []
     for each in request.body.resources:
         replies.append({"resource_type": each.resource_type, "resource_name": each.resource_name})
         with outcome(client, replies[-1], Code.INVALID_CONFIG):

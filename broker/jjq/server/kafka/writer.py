@@ -19,7 +19,8 @@ from jjq.store import Store
 
 Requests = list[tuple[int, Append]]  # with their partitions
 _Key = tuple[str, str]  # a topic's ID and name; an append under an outdated name fails
-_PAUSE_SHARE, _MAX_PAUSE_S = 1 / 3, 0.01
+_PAUSE_SHARE = 1 / 3
+_MAX_PAUSE_S = 0.01
 
 
 @dataclass
@@ -57,7 +58,8 @@ class SharedWriter:
         if previous is not None:
             await previous
         work.set(Work.SHARED_WRITE)
-        current, began = self._waiting.pop(key), time.monotonic()
+        current = self._waiting.pop(key)
+        began = time.monotonic()
         try:
             await asyncio.to_thread(self._append, topic, current.requests)
             current.written.set_result(None)

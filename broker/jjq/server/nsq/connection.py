@@ -40,7 +40,9 @@ class Connection(asyncio.Protocol):
         memory: Hold,
     ) -> None:
         self._memory = memory
-        self._connected, self._pending_tls, self._buffer_bytes = connected, tls, buffer_bytes
+        self._connected = connected
+        self._pending_tls = tls
+        self._buffer_bytes = buffer_bytes
         self._input = bytearray()
         self._changed = asyncio.Event()
         self._connected_at = self._read_at = self._heartbeat_at = time.monotonic()
@@ -73,7 +75,8 @@ class Connection(asyncio.Protocol):
         self._writable = False
 
     def resume_writing(self) -> None:
-        self._writable, self._blocked_bytes = True, 0
+        self._writable = True
+        self._blocked_bytes = 0
         self._changed.set()
 
     def stop(self) -> None:
@@ -139,7 +142,8 @@ class Connection(asyncio.Protocol):
 
     async def _await_memory(self, session: Session) -> None:
         """Give back the memory of executed commands, and continue reading once there is room."""
-        memory, began = self._memory, time.monotonic()
+        memory = self._memory
+        began = time.monotonic()
         if (held := session.parser.held_bytes + len(self._input)) < memory.size:
             memory.settle(held)
         if memory.is_overdue:
@@ -174,12 +178,14 @@ class Connection(asyncio.Protocol):
         )
         if upgraded is None:
             raise ConnectionAbortedError("the client left during the TLS handshake")
-        self.transport, self._pending_tls = upgraded, None
+        self.transport = upgraded
+        self._pending_tls = None
         self._write(OK)
 
     def _keep_alive(self, session: Session) -> float:
         """Send a heartbeat if one is due. Return the seconds until the next check, or at most 0 after a timeout."""
-        now, interval_ms = time.monotonic(), session.options.heartbeat_interval
+        now = time.monotonic()
+        interval_ms = session.options.heartbeat_interval
         interval = interval_ms / 1000 if interval_ms > 0 else math.inf
         if now >= self._heartbeat_at + interval:
             self._heartbeat_at = now

@@ -53,7 +53,8 @@ class Consumer:
 
     def deliver(self, max_bytes: int) -> bytes:
         """Return the frames of the messages that the channel has dealt, and wait for as many more as RDY allows."""
-        frames, receive = self._report_fins(wait=False), self._receive
+        frames = self._report_fins(wait=False)
+        receive = self._receive
         room = max(0, self.ready - self._tracker.prune()) if max_bytes else 0
         if receive is not None and (room < receive.most or receive.is_done):
             self._receive = None
@@ -113,7 +114,8 @@ class Consumer:
     def settle(self, command: str, ids: Sequence[str], delay_ms: int) -> bytes:
         """Apply FIN, REQ or TOUCH. Return an error frame for each message that is not in flight."""
         options = {"delay": delay_ms / 1000} if command == "REQ" else {}
-        earlier, failed = self._report_fins(wait=True), self._tracker.settle(ACTIONS[command], ids, **options)
+        earlier = self._report_fins(wait=True)
+        failed = self._tracker.settle(ACTIONS[command], ids, **options)
         self.counts[command] += len(ids) - len(failed)
         return earlier + _errors(command, failed)
 

@@ -41,7 +41,9 @@ def parse_options(body: bytes) -> Options:
         raise ProtocolError("E_BAD_BODY", "the body of IDENTIFY must be a JSON object")
     options: dict[str, Any] = {}
     for field in fields(Options):
-        name, value, kind = field.name, given.get(field.name), type(getattr(Options(), field.name))
+        name = field.name
+        value = given.get(field.name)
+        kind = type(getattr(Options(), field.name))
         if value is not None and type(value) is not kind:
             raise ProtocolError("E_BAD_BODY", f"{name} must be of type {field.type}, not {short_repr(value)}")
         if not value:

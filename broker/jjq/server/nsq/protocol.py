@@ -35,7 +35,8 @@ class ProtocolError(Exception):
 
     def __init__(self, code: str, reason: str) -> None:
         super().__init__(f"{code} {reason}")
-        self.code, self.reason = code, reason
+        self.code = code
+        self.reason = reason
 
 
 class Command(NamedTuple):
@@ -66,7 +67,8 @@ def error_frame(code: str, reason: str) -> bytes:
 def message_frame(message_id: str, timestamp_us: int, attempts: int, body: bytes) -> bytes:
     """Encode a message. The timestamp and attempts saturate at the limits of their fields."""
     if attempts > 0xFFFF or not -_MAX_US <= timestamp_us <= _MAX_US:
-        attempts, timestamp_us = min(attempts, 0xFFFF), max(-_MAX_US, min(timestamp_us, _MAX_US))
+        attempts = min(attempts, 0xFFFF)
+        timestamp_us = max(-_MAX_US, min(timestamp_us, _MAX_US))
     size = _MESSAGE.size - 4 + len(body)
     return _MESSAGE.pack(size, _MESSAGE_FRAME, timestamp_us * 1000, attempts, message_id.encode()) + body
 
@@ -87,8 +89,10 @@ class Parser:
     """
 
     def __init__(self, max_message_bytes: int, max_body_bytes: int) -> None:
-        self.max_message_bytes, self._max_body_bytes = min(max_message_bytes, max_body_bytes), max_body_bytes
-        self._data, self._position = b"", 0
+        self.max_message_bytes = min(max_message_bytes, max_body_bytes)
+        self._max_body_bytes = max_body_bytes
+        self._data = b""
+        self._position = 0
         self._received = bytearray()  # joined to `_data` only when there is enough, which keeps copying linear
         self._fed = self._body_at = 0  # positions in the whole input
         self._commands = self._parse()
@@ -144,7 +148,8 @@ class Parser:
     def _fill(self, size: int) -> Generator[None, None, None]:
         """Wait until `_data` has `size` unparsed bytes."""
         if len(self._data) - self._position < size:
-            self._data, self._position = self._data[self._position :], 0
+            self._data = self._data[self._position :]
+            self._position = 0
             while self.unparsed_bytes < size:
                 yield
             self._data += self._received
@@ -187,7 +192,10 @@ class Parser:
 
     def _take_buffered(self, messages: list[bytes], count: int, max_bytes: int) -> int:
         """The fast path of MPUB: append the valid messages that have already arrived. Return the bytes consumed."""
-        data, position, limit, unpack = self._data, self._position, self.max_message_bytes, _SIZE.unpack_from
+        data = self._data
+        position = self._position
+        limit = self.max_message_bytes
+        unpack = _SIZE.unpack_from
         stop = min(len(data), position + max_bytes)
         for _ in range(count):
             start = position + 4
@@ -199,7 +207,8 @@ class Parser:
                 break
             messages.append(data[start:end])
             position = end
-        consumed, self._position = position - self._position, position
+        consumed = position - self._position
+        self._position = position
         return consumed
 
 

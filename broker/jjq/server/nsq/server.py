@@ -29,7 +29,8 @@ class NsqServer(TcpServer[Connection, Session]):
         peers: Mapping[str, ProtocolServer] | None = None,
     ) -> None:
         super().__init__("nsq", settings.nsq_port or 0, settings, ended)
-        self._store, self._guard = store, guard
+        self._store = store
+        self._guard = guard
         self._topics = TopicHandles(store.topic_on_first_use)
         self.requests = None  # NSQ clients expect their counts from /stats
 

@@ -44,8 +44,13 @@ log = logging.getLogger("jjq.server.nsq")
 _BATCH_KEY = operator.attrgetter("name", "topic", "number")
 _FINS = re.compile(rb"(?:FIN [0-9a-f]{16}\n){0,256}")  # more of them are worth a thread of their own
 _PUB = re.compile(rb"PUB ([.\w-]{1,64})\n(.{4})", re.DOTALL)
-_LOOP_BYTES, _LOOP_PUBS = 16 << 10, 4  # more input goes to a thread, which writes it in batches
-_INITIAL, _SUBSCRIBED, _CLOSING = 0, 3, 4  # client states in nsqd's /stats
+# more input goes to a thread, which writes it in batches
+_LOOP_BYTES = 16 << 10
+_LOOP_PUBS = 4
+# client states in nsqd's /stats
+_INITIAL = 0
+_SUBSCRIBED = 3
+_CLOSING = 4
 
 
 class Session:
@@ -54,7 +59,11 @@ class Session:
     def __init__(
         self, store: Store, settings: ServerSettings, guard: Guard, topics: TopicHandles, peer: tuple[str, int]
     ) -> None:
-        self._store, self._settings, self._guard, self._topics, self._peer = store, settings, guard, topics, peer
+        self._store = store
+        self._settings = settings
+        self._guard = guard
+        self._topics = topics
+        self._peer = peer
         self._authenticated: Caller | None = None
         self._resources = contextlib.ExitStack()
         self.published: Counter[str] = Counter()
@@ -128,7 +137,8 @@ class Session:
         return self._take_output(), None if self.failed else data or None
 
     def _push_now(self, name: str, body: bytes) -> None:
-        topic, caller = self._topics.get(name), self._caller()
+        topic = self._topics.get(name)
+        caller = self._caller()
         # With several partitions, an attempt that must be repeated would skip one in the rotation.
         if topic is None or topic.partitions > 1:
             raise WouldBlock
@@ -147,7 +157,8 @@ class Session:
         self.failed = True
 
     def _take_output(self) -> bytes:
-        output, self._output = self._output, []
+        output = self._output
+        self._output = []
         return b"".join(output)
 
     def close(self) -> None:
@@ -161,7 +172,8 @@ class Session:
             for command in self.parser.feed(data):
                 commands.append(command)
                 if command.name == "IDENTIFY":  # it decides how the following bytes are read
-                    complete, commands = commands, []
+                    complete = commands
+                    commands = []
                     self._execute(complete)
         finally:  # commands before a malformed one still take effect
             self._execute(commands)
@@ -204,7 +216,8 @@ class Session:
             consumer = self._subscribed(name)
             if consumer.closing:
                 raise ProtocolError("E_INVALID", "CLS was already sent")
-            consumer.ready, consumer.closing = 0, True
+            consumer.ready = 0
+            consumer.closing = True
             self._output.append(response_frame(b"CLOSE_WAIT"))
 
     def _identify(self, body: bytes) -> bytes:
@@ -296,7 +309,9 @@ class Session:
 
     def describe(self) -> dict[str, Any]:
         """Return this client's entry in /stats."""
-        (host, port), options, consumer = self._peer, self.options, self.consumer
+        (host, port) = self._peer
+        options = self.options
+        consumer = self.consumer
         counts = Counter() if consumer is None else consumer.counts
         return {
             "client_id": options.client_id or host,

@@ -94,7 +94,8 @@ def _brokers(request: Request) -> list[dict[str, Any]]:
     brokers = []
     for each in request.store.brokers():  # none are registered in a directory store
         if each.nsq is not None:
-            tcp, http = urlsplit(each.nsq), urlsplit(each.http or "")
+            tcp = urlsplit(each.nsq)
+            http = urlsplit(each.http or "")
             brokers.append(_broker(tcp.hostname or "", tcp.port or 0, http.port or 0, each.version))
     return brokers if brokers or _server(request) is None else [_this_broker(request)]
 
@@ -189,7 +190,8 @@ def _with_clients(request: Request) -> bool:
 
 
 def _publishers(request: Request) -> list[dict[str, Any]]:
-    only, publishers = request.arguments["topic"], []
+    only = request.arguments["topic"]
+    publishers = []
     for session in _sessions(request):
         counts = [
             {"topic": topic, "count": count}
@@ -202,7 +204,8 @@ def _publishers(request: Request) -> list[dict[str, Any]]:
 
 
 def _stats(request: Request) -> tuple[list[dict[str, Any]], Damaged]:
-    only, channel = request.arguments["topic"], request.arguments["channel"]
+    only = request.arguments["topic"]
+    channel = request.arguments["channel"]
     if only:
         request.allow("stats", only)
     try:

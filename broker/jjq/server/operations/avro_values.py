@@ -31,7 +31,9 @@ def decoded_values(store: Store, records: Sequence[Record]) -> dict[int, Any]:
     kind = PROTOBUF if pipe.format == PROTOBUF else "avro"
     lock, decoder = _decoder(Decoding(format=kind, registry=pipe.registry, proto=pipe.proto, message=pipe.message))
     until = time.monotonic() + _PAGE_S
-    decoded, unavailable, room = {}, set(), RESPONSE_BYTES
+    decoded = {}
+    unavailable = set()
+    room = RESPONSE_BYTES
     with lock:
         decoder.end_batch()
         for index, value in values.items():
@@ -43,7 +45,8 @@ def decoded_values(store: Store, records: Sequence[Record]) -> dict[int, Any]:
             try:
                 shown = decoder.value(data, f"{records[0].topic}-value")
                 if (left := _room_after(shown, room)) >= 0:
-                    decoded[index], room = shown, left
+                    decoded[index] = shown
+                    room = left
             except JjqError:
                 unavailable.add(prefix_of(data))
             except RECORD_ERRORS:

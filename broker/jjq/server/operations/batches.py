@@ -56,7 +56,9 @@ def _longest(column: Any) -> int:
 
 def _plain_bytes(column: Any) -> int:
     """Return a column's expanded size, counting at least one byte per value."""
-    kind, is_, count = column.type, pa.types, len(column)
+    kind = column.type
+    is_ = pa.types
+    count = len(column)
     if isinstance(kind, pa.BaseExtensionType):
         return _plain_bytes(column.storage)
     if is_.is_dictionary(kind):
@@ -96,7 +98,9 @@ def _width(kind: pa.DataType) -> int:
 
 def _cast_bytes(column: Any, kind: pa.DataType) -> int:
     """Return an upper bound on a column's size after a cast, excluding string data."""
-    count, chunks, is_ = len(column), getattr(column, "chunks", None), pa.types
+    count = len(column)
+    chunks = getattr(column, "chunks", None)
+    is_ = pa.types
     if chunks is not None:
         return sum(_cast_bytes(each, kind) for each in chunks)
     if is_.is_struct(kind) and is_.is_struct(column.type):

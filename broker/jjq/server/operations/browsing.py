@@ -28,7 +28,8 @@ def browse(topic: Topic, positions: Mapping[int, int], limit: int, *, backwards:
             start, end = (bounds.start, position) if backwards else (max(bounds.start, position), bounds.end)
             partitions.append(_scan(topic, bounds.partition, start, end, backwards))
     records: list[Record] = []
-    following, size = dict(positions), 0
+    following = dict(positions)
+    size = 0
     for record in heapq.merge(*partitions, key=attrgetter("timestamp"), reverse=backwards):
         if len(records) == limit or size >= RESPONSE_BYTES:
             return Page(records, following, end=False)

@@ -29,7 +29,8 @@ class DeliveryTracker:
     ) -> None:
         self.channel = cast(EngineChannel, channel)  # a broker's store is embedded
         self.channel.share_records()
-        self._grace_s, self._identify = grace_s, identify
+        self._grace_s = grace_s
+        self._identify = identify
         self._mutex = threading.Lock()
         self._deliveries: dict[str, tuple[Delivery, float]] = {}  # with deadlines, earliest first
 

@@ -339,7 +339,8 @@ class StoredTokens:
     """The text of a token file in the catalog, which all brokers of a shared store see."""
 
     def __init__(self, store: Store) -> None:
-        self._context, self._key = store.context, Meta.TOKENS.key()
+        self._context = store.context
+        self._key = Meta.TOKENS.key()
 
     @property
     def closed(self) -> bool:

@@ -19,7 +19,8 @@ from jjq.server.operations.internals import internals
 from jjq.server.operations.reports import hide_location
 from jjq.store import Store
 
-_PREVIEW_RECORDS, _PREVIEW_BYTES = 1000, 1 << 20
+_PREVIEW_RECORDS = 1000
+_PREVIEW_BYTES = 1 << 20
 
 
 def create_pipe(
@@ -60,7 +61,8 @@ def alter_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any])
 
 def rebuild_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any], accept_loss: bool) -> None:
     """The dead letters are replaced too, which needs admin on their topic unless the pipe has created it."""
-    pipe, pipes = _to_change(store, caller, name, changes, "pipe.rebuild"), internals(store).pipes
+    pipe = _to_change(store, caller, name, changes, "pipe.rebuild")
+    pipes = internals(store).pipes
     if pipe["dead_letter"] not in pipes.letter_routes():
         caller.may(NEEDS["pipe.rebuild"], pipe["dead_letter"])
     pipes.rebuild(name, changes, accept_loss)

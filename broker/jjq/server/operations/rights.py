@@ -99,7 +99,9 @@ def visible_versions(store: Store, caller: Caller, topic: Topic, found: list[Ver
         with contextlib.suppress(TopicDeleted):
             if is_replaced((row := store.topic_by_id(topic_id).row).name):
                 may_read[topic_id] = caller.can(NEEDS["read"], row.last_visible_as)
-    shown, seen, is_shown = set(), set(), True
+    shown = set()
+    seen = set()
+    is_shown = True
     for version in listed:  # newest first
         if version.topic_id not in seen:  # the topic's last version, under the name that it last had
             seen.add(version.topic_id)

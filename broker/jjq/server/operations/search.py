@@ -46,7 +46,10 @@ def search(
         steps = iter(heapq.merge(*partitions, key=attrgetter("timestamp"), reverse=True))
     else:
         steps = (step for p, goal in goals.items() for step in scan.forwards(p, start[p], goal))
-    positions, found, size, until = dict(start), list[Record](), 0, None
+    positions = dict(start)
+    found = list[Record]()
+    size = 0
+    until = None
     try:
         for step in steps:
             until = until or time.monotonic() + _SEARCH_S  # a merge first reads from every partition
@@ -69,7 +72,9 @@ class _Scan:
     """Searches ranges of a topic's partitions, and skips lost records."""
 
     def __init__(self, topic: Topic, text: str, ignore_case: bool) -> None:
-        self._topic, self._text, self._ignore_case = topic, text, ignore_case
+        self._topic = topic
+        self._text = text
+        self._ignore_case = ignore_case
 
     def forwards(self, partition: int, start: int, end: int) -> Iterator[_Step]:
         for low in range(start, end, _SEARCH_ROWS):
@@ -80,7 +85,8 @@ class _Scan:
             yield _Step(0, partition, high)
 
     def backwards(self, partition: int, start: int, end: int) -> Iterator[_Step]:
-        rows, is_ordered = _FIRST_ROWS, self._topic.config.timestamps == "broker"
+        rows = _FIRST_ROWS
+        is_ordered = self._topic.config.timestamps == "broker"
         while start < end:
             low = max(start, end - rows)
             for piece in reversed(self._topic.plan(partition, low, end, skip_lost=True)):
@@ -95,7 +101,8 @@ class _Scan:
                     # The merge resumes this partition at that time, which one late record must not set back.
                     times = pa.chunked_array([times for times, _ in batches])
                     yield _Step((times[0] if is_ordered else pc.max(times)).as_py(), partition, part.start)
-            end, rows = low, min(4 * rows, _SEARCH_ROWS)
+            end = low
+            rows = min(4 * rows, _SEARCH_ROWS)
 
     def _read(self, slices: list[Slice]) -> Iterator[tuple[pa.Array, pa.RecordBatch]]:
         """Yield the timestamps and the matching rows of each batch."""

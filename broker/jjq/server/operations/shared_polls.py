@@ -33,7 +33,9 @@ class SharedPolls:
 
     async def _run(self) -> None:
         while self._waits:
-            positions, waits, done = self._positions, self._waits, self._done
+            positions = self._positions
+            waits = self._waits
+            done = self._done
             self._positions, self._waits, self._done = [], [], asyncio.Event()
             strictest = Wait(max(wait.began for wait in waits), any(wait.is_last for wait in waits))
             try:

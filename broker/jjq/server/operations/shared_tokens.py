@@ -22,7 +22,8 @@ class SharedTokens(TokenFile):
         super().__init__(store.path, clock=lambda: self._offset_us + time.monotonic_ns() // 1000)
         self._store = store
         self._read_clock()
-        self._name, self._stored = store.location, StoredTokens(store)
+        self._name = store.location
+        self._stored = StoredTokens(store)
         self._text = self._stored.read()
         self._thread: threading.Thread | None = None
 

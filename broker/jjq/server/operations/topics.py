@@ -46,7 +46,8 @@ class TopicHandles:
     def __init__(self, open_topic: Callable[[str, Callable[[Topic], object]], Topic]) -> None:
         self._open = open_topic
         self._topics = RecentHandles()
-        self.get, self.forget = self._topics.get, self._topics.forget
+        self.get = self._topics.get
+        self.forget = self._topics.forget
         self._asked: set[str] = set()  # of `get_all`, since it last opened topics
         self._renewing = threading.Lock()
 
@@ -65,7 +66,8 @@ class TopicHandles:
             try:
                 found = {name: self.get(name) for name in found}
                 if None in found.values():
-                    asked, self._asked = {*self._asked.copy(), *found}, set()
+                    asked = {*self._asked.copy(), *found}
+                    self._asked = set()
                     opened = {topic.name: self.add(topic) for topic in open_all(asked)}
                     found = {name: opened.get(name) for name in found}
             finally:

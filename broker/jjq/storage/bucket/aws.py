@@ -34,11 +34,14 @@ def endpoint_below(settings: Mapping[str, Any], directory: str) -> str | None:
         scheme, _, host = endpoint.rstrip("/").rpartition("://")
         is_virtual = settings.get("force_virtual_addressing") and not re.match(r"\[|[\d.]+(:|/|$)", host)
     else:
-        region, (profile, _) = settings["region"], _profile()
+        region = settings["region"]
+        (profile, _) = _profile()
         is_special = "--" in bucket or any(_is_on(name, profile) for name in _OTHER_HOSTS)  # as are directory buckets
         if is_special or not _PUBLIC_REGION.fullmatch(region):
             return None
-        scheme, host, is_virtual = "", f"s3.{region}.amazonaws.com" + ".cn" * region.startswith("cn-"), True
+        scheme = ""
+        host = f"s3.{region}.amazonaws.com" + ".cn" * region.startswith("cn-")
+        is_virtual = True
     is_label = re.fullmatch(r"[a-z0-9-]+", bucket)  # a wildcard certificate covers no name with dots
     address = f"{bucket}.{host}" if is_virtual and is_label else f"{host}/{bucket}"
     return f"{scheme or settings.get('scheme', 'https')}://{address}/{quote(prefix)}".rstrip("/")

@@ -23,7 +23,9 @@ from jjq.storage.bucket.object_store import OWNER, ObjectStore
 
 GRACE_US = 86_400_000_000  # the default of `ColdStore.grace_us`
 GRACE = Meta.COLD_GRACE.key()  # key in the catalog's meta table, in jjq.json and in archived topic files
-DATA, OBJECTS, TOPICS = "data", "objects", "topics"
+DATA = "data"
+OBJECTS = "objects"
+TOPICS = "topics"
 SIDECAR = ".json"  # appended to an object's key
 ABANDONED = "abandoned.json"  # lists the segments that the owner did not know when it took over
 SETTINGS = Meta.COLD_STORE.key()  # key in the catalog's meta table and in jjq.json
@@ -69,7 +71,10 @@ class ColdStore:
     def __init__(
         self, catalog: Catalog, store_id: str, home: Callable[[], str], copies: CopyDetector | None = None
     ) -> None:
-        self._catalog, self._store_id, self._home, self._copies = catalog, store_id, home, copies
+        self._catalog = catalog
+        self._store_id = store_id
+        self._home = home
+        self._copies = copies
         self._recent: Settings | None = None
 
     def settings(self) -> Settings | None:
@@ -161,7 +166,8 @@ class ColdStore:
             sizes = _sizes(old)
         except ObjectStoreUnavailable:  # the copy is all that is left
             return
-        different, known = sizes.items() - _sizes(new).items(), self._known()
+        different = sizes.items() - _sizes(new).items()
+        known = self._known()
         if missing := [key for key, _ in different if key.removesuffix(SIDECAR) in known]:
             raise InvalidArgument(
                 f"{new.location(min(missing))} is missing or incomplete ({len(missing)} in all); "
@@ -230,7 +236,8 @@ class ColdStore:
 
     def unknown(self) -> list[str]:
         """Returns the locations of objects that have no catalog row. They are never deleted."""
-        objects, known = self.objects(), self._known()
+        objects = self.objects()
+        known = self._known()
         listed = _sizes(objects)
         known |= self._known()  # rows may have come and gone during the listing
         return [objects.location(key) for key in sorted(listed) if key.removesuffix(SIDECAR) not in known]

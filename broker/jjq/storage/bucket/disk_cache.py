@@ -44,7 +44,9 @@ class _Copy:
 
     def __init__(self) -> None:
         self.extents: list[_Extent] = []  # sorted and disjoint
-        self.fd, self.size, self.used_at = -1, 0, 0.0
+        self.fd = -1
+        self.size = 0
+        self.used_at = 0.0
 
     def find(self, start: int, end: int) -> tuple[list[_Extent], list[tuple[int, int]]]:
         """The extents that overlap a range, and the gaps that they leave in it."""
@@ -87,7 +89,8 @@ class DiskCache:
     def reset(self) -> None:
         self._mutex = threading.Lock()
         self._copies: OrderedDict[str, _Copy] = OrderedDict()  # by key, least recently used first
-        self._limit, self._off_until = 0, 0.0
+        self._limit = 0
+        self._off_until = 0.0
 
     @property
     def bytes(self) -> int:
@@ -119,7 +122,8 @@ class DiskCache:
             return file.read(position, length)
         low, high = (gaps[0][0], gaps[-1][1]) if gaps else (end, end)
         try:
-            before, after = copy.load(extents, position, low), copy.load(extents, high, end) if gaps else []
+            before = copy.load(extents, position, low)
+            after = copy.load(extents, high, end) if gaps else []
         except OSError as error:
             self._turn_off(error)
             return file.read(position, length)

@@ -95,7 +95,9 @@ def _default_credentials() -> Callable[[], dict[str, str]]:
     auth, errors, requests = (
         import_module(f"google.auth{each}") for each in ("", ".exceptions", ".transport.requests")
     )
-    lock, transport, find = threading.Lock(), requests.Request(), cache(lambda: auth.default([_SCOPE])[0])
+    lock = threading.Lock()
+    transport = requests.Request()
+    find = cache(lambda: auth.default([_SCOPE])[0])
 
     def authorize() -> dict[str, str]:
         headers: dict[str, str] = {}

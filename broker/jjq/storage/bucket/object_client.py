@@ -29,7 +29,8 @@ class Client:
     """Thread-safe. Connects on first use, so that overlapping requests share one connection pool and one login."""
 
     def __init__(self, url: str) -> None:
-        self._url, self._lock = url, threading.Lock()
+        self._url = url
+        self._lock = threading.Lock()
         self._root: str | None = None
         self._deleters: dict[str, Any] = {}
         self._deleters_lock = threading.Lock()
@@ -40,7 +41,8 @@ class Client:
         with self._lock:
             if self._root is None:
                 self._fs, root = object_url.connect(self._url)
-                self._kind, self._ranges = self._fs.type_name, None
+                self._kind = self._fs.type_name
+                self._ranges = None
                 if self._kind == "gcs":
                     from jjq.storage.bucket import gcs
 
@@ -65,7 +67,8 @@ class Client:
 
     def replace(self, path: str, data: bytes | pa.Buffer) -> None:
         """Write a small object atomically."""
-        unfinished, is_top_level = f"{path}.{uuid.uuid4().hex}.new", path.rpartition("/")[0] == self._root
+        unfinished = f"{path}.{uuid.uuid4().hex}.new"
+        is_top_level = path.rpartition("/")[0] == self._root
         if is_top_level and "allow_bucket_creation" in self._url:
             with self._requesting:
                 self._fs.create_dir(path.partition("/")[0])

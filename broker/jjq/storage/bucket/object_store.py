@@ -37,7 +37,8 @@ CHUNK_BYTES = 8 << 20
 MAX_CLIENTS = 16  # each keeps its idle connections open
 # The providers' clients give up after a few attempts. Raising their limit would also prolong every outage.
 THROTTLED_S = 60.0
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 5.0
+_FIRST_PAUSE_S = 0.1
+_LONGEST_PAUSE_S = 5.0
 # The reply to a HEAD request has no body, so S3's SlowDown then appears as SERVICE_UNAVAILABLE.
 _THROTTLED = re.compile(
     r"AWS Error (SLOW_DOWN|THROTTLING|SERVICE_UNAVAILABLE)|HTTP status (429|503)\b|Azure Error: \[\w*\] (429|503)\b"
@@ -62,7 +63,9 @@ class ObjectStore:
 
     def request(self, operation: str, key: str, action: Callable[[Client, str], Result]) -> Result:
         """Call `action` with the client and the key's path. Repeat it while throttled, and translate failures."""
-        client_id, deadline, pause_s = (os.getpid(), self.url), time.monotonic() + THROTTLED_S, _FIRST_PAUSE_S
+        client_id = (os.getpid(), self.url)
+        deadline = time.monotonic() + THROTTLED_S
+        pause_s = _FIRST_PAUSE_S
         while True:
             BUCKET[operation].add(count=1)
             try:
@@ -142,7 +145,8 @@ class ObjectStore:
 
     def open(self, key: str) -> ObjectFile:
         if (part := part_of(key)) is not None:
-            pack, start = self.open(part.pack), part.start
+            pack = self.open(part.pack)
+            start = part.start
             return ObjectFile(self, key, part.stored_length(pack.size), lambda at, size: pack._fetch(start + at, size))
 
         def if_present(client: Client, path: str) -> tuple[int, Fetch] | None:

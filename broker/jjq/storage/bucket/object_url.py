@@ -93,7 +93,8 @@ def connect(url: str) -> tuple[Any, str]:
     import pyarrow as pa
     from pyarrow import fs
 
-    parts, location = urlsplit(url), url.partition("?")[0]
+    parts = urlsplit(url)
+    location = url.partition("?")[0]
     options = dict(parse_qsl(parts.query))
     if parts.scheme != "file" and pa.io_thread_count() < request_pool.WIDTH:
         pa.set_io_thread_count(request_pool.WIDTH)  # uploads run in this pool, which also limits S3 connections

@@ -40,7 +40,8 @@ class PackDownloads:
         self._spans: dict[str, _Span] = {}
         used = 0
         for pack, parts in wanted.items():
-            start, end = min(each.start for each in parts), max(each.start + each.length for each in parts)
+            start = min(each.start for each in parts)
+            end = max(each.start + each.length for each in parts)
             is_dense = len(parts) > 1 and 2 * sum(each.length for each in parts) >= end - start
             if is_dense and used + end - start <= SPOOL_BYTES:
                 self._spans[pack] = _Span(start, end, used)

@@ -17,7 +17,9 @@ from jjq.model import StagedFile
 File = TypeVar("File", bound=StagedFile)
 PART_BYTES = 8 << 20  # a larger file is worth its own requests
 PACK_BYTES = 64 << 20
-_VERSION_AT, _VERSION = 12, "8"  # a part's ID is a UUID of version 8. All others have version 4.
+# a part's ID is a UUID of version 8. All others have version 4.
+_VERSION_AT = 12
+_VERSION = "8"
 _PART = re.compile(r"([^#]+)#\d+:(\d+)\+(\d+)")
 
 
@@ -49,7 +51,8 @@ def groups(files: Iterable[StagedFile]) -> list[list[StagedFile]]:
         if file.length <= PART_BYTES:
             group, size = filling.get(file.topic_id, ([], PACK_BYTES))
             if size + file.length > PACK_BYTES:
-                group, size = [], 0
+                group = []
+                size = 0
                 done.append(group)
             group.append(file)
             filling[file.topic_id] = group, size + file.length
@@ -60,7 +63,8 @@ def as_parts(files: Sequence[File]) -> list[File]:
     """The files with the IDs that they have in a new pack."""
     random = uuid.uuid4().hex
     pack = random[8:_VERSION_AT] + _VERSION + random[_VERSION_AT + 1 :]
-    parts, start = [], 0
+    parts = []
+    start = 0
     for file in files:
         parts.append(replace(file, uuid=f"{start ^ _mask(pack):08x}{pack}"))
         start += file.length

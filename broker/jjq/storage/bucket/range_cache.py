@@ -26,7 +26,9 @@ class RangeCache:
     def configure(self, budget_bytes: int, admits: Callable[[str], bool] = bool) -> None:
         """Empties the cache. From now on it keeps ranges of the segments whose ID `admits` accepts."""
         with self._mutex:
-            self.budget, self._admits, self.bytes = budget_bytes, admits, 0
+            self.budget = budget_bytes
+            self._admits = admits
+            self.bytes = 0
             self._ranges.clear()
 
     def read(self, segment_id: str, file: ObjectFile, position: int, length: int) -> pa.Buffer:

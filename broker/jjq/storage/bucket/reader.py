@@ -75,7 +75,8 @@ class ColdReader(SealedReader):
         self, objects: ObjectStore, segment: Segment, schema: pa.Schema | None = None, file: ObjectFile | None = None
     ) -> None:
         assert segment.key is not None
-        self.location, self.segment = objects.location(segment.key), segment
+        self.location = objects.location(segment.key)
+        self.segment = segment
         self._file = file or objects.open(segment.key)
         self._mutex = threading.Lock()
         self._fetches: OrderedDict[_Run, _Fetch] = OrderedDict()  # least recently used first
@@ -298,7 +299,8 @@ def read_ahead(
 def check_object(objects: ObjectStore, segment: Segment, on_bytes: Callable[[int], object] = int) -> None:
     """Compares every byte of a segment's object with the catalog. Raises DamagedSegment or FileNotFoundError."""
     key = str(segment.key)
-    file, crc = objects.open(key), 0
+    file = objects.open(key)
+    crc = 0
     why: str | None = "the object does not match the checksum in the catalog"
     # Only intact bytes are safe to decode, so they are kept until the checksum is known.
     with files.reading("TMPDIR"), tempfile.SpooledTemporaryFile(8 << 20) as copy:

@@ -54,7 +54,8 @@ def ordered(
 
     try:
         for item in items:
-            weight, slots = 0 if size is None else min(size(item), _STREAM_BYTES), _slots
+            weight = 0 if size is None else min(size(item), _STREAM_BYTES)
+            slots = _slots
             while not (has_slot := not is_blocked(weight) and slots.acquire(blocking=False)) and running:
                 yield oldest()
             if has_slot:

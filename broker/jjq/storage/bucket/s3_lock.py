@@ -25,7 +25,9 @@ class S3Lock:
         self.reset()
 
     def reset(self) -> None:
-        self._changed, self._running, self._draining = threading.Condition(), 0, 0
+        self._changed = threading.Condition()
+        self._running = 0
+        self._draining = 0
 
     def __enter__(self) -> None:
         with self._changed:

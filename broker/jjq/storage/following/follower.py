@@ -54,7 +54,8 @@ class Tail(NamedTuple):
 
     def after(self, offset: int) -> tuple[RecentBatch, ...] | None:
         """The batches with all records from an offset on, or None if some are not in memory."""
-        batches, offsets = self.batches, self.offsets
+        batches = self.batches
+        offsets = self.offsets
         if offset == offsets.end:
             return ()
         if not batches or batches[-1].end != offsets.end:
@@ -68,7 +69,8 @@ class Tail(NamedTuple):
 
     def load_from(self, offset: int) -> int | None:
         """Where to start reading the active segment for a consumer at `offset`, or None if it lags too far."""
-        batches, active = self.batches, self.active
+        batches = self.batches
+        active = self.active
         start = batches[-1].end if batches and batches[0].base <= offset <= batches[-1].end else offset
         if active is None or not max(active.base, active.end - _LIVE_ROWS) <= start < active.end:
             return None
@@ -103,7 +105,8 @@ class Follower:
 
     def may_have_lost(self, offset: int, wait: Wait, now: float) -> bool:
         """Whether the records from an offset on could have been removed or changed before the read began."""
-        checked_at, tail = self.checked_at, self.tail
+        checked_at = self.checked_at
+        tail = self.tail
         if tail is None or offset == tail.offsets.end or checked_at >= (since := max(wait.began, now - _VALID_S)):
             return False
         return not (batches := tail.after(offset)) or batches[0].valid_at < since

@@ -89,7 +89,8 @@ class Followers:
                 self._assign(reference, ())
 
     def _assign(self, reference: weakref.ref[Listener], keys: Collection[Key]) -> set[Follower]:
-        followers, ended = set(), []
+        followers = set()
+        ended = []
         with self._mutex:
             # Reuse the listener's first weak reference. Once the listener is collected, no other one compares equal.
             _, before, reference = self._readers.pop(reference, ((), set[Follower](), reference))
@@ -147,7 +148,9 @@ class Followers:
         self, positions: Sequence[ReaderPosition], wait: Wait, *, has_received: bool = False
     ) -> list[Tail] | None:
         """The form of `_poll` that never blocks. Returns None unless all positions are cached."""
-        now, tails, topics = time.monotonic(), [], self._topics
+        now = time.monotonic()
+        tails = []
+        topics = self._topics
         oldest = wait.oldest_check(now, self.watch.poll_s)
         for row, partition, offset, _ in positions:
             follower = topics.get(row.id, _NO_PARTITIONS).get(partition)
@@ -199,7 +202,8 @@ class Followers:
         return acquired[0]
 
     def _check_due(self, reading: _Reading, wait: Wait) -> None:
-        now, poll_s = time.monotonic(), self.watch.poll_s
+        now = time.monotonic()
+        poll_s = self.watch.poll_s
         self.watch.receive()
         oldest = wait.oldest_check(now, poll_s)
         due = [each for each, offset in reading if each.is_stale(oldest) or each.may_have_lost(offset, wait, now)]
@@ -230,7 +234,8 @@ class Followers:
                     tail = _merged(known, found, earlier) if follower.listeners else None
                     if tail is not known:
                         self._set_locked(follower, tail)
-                    follower.seen, follower.checked_at = notice, began
+                    follower.seen = notice
+                    follower.checked_at = began
                 if not follower.listeners:
                     self.watch.forget(follower)
                 elif tail is not known and not is_first:  # the notification may have been lost
@@ -269,7 +274,8 @@ class Followers:
                 assert tail is not None
                 for batch in batches:
                     batch.valid_at = valid_at
-                old, held = tail.offsets, tail.batches
+                old = tail.offsets
+                held = tail.batches
                 held = (*held, *batches) if held and held[-1].end == old.end else tuple(batches)
                 offsets = PartitionOffsets(old.partition, old.start, batches[-1].end, old.lineage)
                 self._set_locked(follower, Tail(offsets, tail.name, tail.partitions, tag, tail.active, held))
@@ -286,7 +292,8 @@ class Followers:
             size = _memory(batches)
             while len(batches) > 1 and (len(batches) > _MAX_BATCHES or size > MEMORY_BYTES // 8):
                 batches = batches[len(batches) // 2 :]
-                tail, size = tail._replace(batches=batches), _memory(batches)
+                tail = tail._replace(batches=batches)
+                size = _memory(batches)
             self._sizes[follower] = size
             self.size += size
         follower.tail = tail

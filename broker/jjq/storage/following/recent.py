@@ -36,8 +36,12 @@ class RecentBatch:
         metadata: TopicMetadataSource,
         version: int,
     ) -> None:
-        self.base, self.end, self.size, self._data = base, base + rows, size, data
-        self.version, self.schema = version, metadata.physical(version)
+        self.base = base
+        self.end = base + rows
+        self.size = size
+        self._data = data
+        self.version = version
+        self.schema = metadata.physical(version)
         self.codec = metadata.row_codec(version)
         self.forms: dict[Hashable, Any] = {}
         self.valid_at = float("-inf")
@@ -63,7 +67,8 @@ class RecentBatch:
 
     def columns(self, topic: str, partition: int, user: pa.Schema, metadata: Sequence[str]) -> pa.RecordBatch:
         """The records as `LogReader.read` gives them."""
-        part, output = Slice("", topic, partition, self.base, self.end, 0, 0), output_schema(user, metadata)
+        part = Slice("", topic, partition, self.base, self.end, 0, 0)
+        output = output_schema(user, metadata)
         return project(self.form("physical", self._physical), self.schema, self.base, part, user, metadata, output)
 
     def _physical(self) -> pa.RecordBatch:
@@ -76,7 +81,8 @@ class RecentBatch:
 
 def from_scan(scan: Batches, start: int, end: int, metadata: TopicMetadataSource, version: int) -> RecentBatch | None:
     """A copy of `[start, end)` from a stream's batches, or None if the range is too large or incomplete."""
-    pieces, size = [], 0
+    pieces = []
+    size = 0
     for base, batch in scan:
         pieces.append(batch.slice(max(0, start - base), end - max(start, base)))
         if (size := size + batch.get_total_buffer_size()) > MAX_BYTES:

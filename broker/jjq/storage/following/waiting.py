@@ -20,7 +20,9 @@ from jjq.system.notification import Listener, safety_s
 
 Found = TypeVar("Found")
 
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S, _GROWTH = 0.0005, 0.02, 1.3
+_FIRST_PAUSE_S = 0.0005
+_LONGEST_PAUSE_S = 0.02
+_GROWTH = 1.3
 _SHARE = 20  # a thread that polls spends at most 1/20 (5%) of its time on attempts
 _TIMER_S = 0.002  # an event loop's timers count milliseconds, so they can fire this early
 
@@ -33,7 +35,9 @@ class Waiting:
     """
 
     def __init__(self, listener: Listener, seconds: float | None = None, poll_s: float | None = None) -> None:
-        self._listener, self._began, self._poll_s = listener, time.monotonic(), poll_s
+        self._listener = listener
+        self._began = time.monotonic()
+        self._poll_s = poll_s
         self._deadline = math.inf if seconds is None else self._began + seconds
         self._token = 0
         self._backoff: Backoff | None = None
@@ -54,10 +58,12 @@ class Waiting:
         self, attempt: Callable[[Wait], Found], longest: Callable[[], float] = safety_s, *, is_armed: bool = False
     ) -> Found:
         """The blocking form. With `is_armed`, the caller has armed the listener and called `read_in_background`."""
-        listener, wait = self._listener, Wait(self._began)
+        listener = self._listener
+        wait = Wait(self._began)
         arms = False  # an attempt that is likely to succeed comes before arming, which costs as much
         while True:
-            token, began = listener.arm() if arms else listener.token, time.monotonic()
+            token = listener.arm() if arms else listener.token
+            began = time.monotonic()
             if (found := attempt(wait)) or wait.is_last:
                 return found
             if not (arms or is_armed):

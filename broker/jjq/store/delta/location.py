@@ -58,7 +58,8 @@ class Location:
         if not text or not isinstance(text, str):
             raise InvalidArgument(f"a Delta table needs a folder or a URL, not {short_repr(given)}")
         url = object_url.check_url(text if ":/" in text else os.path.abspath(reject_tilde(text)))
-        self.folder, self._client = object_url.local_path(url), Client(url)
+        self.folder = object_url.local_path(url)
+        self._client = Client(url)
         self.uri = url.partition("?")[0]
         self.name = str(self.folder or self.uri)
         self.options: dict[str, str] = {}
@@ -181,7 +182,8 @@ def _s3_options(bucket: str, given: dict[str, str]) -> dict[str, str]:
     """Removes the options that it translates from `given`."""
     names = {"connect_timeout": "connect_timeout", "request_timeout": "timeout"}
     options = {name: f"{float(given.pop(own)) * 1000:.0f}ms" for own, name in names.items() if own in given}
-    scheme, endpoint = given.pop("scheme", "https"), given.pop("endpoint_override", "") or aws.configured_endpoint()
+    scheme = given.pop("scheme", "https")
+    endpoint = given.pop("endpoint_override", "") or aws.configured_endpoint()
     is_virtual = given.pop("force_virtual_addressing", "").lower() in ("true", "1")
     options["aws_virtual_hosted_style_request"] = str(is_virtual).lower()
     if endpoint:

@@ -28,7 +28,10 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
     """The rows up to a point, with all metadata columns. Only the members that DuckDB uses are implemented."""
 
     def __init__(self, topic: Topic, point: ReadPoint, *, current: bool, on_data_loss: str) -> None:
-        self._name, self._topic, self._point, self._current = topic.name, topic.pinned(), point, current
+        self._name = topic.name
+        self._topic = topic.pinned()
+        self._point = point
+        self._current = current
         self._by_name = topic._fixed()  # a corrected topic has other rows before the point's ends
         self._is_counted = not current and on_data_loss == "error"  # then offsets alone give the row count
         self._read = functools.partial(

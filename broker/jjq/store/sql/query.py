@@ -55,7 +55,9 @@ class Query:
         stored_views: Callable[[], Views],
         on_data_loss: str,
     ) -> None:
-        self._topic, self._offsets, self._on_data_loss = topic, offsets, on_data_loss
+        self._topic = topic
+        self._offsets = offsets
+        self._on_data_loss = on_data_loss
         self._stored_views = stored_views
         self._duckdb = require_duckdb()
         self._connection = self._duckdb.connect(config=_SETTINGS)
@@ -97,7 +99,8 @@ class Query:
         except (TopicNotFound, InvalidName, Forbidden):
             if len(path) == 1 and "." in name and glob.glob(os.path.expanduser(name), recursive=True):
                 return None
-            other, view = table_names.in_other_case(self._offsets, name), find_view(self._stored_views(), name)
+            other = table_names.in_other_case(self._offsets, name)
+            view = find_view(self._stored_views(), name)
             if view is not None and (view == name or other is None):
                 raise InvalidArgument(
                     f"{view!r} is a view in Spark's SQL, which DuckDB cannot run; query its tables, or use Spark"

@@ -39,7 +39,8 @@ class Names:
         if len(statements) != 1:
             raise InvalidArgument(f"sql takes one query, not {len(statements)} statements")
         ((text,),) = connection.execute("SELECT json_serialize_sql(?)", [query]).fetchall()
-        tree, kind = json.loads(text), statements[0].type.name
+        tree = json.loads(text)
+        kind = statements[0].type.name
         if kind != "SELECT" or tree["error"]:
             raise _refusal(kind)
         names = cls()

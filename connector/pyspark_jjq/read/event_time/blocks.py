@@ -26,7 +26,8 @@ from pyspark_jjq.read.event_time.column import (
 Times = NDArray[np.int64]
 
 # The limits of a block without statistics. The driver holds the times of one block.
-_BLOCK_ROWS, _BLOCK_BYTES = 1 << 18, 4 << 20
+_BLOCK_ROWS = 1 << 18
+_BLOCK_BYTES = 4 << 20
 _BATCH_BYTES = 1 << 20
 _READ_TOGETHER = 256  # blocks in one request
 
@@ -56,9 +57,12 @@ class Block:
     def split(self, times: Times, rows: int) -> Iterator[Block]:
         """Yield blocks of `rows` records, with the exact limits of their times."""
         for at in range(0, len(times), rows):
-            own, start = times[at : at + rows], self.piece.start + at
-            valid, high = own != NULL_TIME, int(own.max())
-            low, nulls = int(own.min(initial=high, where=valid)), len(own) - int(np.count_nonzero(valid))
+            own = times[at : at + rows]
+            start = self.piece.start + at
+            valid = own != NULL_TIME
+            high = int(own.max())
+            low = int(own.min(initial=high, where=valid))
+            nulls = len(own) - int(np.count_nonzero(valid))
             yield Block(self.piece.part(start, start + len(own)), low, high, nulls, is_sampled=True)
 
 
@@ -66,7 +70,8 @@ class TopicTimes:
     """One topic's time column."""
 
     def __init__(self, topic: Topic, name: str) -> None:
-        self._topic, self._column = topic, find_column(topic, name)
+        self._topic = topic
+        self._column = find_column(topic, name)
 
     def blocks(self, partitions: Sequence[Sequence[Slice]]) -> list[Block]:
         """Cover each partition's slices with blocks, without reading a record."""
@@ -93,7 +98,8 @@ class TopicTimes:
         return found
 
     def _cover(self, partitions: Sequence[Sequence[Slice]], *, batches: bool) -> list[Block]:
-        slices, name = [piece for own in partitions for piece in own], name_of(self._column.path)
+        slices = [piece for own in partitions for piece in own]
+        name = name_of(self._column.path)
         statistics = self._topic.reader.bounds(slices, [name], batches=batches) if slices else ()
         unknown = _unknown if batches else functools.partial(map, Block)
         known: dict[int, list[tuple[int, int, tuple[int, int, int]]]] = {}

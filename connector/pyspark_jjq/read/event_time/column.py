@@ -14,7 +14,9 @@ from jjq.integration import compute as pc
 from pyspark_jjq.options.parse import SourceOptions
 
 RECORD_TIME = "_timestamp"
-NULL_TIME, LAST_TIME = -(2**63), 2**63 - 1  # nulls come before all times
+# nulls come before all times
+NULL_TIME = -(2**63)
+LAST_TIME = 2**63 - 1
 _DAY_US = 86_400 * 10**6
 _LAST_DAY = LAST_TIME // _DAY_US  # dates reach further than timestamps
 WITHOUT_LIMIT = "read the backlog in one micro-batch, without maxOffsetsPerTrigger and maxBytesPerTrigger"

@@ -24,7 +24,9 @@ Planned = Iterable[tuple[Topic, Sequence[Sequence[Slice]]]]
 
 _HOUR_US = 3600 * 10**6  # what counts as far older; a source does not know the watermark's delay
 # The effort for one backlog: the files whose statistics are fetched, and the bytes that are read for finer blocks.
-_FILES, _BYTES, _PARTS = 256, 16 << 20, 64
+_FILES = 256
+_BYTES = 16 << 20
+_PARTS = 64
 _SAMPLES = 32  # the most places to read in a backlog that exceeds those bytes
 _PAUSE_S = 60  # between two surveys, for a stream that is always a little behind
 
@@ -47,7 +49,8 @@ class Disorder:
                 self._survey(backlog())
         ends = {(topic.id, p): at.offset for topic in end.topics.values() for p, at in topic.partitions.items()}
         for column, blocks in sorted(self._blocks.items(), key=lambda item: item[0] == RECORD_TIME):
-            read, unread = list[int](), list[int]()
+            read = list[int]()
+            unread = list[int]()
             for block in blocks:
                 piece = block.piece
                 at = ends.get((piece.topic_id, piece.partition), piece.end)
@@ -66,7 +69,8 @@ class Disorder:
                     f"read, so a watermark on that time may drop them as late; {advice}"
                 )
                 log.warning(message, column, counted(gap // _HOUR_US, "hour"), column)
-                self._blocks, self._next_survey = {}, math.inf
+                self._blocks = {}
+                self._next_survey = math.inf
                 return
         if self.has_watermark and self._next_survey != math.inf:  # its time may be computed, or inside a raw value
             advice = (
@@ -79,7 +83,8 @@ class Disorder:
                 self._options.selection,
                 ("" if self._refused else advice) + WITHOUT_LIMIT,
             )
-            self._blocks, self._next_survey = {}, math.inf
+            self._blocks = {}
+            self._next_survey = math.inf
 
     def _survey(self, backlog: Planned) -> None:
         topics = list(backlog)

@@ -32,14 +32,17 @@ class Replay:
     def __init__(
         self, options: SourceOptions, backlog: Backlog, topics: Iterable[tuple[Topic, Sequence[Sequence[Slice]]]]
     ) -> None:
-        self._options, self._backlog = options, backlog
+        self._options = options
+        self._backlog = backlog
         self._topics: dict[str, TopicTimes] = {}
         self._blocks: list[Block] = []
         for topic, slices in topics:
             self._topics[topic.id] = TopicTimes(topic, backlog.column)
             self._blocks += self._topics[topic.id].files(slices)
         self._sample_size = max(1 / _SAMPLES_PER_RANGE, self._size(self._blocks) / _MAX_SAMPLES)
-        self._times, self._sizes = np.empty(0, np.int64), np.empty(0)  # of the samples
+        # of the samples
+        self._times = np.empty(0, np.int64)
+        self._sizes = np.empty(0)
         self._random = np.random.default_rng(0)
 
     def covers(self, backlog: Backlog) -> bool:
@@ -108,7 +111,9 @@ class Replay:
         """Read the blocks' times, keep evenly spaced quantiles, and replace the blocks with smaller ones."""
         if not blocks:
             return
-        times, sizes, parts = [self._times], [self._sizes], dict[Block, list[Block]]()
+        times = [self._times]
+        sizes = [self._sizes]
+        parts = dict[Block, list[Block]]()
         for topic_id, own in _by_topic(blocks).items():
             for block, found in self._topics[topic_id].read(own):
                 if found is None:
@@ -125,7 +130,8 @@ class Replay:
         self._times, self._sizes = joined[order], np.concatenate(sizes)[order]
 
     def _row_size(self, block: Block) -> float:
-        rows, size = self._options.max_offsets_per_trigger, self._options.max_bytes_per_trigger
+        rows = self._options.max_offsets_per_trigger
+        size = self._options.max_bytes_per_trigger
         return max(1 / rows if rows else 0, max(1, block.piece.bytes) / block.rows / size if size else 0)
 
     def _size(self, blocks: Iterable[Block]) -> float:

@@ -66,7 +66,8 @@ async def put_channel(request: Request) -> dict[str, Any]:
     given = await request.document()
     if "start" in given:
         given["start"] = await request.run(checked_start, given["start"], request.topic)
-    topic, name = request.arguments["topic"], request.arguments["channel"]
+    topic = request.arguments["topic"]
+    name = request.arguments["channel"]
     return await request.run(
         lambda: _described(get_channel(request.store, request.caller, topic, name, create=True, settings=given))
     )
@@ -138,12 +139,14 @@ async def receive(request: Request) -> Any:
 
 
 async def _receive(request: Request) -> dict[str, Delivery]:
-    given, consumers = request.arguments, request.state.consumers
+    given = request.arguments
+    consumers = request.state.consumers
     max_bytes = response_bytes(given["max_bytes"])
     consumer = await request.run(
         consumers.get, given["topic"], given["channel"], given["consumer"] or "", given["max_in_flight"]
     )
-    tracker, timeout = consumer.tracker, given["timeout"]
+    tracker = consumer.tracker
+    timeout = given["timeout"]
     consumer.waiting += 1
     try:
         if timeout <= 0:
@@ -161,7 +164,8 @@ async def _receive(request: Request) -> dict[str, Delivery]:
 async def _wait(request: Request, channel: Channel, most: int, max_bytes: int, timeout: float) -> list[Delivery]:
     """Wait in the channel's queue. A client that disconnects or loses its token uses no delivery attempt."""
     receiving = asyncio.ensure_future(channel.areceive(most, timeout, max_bytes=max_bytes))
-    gone, is_answered = asyncio.ensure_future(request.gone()), False
+    gone = asyncio.ensure_future(request.gone())
+    is_answered = False
     try:
         while True:
             await asyncio.wait((receiving, gone), timeout=_AUTHORIZE_S, return_when=asyncio.FIRST_COMPLETED)

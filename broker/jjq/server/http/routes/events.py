@@ -98,7 +98,8 @@ class EventEncoding:
 
 def encode_event(record: Record) -> bytes:
     """Encode an event so that no record content can inject fields."""
-    kind, body = record.value["type"], record.value["body"] or b""
+    kind = record.value["type"]
+    body = record.value["body"] or b""
     head = f"id: {event_id(record.timestamp, record.partition, record.offset)}\n"
     if kind:
         head += f"event: {_printable(kind)}\n"

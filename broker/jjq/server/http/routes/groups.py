@@ -81,8 +81,11 @@ async def describe_group(request: Request) -> dict[str, Any]:
     scope="group",
 )
 async def reset_group(request: Request) -> dict[str, Any]:
-    given, name = await request.document(), request.arguments["group"]
-    start, topic, create = start_in(given["start"]), given.get("topic"), given.get("create", False)
+    given = await request.document()
+    name = request.arguments["group"]
+    start = start_in(given["start"])
+    topic = given.get("topic")
+    create = given.get("create", False)
     return _document(await request.run(groups.reset, request.store, request.caller, name, start, topic, create))
 
 

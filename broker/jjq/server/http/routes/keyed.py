@@ -94,7 +94,9 @@ def _row(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
             "key looks up the current row, so it takes no start, end, version, partition, where or all_records"
         )
     topic.refresh()
-    key, columns, policy = from_text(topic, given["key"]), names_in(given["columns"]), given["on_data_loss"] or "error"
+    key = from_text(topic, given["key"])
+    columns = names_in(given["columns"])
+    policy = given["on_data_loss"] or "error"
     rows = topic.get_many([key], columns=columns, metadata=METADATA, on_data_loss=policy)
     records = (to_records(topic.name, each, topic.schema is None and columns != []) for each in rows.to_batches())
     return _answer(topic, [record for some in records for record in some], None)
@@ -130,7 +132,8 @@ def _page(request: Request, topic: Topic) -> dict[str, Any]:
     scan = resolve_scan(scan)  # before the read, whose errors may describe a topic that the caller must not see
     topic = topic_of_table(request, topic, scan.topic.id)
     records: list[Record] = []
-    size, raw = 0, topic.schema is None and scan.columns != []
+    size = 0
+    raw = topic.schema is None and scan.columns != []
     parts, rows = open_scan(scan)
     with rows:
         chunks = (batch.slice(at, _DECODED_ROWS) for batch in rows for at in range(0, len(batch), _DECODED_ROWS))

@@ -196,7 +196,8 @@ class _MultiTopicSource:
     """
 
     def __init__(self, request: Request, selection: TopicSelection, places: dict[str, Places]) -> None:
-        self._request, self._selection = request, selection
+        self._request = request
+        self._selection = selection
         self._begins_at = places
         self._left: dict[str, tuple[TopicRow, Places]] = {}  # by name, the topics that may have a successor
         self._subscription = internals(request.store).subscription()
@@ -360,7 +361,9 @@ class _Page:
     """Collects one response. Used by one worker thread at a time."""
 
     def __init__(self, request: Request, selection: TopicSelection, start: str, limit: int) -> None:
-        self._request, self._selection, self._limit = request, selection, limit
+        self._request = request
+        self._selection = selection
+        self._limit = limit
         self.places = selection.places(request, start)
         self._topics: dict[str, Topic] = {}
         self._feeds: dict[str, Feed] = {}
@@ -392,7 +395,8 @@ class _Page:
 
     def _take(self, waiting: list[str], held: Mapping[str, TopicOffsets]) -> None:
         """Take an equal share from each topic. A read error is raised only if no other topic has records."""
-        size, failure = 0, None
+        size = 0
+        failure = None
         while waiting and len(self.records) < self._limit and size < RESPONSE_BYTES:
             share = -(-(self._limit - len(self.records)) // len(waiting))
             for topic_id in list(waiting):
@@ -404,7 +408,8 @@ class _Page:
                 except TopicDeleted:
                     more = []
                 except JjqError as error:
-                    more, failure = [], error
+                    more = []
+                    failure = error
                 if not more:
                     waiting.remove(topic_id)
                 self.records += more
@@ -449,7 +454,8 @@ class _Page:
 
     async def wait(self, timeout: float) -> None:
         """Wait for records. Meanwhile, publishers count this request as a receiver."""
-        known, run = internals(self._request.store).subscription(), self._request.run
+        known = internals(self._request.store).subscription()
+        run = self._request.run
         try:
             if not self._request.store.read_only:
                 await run(known.announce, self._selection.names, self._selection.patterns)

@@ -99,7 +99,8 @@ async def list_versions(request: Request) -> dict[str, Any]:
 
 
 def _versions(request: Request) -> dict[str, Any]:
-    topic, limit = request.topic(), request.arguments["limit"]
+    topic = request.topic()
+    limit = request.arguments["limit"]
     record = request.arguments["record"] is not False and request.caller.can(NEEDS["push"], topic.name)
     found, newer = versions_of(topic, limit, record=record)
     found = rights.visible_versions(request.store, request.caller, topic, found)

@@ -50,7 +50,8 @@ _RANGE = re.compile(r"bytes=(\d{0,18})-(\d{0,18})")
     statuses=[201],
 )
 async def push_object(request: Request) -> Json:
-    given, store = request.arguments, request.store
+    given = request.arguments
+    store = request.store
     if store.read_only:
         raise StoreReadOnly("the store is read-only")
     length = request.headers.get("content-length", "")
@@ -141,9 +142,11 @@ def _range_of(text: str | None, size: int) -> tuple[int, int]:
         return 0, size
     first, last = match.groups()
     if not first:
-        start, end = max(0, size - int(last)), size
+        start = max(0, size - int(last))
+        end = size
     else:
-        start, end = int(first), min(size, int(last) + 1) if last else size
+        start = int(first)
+        end = min(size, int(last) + 1) if last else size
         if last and int(last) < start:
             return 0, size  # an invalid range is ignored
     if start >= end and size:

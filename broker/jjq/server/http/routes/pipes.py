@@ -116,7 +116,9 @@ async def list_pipes(request: Request) -> dict[str, Any]:
 )
 async def create_pipe(request: Request) -> Response:
     given = await _settings(request)
-    name, start, exist_ok = given.pop("name", None), given.pop("start", "earliest"), given.pop("exist_ok", False)
+    name = given.pop("name", None)
+    start = given.pop("start", "earliest")
+    exist_ok = given.pop("exist_ok", False)
 
     def create() -> dict[str, Any]:
         request.caller.may("read", given["source"])
@@ -148,7 +150,8 @@ async def describe_pipe(request: Request) -> dict[str, Any]:
     scope="pipe",
 )
 async def alter_pipe(request: Request) -> dict[str, Any]:
-    name, given = request.arguments["pipe"], await _settings(request)
+    name = request.arguments["pipe"]
+    given = await _settings(request)
     return with_instant(await request.run(pipes.alter_pipe, request.store, request.caller, name, given))
 
 

@@ -57,7 +57,8 @@ _MAX_POSITIONS = 1000
     returns=PUSHED,
 )
 async def push_records(request: Request) -> dict[str, Any]:
-    kind, given = request.media_type, request.arguments
+    kind = request.media_type
+    given = request.arguments
     only_arrow = [name for name in ("timestamp", "writer_id", "batch_id") if given[name] is not None]
     if kind != ARROW and only_arrow:
         raise RequestError(f"{only_arrow[0]} applies only to Arrow streams ({ARROW})")
@@ -125,7 +126,11 @@ def _push_document(request: Request, data: bytes) -> Positions:
 
 def _push_documents(request: Request, records: Sequence[Any], atomic: bool, topic: Topic) -> Positions:
     topic.refresh()
-    values, keys, headers, stamps, now = [], [], [], [], store_time_us(request.store)
+    values = []
+    keys = []
+    headers = []
+    stamps = []
+    now = store_time_us(request.store)
     for i, each in enumerate(records):
         what = f"record {i}"
         values.append(value_for(topic, each["value"], what))
@@ -186,7 +191,8 @@ async def arrow_body(request: Request) -> pa.Table:
         raise RequestError(
             f"the Content-Type header must be {ARROW}, not {short_repr(request.media_type)}", "unsupported_media_type"
         )
-    data, settings = await request.body(), request.state.settings
+    data = await request.body()
+    settings = request.state.settings
     try:
         unpacked = await request.run(_unpacked_bytes, data, settings.max_request_bytes)
         await request.use_memory(max(0, unpacked - len(data)))

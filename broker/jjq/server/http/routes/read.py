@@ -88,7 +88,8 @@ async def read_records(request: Request) -> Any:
 async def _next_page(request: Request) -> tuple[list[Record], str]:
     """The records and the cursor after them. The wait goes on after a correction that keeps the offsets."""
     given = request.arguments
-    start, deadline = given["start"] or "earliest", time.monotonic() + (given["timeout"] or 0.0)
+    start = given["start"] or "earliest"
+    deadline = time.monotonic() + (given["timeout"] or 0.0)
     while True:
         topic, feed = await request.read_topic(functools.partial(_feed, request, start))
         poll = functools.partial(feed.take_many, given["max"] or 100, RESPONSE_BYTES)
@@ -236,8 +237,11 @@ def _open_rows(request: Request, topic: Topic) -> pa.RecordBatchReader:
     given = request.arguments
     start = checked_start(given["start"] or "earliest", lambda: topic)
     end = checked_start(given["end"] or "latest", lambda: topic)
-    columns, metadata, where = names_in(given["columns"]), names_in(given["metadata"]), given["where"]
-    partitions, policy = None if given["partition"] is None else [given["partition"]], given["on_data_loss"] or "error"
+    columns = names_in(given["columns"])
+    metadata = names_in(given["metadata"])
+    where = given["where"]
+    partitions = None if given["partition"] is None else [given["partition"]]
+    policy = given["on_data_loss"] or "error"
     if not (given["latest_by_key"] or given["change_feed"]):
         _note_omitted_base(request, topic, given["start"] or "earliest", given["partition"])
     if not given["latest_by_key"]:

@@ -194,7 +194,8 @@ def _health(ok: bool, reason: str) -> Response:
 
 @table.operation("GET", "/metrics", "stats", "Get Prometheus metrics.", returns={TEXT: str}, lenient=True)
 async def metrics(request: Request) -> Response:
-    state, wait_s = request.state, _scrape_timeout_s(request) * _SCRAPE_SHARE
+    state = request.state
+    wait_s = _scrape_timeout_s(request) * _SCRAPE_SHARE
 
     async def or_none(answer: Awaitable[Result]) -> Result | None:
         with contextlib.suppress(JjqError, TimeoutError):  # a failing store must still report jjq_healthy

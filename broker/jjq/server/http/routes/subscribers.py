@@ -152,7 +152,8 @@ async def peek_record(request: Request) -> Any:
 )
 async def poll_records(request: Request) -> Any:
     given = request.arguments
-    limit, byte_limit = given["max"], response_bytes(given["max_bytes"])
+    limit = given["max"]
+    byte_limit = response_bytes(given["max_bytes"])
 
     def poll() -> list[Record]:
         records = subscriber.poll(limit, max_bytes=byte_limit)

@@ -50,7 +50,8 @@ def uniform(topics: Topics, subscriptions: Subscriptions, previous: Assignment) 
     free: dict[str, list[Partition]] = {}
     for name in subscribers:
         for number in range(topics[name].partitions):
-            partition, share = Partition(name, topics[name].id, number), shares.get(owners.get((name, number), ""))
+            partition = Partition(name, topics[name].id, number)
+            share = shares.get(owners.get((name, number), ""))
             if share is not None and name in share.subscribed:
                 share.add(partition)
             else:
@@ -70,7 +71,8 @@ class _Share:
     """One member's partitions while they are being balanced."""
 
     def __init__(self, subscribed: frozenset[str]) -> None:
-        self.subscribed, self.size = subscribed, 0
+        self.subscribed = subscribed
+        self.size = 0
         self.by_topic: dict[str, list[Partition]] = {}
 
     def add(self, partition: Partition) -> None:

@@ -111,7 +111,8 @@ def _is_audited(client: Client, group: str) -> bool:
     Tools reset a group with such a commit. Consumers that assign their own partitions send the same request every few
     seconds, and would flood the log.
     """
-    known, now = client.audited_commits, time.monotonic()
+    known = client.audited_commits
+    now = time.monotonic()
     since, count = known.pop(group, (now, 0))
     if len(known) >= _MAX_AUDITED_GROUPS:
         del known[next(iter(known))]
@@ -181,7 +182,8 @@ def delete(client: Client, body: Any, subscribed: Collection[str]) -> Codes:
     catalog = internals(client.state.store).groups
     if catalog.protocol_type(body.group_id) is None:
         raise KafkaError(Code.GROUP_ID_NOT_FOUND)
-    codes, allowed = {}, []
+    codes = {}
+    allowed = []
     for key in [(topic.name, each.partition_index) for topic in body.topics for each in topic.partitions]:
         if not client.caller.can(USE, key[0]):
             codes[key] = Code.TOPIC_AUTHORIZATION_FAILED

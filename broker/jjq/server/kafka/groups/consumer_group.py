@@ -20,7 +20,9 @@ from jjq.server.kafka.groups.assignors import ASSIGNORS, DEFAULT, Partition, Top
 from jjq.server.kafka.groups.group import EMPTY, STABLE
 
 # Special epochs in a heartbeat. A static member sends AWAY when it stops, and keeps its target until it returns.
-JOIN, LEAVE, AWAY = 0, -1, -2
+JOIN = 0
+LEAVE = -1
+AWAY = -2
 RECONCILING = "Reconciling"
 
 
@@ -134,7 +136,8 @@ class ConsumerGroup:
             raise KafkaError(Code.FENCED_MEMBER_EPOCH, f"the member's epoch is {known.epoch}, not {beat.epoch}")
         if JOIN < beat.epoch < known.seen_epoch:  # a later heartbeat has overtaken it
             return self
-        seen, ends = max(known.seen_epoch, beat.epoch), now + beat.profile.session_s
+        seen = max(known.seen_epoch, beat.epoch)
+        ends = now + beat.profile.session_s
         group = _with_member(group, replace(known, profile=beat.profile, seen_epoch=seen, session_ends=ends))
         outdated = any(topics.get(name) != self.topics.get(name) for name in beat.profile.topics)
         if outdated or known.epoch == JOIN or known.profile != beat.profile:

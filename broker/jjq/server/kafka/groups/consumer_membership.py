@@ -29,7 +29,8 @@ def from_state(saved: GroupState, now: float) -> ConsumerGroup:
 
 
 def _saved(member: Member) -> SavedMember:
-    profile, held = member.profile, _packed(member.held)
+    profile = member.profile
+    held = _packed(member.held)
     progress = {name: getattr(profile, name) for name in _FURTHER} | {
         "names": sorted(profile.names),
         "epoch": member.epoch,

@@ -43,7 +43,8 @@ def check_heartbeat(body: Any) -> None:
 
 def read_heartbeat(client: Client, request: Request, group: ConsumerGroup, topics: Topics) -> Heartbeat:
     """Decode a heartbeat and resolve its subscription. Omitted fields keep their earlier values. It may block."""
-    body, names = request.body, request.body.subscribed_topic_names
+    body = request.body
+    names = request.body.subscribed_topic_names
     known = None if body.member_epoch == JOIN else group.member(body.member_id, body.instance_id)
     sent: dict[str, Any] = {
         "instance_id": body.instance_id,

@@ -31,7 +31,9 @@ _KEY_TYPES = (0, 1)  # of FindCoordinator: a group and a transactional ID
 _SESSION_MS = range(1000, 30 * 60_000 + 1)
 _MAX_NAME = 255
 _MAX_OFFERED_IDS = 10_000
-_ID_REQUIRED_FROM, _SKIP_ASSIGNMENT_FROM = 4, 9  # the first JoinGroup versions with these features
+# the first JoinGroup versions with these features
+_ID_REQUIRED_FROM = 4
+_SKIP_ASSIGNMENT_FROM = 9
 _MANY_GROUPS_FROM = 8  # the first OffsetFetch version with a list of groups
 
 
@@ -46,8 +48,10 @@ class Coordinator:
     """Answers the requests about groups. Used from the event loop."""
 
     def __init__(self, state: State) -> None:
-        self._state, self._groups = state, SavedGroups(state)
-        self._catalog, self._call = self._groups.catalog, self._groups.call
+        self._state = state
+        self._groups = SavedGroups(state)
+        self._catalog = self._groups.catalog
+        self._call = self._groups.call
         self._topics = TopicList(state.store)
         # The group and ID of each client that was given an ID but has not yet joined with it, oldest first.
         self._offered: dict[tuple[str, str], bool] = {}
@@ -68,7 +72,9 @@ class Coordinator:
             if not body.member_id and application.instance_id is None and request.version >= _ID_REQUIRED_FROM:
                 # A client that abandons its first request would otherwise come back as a second member.
                 return {"error_code": Code.MEMBER_ID_REQUIRED, "member_id": self._offer(body.group_id, application)}
-            member_id, new_id, leader = body.member_id, "", group.leader
+            member_id = body.member_id
+            new_id = ""
+            leader = group.leader
             if self._offered.pop((body.group_id, member_id), False):
                 member_id, new_id = "", member_id
             if not member_id:
@@ -134,7 +140,8 @@ class Coordinator:
         """See `handover`. The generation is saved, so the former owners can add no further offsets."""
         assigned = ((topic, number) for topic, numbers in assigned_partitions(assignment).items() for number in numbers)
         gained = {partition: body.member_id for partition in assigned if group.owners.get(partition) != body.member_id}
-        began, is_overdue = time.monotonic(), False
+        began = time.monotonic()
+        is_overdue = False
         while len(gained) > 0 and await self._call(handover.is_held, self._state, group.name, gained, is_overdue):
             await asyncio.sleep(handover.POLL_S)
             group.heartbeat(body.member_id, body.group_instance_id, body.generation_id)
@@ -153,7 +160,8 @@ class Coordinator:
         return {}
 
     async def consumer_heartbeat(self, client: Client, request: Request) -> Reply:
-        body, joins = request.body, request.body.member_epoch == JOIN
+        body = request.body
+        joins = request.body.member_epoch == JOIN
         if joins and not body.member_id and request.version == 0:  # from version 1, the client chooses its ID
             body.member_id = str(uuid.uuid4())
 
@@ -209,7 +217,8 @@ class Coordinator:
         return reply
 
     async def commit(self, client: Client, request: Request) -> Reply:
-        body, is_held = request.body, commits.is_transactional(request.body)
+        body = request.body
+        is_held = commits.is_transactional(request.body)
 
         def check(value: ConsumerGroup) -> None:
             partitions = ((topic.name, each.partition_index) for topic in body.topics for each in topic.partitions)
@@ -307,10 +316,13 @@ class Coordinator:
     async def list_groups(self, client: Client, request: Request) -> Reply:
         """List only the groups that this broker coordinates, because clients ask every broker."""
         active = {name: (group.state, group.kind, set(group.topics)) for name, group in self._groups.active.items()}
-        states, kinds = set(map(str.lower, request.body.states_filter)), set(map(str.lower, request.body.types_filter))
+        states = set(map(str.lower, request.body.states_filter))
+        kinds = set(map(str.lower, request.body.types_filter))
 
         def visible() -> list[Reply]:
-            nodes, offsets, found = self._state.nodes(), self._catalog.all_offsets(), []
+            nodes = self._state.nodes()
+            offsets = self._catalog.all_offsets()
+            found = []
             saved = {
                 name: (group.membership.state if group.membership else EMPTY, group.kind, group.topics)
                 for name, group in self._catalog.states().items()

@@ -16,7 +16,10 @@ from typing import Any, NamedTuple
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.messages import owns_partitions
 
-EMPTY, JOINING, SYNCING, STABLE = "Empty", "PreparingRebalance", "CompletingRebalance", "Stable"
+EMPTY = "Empty"
+JOINING = "PreparingRebalance"
+SYNCING = "CompletingRebalance"
+STABLE = "Stable"
 # An empty group waits this long for further members. Clients also rely on a pause to load their topics' metadata.
 INITIAL_DELAY_S = 1.0
 _COOPERATIVE = "cooperative-sticky"  # its members keep their partitions while they rejoin
@@ -74,9 +77,11 @@ class Group:
     """
 
     def __init__(self, next_generation: Callable[[], Awaitable[int]], changed: Callable[[], object]) -> None:
-        self._next_generation, self._changed = next_generation, changed
+        self._next_generation = next_generation
+        self._changed = changed
         self.members: dict[str, Member] = {}
-        self.state, self.generation = EMPTY, -1
+        self.state = EMPTY
+        self.generation = -1
         self.protocol_type = self.protocol = self.leader = ""
         self._deadline: asyncio.TimerHandle | None = None  # ends the current step of a rebalance
         self._completing: asyncio.Task[None] | None = None
@@ -219,7 +224,8 @@ class Group:
         for member in self.members.values():
             assert member.joining is not None
             member.joining.set_result(self._joined(member))
-            member.joining, member.assignment = None, b""
+            member.joining = None
+            member.assignment = b""
             self._keep_alive(member)
 
     def _choose_leader(self) -> str:
@@ -228,10 +234,12 @@ class Group:
         The leader assigns the partitions, and cannot assign those of a topic that its token hides from it.
         """
         subscriptions = {member.application.topics for member in self.members.values()}
-        leader, covered = "", set[frozenset[str]]()
+        leader = ""
+        covered = set[frozenset[str]]()
         for member in sorted(self.members.values(), key=lambda member: member.id != self.leader):
             if (readable := set(filter(member.application.can_read, subscriptions))) > covered:
-                leader, covered = member.id, readable
+                leader = member.id
+                covered = readable
             if covered == subscriptions:
                 break
         return leader

@@ -41,7 +41,8 @@ def withheld(
     state: State, group: str, since: dict[tuple[str, int], float], free: set[tuple[str, int]]
 ) -> set[tuple[str, int]]:
     """The free partitions that the consumer protocol must grant later. It notes in `since` when each began to wait."""
-    held, now = free.intersection(state.transactions.unstable_offsets(group)), time.monotonic()
+    held = free.intersection(state.transactions.unstable_offsets(group))
+    now = time.monotonic()
     for partition in free - held:
         since.pop(partition, None)
     if overdue := {partition for partition in held if now - since.setdefault(partition, now) > WAIT_S}:

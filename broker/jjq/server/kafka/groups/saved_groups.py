@@ -32,8 +32,10 @@ class _Saved:
     """Saves a group in the catalog. If another coordinator has saved it meanwhile, this broker closes the group."""
 
     def __init__(self, owner: SavedGroups, name: str, saved: GroupState) -> None:
-        self._owner, self.name = owner, name
-        self.revision, self.has_epochs = saved.revision, saved.has_epochs
+        self._owner = owner
+        self.name = name
+        self.revision = saved.revision
+        self.has_epochs = saved.has_epochs
         self.saved_generation = saved.generation
         self._closed = False
         self._saving = asyncio.Lock()
@@ -72,10 +74,13 @@ class SavedGroup(Group, _Saved):
     def __init__(self, owner: SavedGroups, name: str, saved: GroupState) -> None:
         Group.__init__(self, self._start_generation, self._save_soon)
         _Saved.__init__(self, owner, name, saved)
-        self._unsaved, self.loaded_kind = False, saved.kind
+        self._unsaved = False
+        self.loaded_kind = saved.kind
         self.owners: dict[tuple[str, int], str] = {}  # the member to which each partition was last handed over
         if (found := saved.membership) is not None:
-            self.protocol_type, self.protocol, self.leader = found.protocol_type, found.protocol, found.leader
+            self.protocol_type = found.protocol_type
+            self.protocol = found.protocol
+            self.leader = found.leader
             members = [_loaded(each, found.protocol_type) for each in found.members]
             self.resume(saved.generation, members, stable=found.state == STABLE)
             for member in found.members:
@@ -108,7 +113,8 @@ class SavedGroup(Group, _Saved):
                 self._owner.forget(self)
 
     def close(self, code: Code) -> None:
-        self._closed, self._unsaved = True, False
+        self._closed = True
+        self._unsaved = False
         super().close(code)
         self._owner.forget(self)
 
@@ -148,7 +154,8 @@ class SavedConsumerGroup(_Saved):
     def __init__(self, owner: SavedGroups, name: str, saved: GroupState) -> None:
         super().__init__(owner, name, saved)
         self.value = from_state(saved, time.monotonic())
-        self.topics, self.state = self.value.subscribed, self.value.state
+        self.topics = self.value.subscribed
+        self.state = self.value.state
         self.withheld_since: dict[tuple[str, int], float] = {}  # see `handover.withheld`
         self._timer: asyncio.TimerHandle | None = None
         self._set_timer()
@@ -233,7 +240,8 @@ class SavedGroups:
     """Keeps the groups that have members in memory. Used from the event loop."""
 
     def __init__(self, state: State) -> None:
-        self.state, self.catalog = state, internals(state.store).groups
+        self.state = state
+        self.catalog = internals(state.store).groups
         self.active: dict[str, AnyGroup] = {}
         self._tasks: set[asyncio.Task[object]] = set()
         self._renewing = False

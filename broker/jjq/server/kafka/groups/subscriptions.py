@@ -28,14 +28,17 @@ class TopicList:
     """Caches the list of topics for a second, so that heartbeats need no query of their own. Thread-safe."""
 
     def __init__(self, store: Store) -> None:
-        self._catalog, self._mutex, self._read_at = internals(store).groups, threading.Lock(), -math.inf
+        self._catalog = internals(store).groups
+        self._mutex = threading.Lock()
+        self._read_at = -math.inf
         self._topics: Topics = {}
 
     def get(self, *, fresh: bool) -> Topics:
         oldest = time.monotonic() - (0 if fresh else _FRESH_S)
         with self._mutex:
             if self._read_at <= oldest:
-                began, rows = time.monotonic(), self._catalog.topic_sizes()
+                began = time.monotonic()
+                rows = self._catalog.topic_sizes()
                 self._topics = {name: ListedTopic(kafka_id(key, created), size) for name, key, created, size in rows}
                 self._read_at = began
             return self._topics
@@ -63,7 +66,9 @@ def matching(pattern: str, topics: Topics) -> frozenset[str]:
 @functools.lru_cache(maxsize=256)
 def _match(pattern: str, names: str) -> frozenset[str] | str:
     """Return the matches, or the reason for a refusal. Arrow uses RE2, which has Kafka's syntax and never backtracks."""
-    rest, size, deadline = pa.array(names.split(), pa.binary()), 1, time.thread_time() + _MATCH_S
+    rest = pa.array(names.split(), pa.binary())
+    size = 1
+    deadline = time.thread_time() + _MATCH_S
     found: list[bytes] = []
     try:
         # Check the pattern alone first: the parentheses below would make `a)|(b` valid.

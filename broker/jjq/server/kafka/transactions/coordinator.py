@@ -36,7 +36,9 @@ def may_use(client: Client, transaction: Transaction) -> bool:
 
     Until it has any, a token must share a writable topic with the ID's last one, and may read the topics of its offsets.
     """
-    write, read, caller = NEEDS["push"], NEEDS["subscriber.use"], client.caller
+    write = NEEDS["push"]
+    read = NEEDS["subscriber.use"]
+    caller = client.caller
     if transaction.topics:
         return all(caller.can(write, topic) for topic in transaction.topics)
     is_related = caller.shares(write, transaction.writable) if transaction.writable else client.can_somewhere(write)
@@ -84,7 +86,9 @@ def fence_after_failover(client: Client, row: TransactionRow, transaction: Trans
 
 
 def init_producer_id(client: Client, request: Request) -> Reply:
-    body, name, reply = request.body, request.body.transactional_id, {"producer_epoch": -1}
+    body = request.body
+    name = request.body.transactional_id
+    reply = {"producer_epoch": -1}
 
     def step(row: TransactionRow, old: Transaction) -> Transaction:
         limit = client.state.settings.max_transaction_timeout_s
@@ -111,7 +115,9 @@ def init_producer_id(client: Client, request: Request) -> Reply:
 
 
 def add_partitions(client: Client, request: Request) -> Reply:
-    body, common, codes = request.body, {"error_code": 0}, dict[Partition, Code]()
+    body = request.body
+    common = {"error_code": 0}
+    codes = dict[Partition, Code]()
     partitions = [(topic.name, partition) for topic in body.v3_and_below_topics for partition in topic.partitions]
     with answering(client, request, common):
         codes = {key: code for key in partitions if (code := _refusal(client, *key))}
@@ -187,7 +193,8 @@ def hold_offsets(
 
 def end(client: Client, request: Request) -> Reply:
     """The outcome is saved before any file is written, so that nothing can abort a commit that repair could restore."""
-    body, held = request.body, client.state.transactions
+    body = request.body
+    held = client.state.transactions
 
     def step(row: TransactionRow, old: Transaction) -> None:
         new = old.ended(_sender(body), body.committed, seen := client.seen_transactions.get(row.id))

@@ -34,7 +34,8 @@ def hold(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError 
 
 
 def _hold(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError | None]:
-    held, now = client.state.transactions, store_time_us(client.state.store)
+    held = client.state.transactions
+    now = store_time_us(client.state.store)
     ends = client.state.store.offsets(sorted({topic.name for topic, _, _ in writes}))
     current = {topic: client.state.topic(topic, offsets.id).row for topic, offsets in ends.items()}
     for topic, _, _ in writes:
@@ -70,5 +71,6 @@ def _hold(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError
         results = change(client, name, step)
     for (topic, partition, request), result in zip(writes, results, strict=True):
         if isinstance(result, Held):
-            request.offset, request.timestamp = ends[topic.name].partitions[partition].end + result.position, now
+            request.offset = ends[topic.name].partitions[partition].end + result.position
+            request.timestamp = now
     return [None if isinstance(result, Held) else result for result in results]

@@ -17,8 +17,10 @@ _KAFKA_STATES = {*Phase, "PrepareAbort", "Dead"}
 
 def list_transactions(client: Client, request: Request) -> Reply:
     """List only the IDs that this broker coordinates, because clients ask every broker."""
-    body, now = request.body, store_time_us(client.state.store)
-    states, producers = set(body.state_filters), set(body.producer_id_filters)
+    body = request.body
+    now = store_time_us(client.state.store)
+    states = set(body.state_filters)
+    producers = set(body.producer_id_filters)
     with answering(client, request, reply := {"unknown_state_filters": sorted(states - _KAFKA_STATES)}):
         rows = client.state.transactions.all(only_open=bool(states) and states <= {Phase.OPEN, Phase.COMMITTING})
         nodes = client.state.nodes()
@@ -57,7 +59,8 @@ def describe_transactions(client: Client, request: Request) -> Reply:
 
 def describe_producers(client: Client, request: Request) -> Reply:
     """List the producers with held records. Flink looks for the transactions that it must abort in this way."""
-    store, active = client.state.store, dict[Partition, list[Reply]]()
+    store = client.state.store
+    active = dict[Partition, list[Reply]]()
     for _, found in _loaded(client.state.transactions.all(only_open=True), store_time_us(store)):
         producer = {
             "producer_id": found.producer,

@@ -153,7 +153,9 @@ class Transaction:
 
     def holding(self, batches: Iterable[Batch], max_bytes: int) -> tuple[Transaction, list[Held | KafkaError]]:
         """Accept, recognise or refuse each batch."""
-        held, sequences, total = dict(self.held), dict(self.sequences), self.bytes
+        held = dict(self.held)
+        sequences = dict(self.sequences)
+        total = self.bytes
 
         def hold(partition: Partition, sent: Sequenced, records: int, size: int) -> Held:
             nonlocal total

@@ -53,6 +53,20 @@ GUIDES = (
     "broker",
     "kafka",
 )
+REFERENCES_WITH_EXAMPLES = (
+    "change-capture",
+    "consumers",
+    "corrections",
+    "duckdb",
+    "files",
+    "pipes",
+    "producers",
+    "redaction",
+    "storage",
+    "tables",
+    "topics",
+    "types",
+)
 DURATIONS = {
     "history_us": "history",
     "segment_age_us": "segment_age",
@@ -207,7 +221,7 @@ def test_every_relative_link_resolves(path: Path) -> None:
     [
         "README.md",
         "docs/quickstart.md",
-        "docs/reference/types.md",
+        *(f"docs/reference/{name}.md" for name in REFERENCES_WITH_EXAMPLES),
         ERRORS,
         "docs/reference/exactly-once.md",
         *(f"docs/guides/{name}.md" for name in GUIDES),

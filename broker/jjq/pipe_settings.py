@@ -19,7 +19,7 @@ EPOCH_UNITS = ("s", "ms", "us", "ns")
 DECIMALS = ("base64", "string")
 ON_ERROR = ("dead_letter", "stop", "rescue")
 REGISTRY_USER_INFO = "JJQ_REGISTRY_USER_INFO"
-REGISTRY_TOKEN = "JJQ_REGISTRY_TOKEN"
+REGISTRY_TOKEN = "JJQ_REGISTRY_TOKEN"  # noqa: S105 - a name
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -26,7 +26,7 @@ CATALOG_CLASS = "jjq.spark.Catalog"
 _ADAPTER_SETTING = "spark.jjq.formatAdapter"
 # Spark copies the settings that begin with "spark" into each job, and so into its event log. Options that can hold
 # credentials have another prefix, whose word "secret" makes Spark redact them everywhere else.
-_SECRET_PREFIX = "jjq.secret"
+_SECRET_PREFIX = "jjq.secret"  # noqa: S105 - a name
 _SECRET_OPTIONS = ("token", "url", "data")
 _INTERPRETER_SETTING = "jjq.interpreter"  # see Interpreter.java
 _CREDENTIAL_VARIABLES = ("JJQ_TOKEN", "JJQ_TLS_CA", "JJQ_CLIENT_CERT", "JJQ_CLIENT_KEY")  # of BROKER_OPTIONS

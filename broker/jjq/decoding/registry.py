@@ -36,7 +36,7 @@ _LAG_S = 5.0  # how long a secondary node may take to learn of a new schema
 _TRANSIENT = (408, 429, 500, 502, 503, 504)
 _CERT = "JJQ_REGISTRY_CERT"
 _KEY = "JJQ_REGISTRY_KEY"
-_KEY_PASSWORD = "JJQ_REGISTRY_KEY_PASSWORD"
+_KEY_PASSWORD = "JJQ_REGISTRY_KEY_PASSWORD"  # noqa: S105 - a name
 _STRICT = "JJQ_REGISTRY_STRICT_X509"
 _STRICT_ERRORS = range(80, 95)  # OpenSSL's codes for the checks of X509_V_FLAG_X509_STRICT
 

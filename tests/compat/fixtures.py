@@ -22,6 +22,7 @@ from tests.compat import (
     corrected_fixture,
     feed_fixture,
     kept_fixture,
+    lake_fixture,
     mirrored_fixture,
     reloaded_fixture,
     table_fixture,
@@ -170,6 +171,17 @@ def write_feed_shared_store(directory: Path, release: Release) -> None:
     with backed_up(directory) as url:
         feed_fixture.fill(url, directory)
     pack(release, "feed_shared_store", directory)
+
+
+def write_lake_store(directory: Path, release: Release) -> None:
+    lake_fixture.fill(str(directory / "store"), directory)
+    pack(release, "lake_store", directory, names_itself=True)
+
+
+def write_lake_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        lake_fixture.fill(url, directory)
+    pack(release, "lake_shared_store", directory, names_itself=True)
 
 
 def write_mirrored_store(directory: Path, release: Release) -> None:
@@ -390,7 +402,7 @@ def fill_shared_store(store: jjq.Store) -> None:
 
 def pack(release: Release, name: str, directory: Path, names_itself: bool = False) -> None:
     """Archives a directory without owners or times, and checks that no file names this machine."""
-    scratch = () if names_itself else (directory.parent,)  # A store records the path of its cold store.
+    scratch = () if names_itself else (directory.parent,)  # The path of a cold store or Delta table is stored.
     paths, host = "|".join(re.escape(str(each)) for each in (*scratch, ROOT)), re.escape(socket.gethostname())
     # Compressed columns contain any two or three letters by chance, so there such a name counts only within text.
     in_columns = host if len(host) > 3 else rf"[ -~]{{4}}\b{host}\b"
@@ -406,7 +418,7 @@ def pack(release: Release, name: str, directory: Path, names_itself: bool = Fals
                 archive.addfile(entry)
             elif not path.name.endswith(("-shm", ".crc")):
                 content = path.read_bytes()
-                private = f"{paths}|{in_columns if path.suffix in ('.arrow', '.arrows') else host}"
+                private = f"{paths}|{in_columns if path.suffix in ('.arrow', '.arrows', '.parquet') else host}"
                 assert not re.search(private.encode(), content), path
                 entry.size, entry.mode = len(content), 0o600
                 archive.addfile(entry, io.BytesIO(content))

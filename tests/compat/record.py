@@ -27,6 +27,7 @@ FIXTURES = {
         *("kept_store", "kept_shared_store"),
         *("continued_store", "continued_shared_store", "transaction_store", "transaction_shared_store"),
         *("feed_store", "feed_shared_store", "commits_checkpoint"),
+        *("lake_store", "lake_shared_store"),
     )
 }
 # Saved exactly as observed.

@@ -5,6 +5,7 @@ import dataclasses
 import io
 import json
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -25,6 +26,7 @@ from tests.compat.harness import (
     V0_9,
     V0_10,
     V0_11,
+    V0_12,
     Release,
     broker,
     release_named,
@@ -317,11 +319,22 @@ def since_0_11(store: jjq.Store) -> Steps:
     yield "feed from a future version", failure(lambda: topic.change_feed(starting_version=9))
 
 
+def since_0_12(store: jjq.Store) -> Steps:
+    topic = store.create_topic("exported", schema=TABLE.schema)
+    topic.push_table(TABLE)
+    with tempfile.TemporaryDirectory() as copy:
+        yield "first Delta export", store.export_delta("exported", copy, partition_by="city")
+        yield "Delta export without changes", store.export_delta("exported", copy)
+        topic.push({"city": "Rome", "number": 5})
+        yield "Delta export of an append", store.export_delta("exported", copy)
+        yield "Delta export of another topic", failure(store.export_delta, "committed", copy)
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
         groups = [topics, transactions, consumers, administration]
         added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5, V0_6: since_0_6, V0_7: since_0_7}
-        added |= {V0_8: since_0_8, V0_9: since_0_9, V0_10: since_0_10, V0_11: since_0_11}
+        added |= {V0_8: since_0_8, V0_9: since_0_9, V0_10: since_0_10, V0_11: since_0_11, V0_12: since_0_12}
         groups += [group for first, group in added.items() if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 

@@ -178,14 +178,26 @@ def type_name(schema: ConnectSchema) -> str:
 
 def named_time(name: object) -> Declared | None:
     """The date or time that a logical name stands for, when it is not read exactly. Durations stay numbers."""
-    if not isinstance(name, str) or (short := temporal_name(name)) is None or short.endswith("Duration"):
+    if not isinstance(name, str):
+        return None
+    short = temporal_name(name)
+    if short is None or short.endswith("Duration"):
         return None
     kind, convert = TEMPORALS[short]
     if name == CONNECT + "Timestamp":  # an instant, except from Debezium
         return Declared(TIMESTAMP, lambda value: convert(value).replace(tzinfo=UTC))
     if kind == TIMESTAMP:
-        return Declared(kind, lambda value: (type(value) is str and parse_time(value)) or value)
-    return Declared(kind, (lambda value: convert(_expect(value, int) // 1000 * 1000)) if "Nano" in short else convert)
+        return Declared(kind, _parsed_if_time)
+    if "Nano" in short:  # rounded down to microseconds
+        return Declared(kind, lambda value: convert(_expect(value, int) // 1000 * 1000))
+    return Declared(kind, convert)
+
+
+def _parsed_if_time(value: Any) -> Any:
+    """Parse text that spells a time, and return any other value unchanged."""
+    if type(value) is str:
+        return parse_time(value) or value
+    return value
 
 
 def variable_decimal(column: pa.DataType, *, exact: bool = False) -> Declared | None:
@@ -210,17 +222,12 @@ def column_of(schema: ConnectSchema, column: pa.DataType = NEW, *, exact: bool =
         item = column_of(schema["items"], innermost(column), exact=exact)
         return _checked(list_of(item), list) if exact else list_of(item)
     if kind == "map":
-        found = map_of(
-            column_of(schema["keys"], exact=exact), column_of(schema["values"], innermost(column), exact=exact)
-        )
+        key = column_of(schema["keys"], exact=exact)
+        item = column_of(schema["values"], innermost(column), exact=exact)
+        found = map_of(key, item)
         return _checked(found, dict, list) if exact else found
     if kind == "struct":
-        fields = {f["field"]: column_of(f, field_type(column, f["field"]), exact=exact) for f in schema["fields"]}
-        if not (exact and fields):
-            return struct_of(fields)
-        return struct_of(fields)._replace(
-            fix=lambda row: {k: fields[k].decode(v) for k, v in _expect(row, dict).items()}
-        )
+        return _struct_column(schema, column, exact)
     if exact and kind == "boolean" and pa.types.is_integer(column):
         in_range = _integer(column.bit_width)
         return Declared(column, lambda value: int(value) if type(value) is bool else in_range(value))
@@ -228,7 +235,23 @@ def column_of(schema: ConnectSchema, column: pa.DataType = NEW, *, exact: bool =
         return Declared(column, _bit)
     if exact and kind == UNTYPED:
         return Declared(NEW, AS_IS)
-    return PRIMITIVES[kind] if exact or kind == "bytes" else PRIMITIVES[kind]._replace(fix=AS_IS)
+    if exact or kind == "bytes":
+        return PRIMITIVES[kind]
+    return PRIMITIVES[kind]._replace(fix=AS_IS)
+
+
+def _struct_column(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declared:
+    fields: dict[str, Declared] = {}
+    for field in schema["fields"]:
+        name = field["field"]
+        fields[name] = column_of(field, field_type(column, name), exact=exact)
+    if not exact or not fields:
+        return struct_of(fields)
+
+    def decode_fields(row: Any) -> dict[str, Any]:
+        return {name: fields[name].decode(value) for name, value in _expect(row, dict).items()}
+
+    return struct_of(fields)._replace(fix=decode_fields)
 
 
 def _checked(declared: Declared, *kinds: type) -> Declared:
@@ -261,27 +284,35 @@ def _time_as(name: str, usual: Declared, column: pa.DataType, exact: bool) -> De
 
 
 def _logical(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declared | None:
+    """Return the decimal, date or time type that a schema names, or None if it names none."""
     name = schema.get("name")
     if name == VARIABLE_DECIMAL:
         return variable_decimal(column, exact=exact)
-    if name != DECIMAL:
-        short = temporal_name(name) or ""
-        usual = TEMPORALS.get(short) if exact else named_time(name)
-        return usual and (_time_as(short, usual, column, exact) or usual)
+    if name == DECIMAL:
+        return _fixed_decimal(schema, column, exact)
+    short = temporal_name(name) or ""
+    usual = TEMPORALS.get(short) if exact else named_time(name)
+    if usual is None:
+        return None
+    return _time_as(short, usual, column, exact) or usual
+
+
+def _fixed_decimal(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declared:
+    """Return the type of a decimal whose scale is in its schema."""
     scale = int(schema["parameters"]["scale"])
     digits = int(schema["parameters"].get("connect.decimal.precision", MAX_DIGITS))
-    if exact and (decimals := schema.get("decimals", "base64")) != "base64":
+    if not exact:
+        digits = min(digits, MAX_DIGITS)
+        kind = pa.decimal128(digits, scale) if 0 <= scale <= digits else pa.string()
+        return Declared(kind, lambda value: _number(value, scale))
+    decimals = schema.get("decimals", "base64")
+    if decimals != "base64":
         kind, convert = _decimal(digits, scale)
         return Declared(kind, lambda value: convert(_from_text(value, decimals)))
-    if exact and pa.types.is_decimal(column):
+    if pa.types.is_decimal(column):
         return _decimal(column.precision, column.scale, scale)
-    if exact and column == NEW:
+    if column == NEW:
         return _decimal(digits, scale)
-    if exact and column == pa.string():  # text holds any number of digits
+    if column == pa.string():  # text holds any number of digits
         return Declared(column, lambda value: str(_number(value, scale)))
-    if exact:  # the caller converts it to the declared type
-        return Declared(NEW, lambda value: _number(value, scale))
-    digits = min(digits, MAX_DIGITS)
-    return Declared(
-        pa.decimal128(digits, scale) if 0 <= scale <= digits else pa.string(), lambda value: _number(value, scale)
-    )
+    return Declared(NEW, lambda value: _number(value, scale))  # the caller converts it to the declared type

@@ -228,16 +228,22 @@ class Decoder:
         rows.add_objects(deletes)
 
     def _framed_key(self, data: bytes, subject: str | None, columns: list[pa.Field]) -> Any:
-        """The registry gives the key's format, which may differ from the values'."""
+        """Decode a key that has a schema ID. The registry gives its format, which may differ from the values'."""
         if self._registry is not None and self._avro is not None:
             try:
                 name = schema_name(data, subject)
-                if (kind := name and self._registry.fetched(name).kind) != "JSON":
-                    return (self._protobuf if kind == "PROTOBUF" else self._avro).key(data, subject, columns)
+                kind = self._registry.fetched(name).kind if name else None
+                if kind == "PROTOBUF":
+                    return self._protobuf.key(data, subject, columns)
+                if kind != "JSON":
+                    return self._avro.key(data, subject, columns)
             except ValueError as error:
                 if not self._is_json or isinstance(error, MissingExtra):
                     raise
-        return self._json.key(data if (end := len(prefix_of(data))) <= PREFIX_BYTES else data[end:])
+        prefix_bytes = len(prefix_of(data))
+        if prefix_bytes > PREFIX_BYTES:
+            data = data[prefix_bytes:]
+        return self._json.key(data)
 
     def _key_columns(
         self, data: bytes, subject: str | None, key: list[str], schema: pa.Schema, from_text: Any

@@ -83,33 +83,38 @@ def _inferred_field(name: str, kind: pa.DataType) -> pa.Field:
 
 
 def _grown(kind: pa.DataType, given: Iterable[Any], inferred: bool, choices: Choices, depth: int) -> pa.DataType:
-    """A part that has no value to go by, such as the items of empty lists, has the type `null`."""
-    is_ = pa.types
-    values = [each for each in given if each is not None]
+    """Return a type that extends `kind` to hold the given values.
+
+    A part that has no value to go by, such as the items of empty lists, has the type `null`.
+    """
+    values = [value for value in given if value is not None]
     if depth > MAX_DEPTH:
         raise SchemaMismatch(f"the value has more than {MAX_DEPTH} levels of nesting")
     if kind == _NONE and values:
         kind = _first_type(values, choices.has_zone)
-    if is_.is_struct(kind) or kind == _EMPTY_OBJECT:
-        known = list(kind) if is_.is_struct(kind) else []
-        values = [each for each in values if type(each) is dict]
+    if pa.types.is_struct(kind) or kind == _EMPTY_OBJECT:
+        known = list(kind) if pa.types.is_struct(kind) else []
+        values = [value for value in values if type(value) is dict]
         if known or not (choices.maps and _has_data_as_names(values)):
             fields = grown_fields(known, values, choices, depth)
             return pa.struct(fields) if fields else _EMPTY_OBJECT
         kind = _EMPTY_OBJECT
-    if is_.is_list(kind):
-        items = (item for each in values if type(each) is list for item in each)
-        return pa.list_(kind.value_field.with_type(_grown(kind.value_type, items, inferred, choices, depth + 1)))
-    if is_.is_map(kind):
-        items = (item for each in values for _, item in entries_of(each) or ())
-        item = kind.item_field.with_type(_grown(kind.item_type, items, inferred, choices, depth + 2))
-        return pa.map_(kind.key_field, item)
+    if pa.types.is_list(kind):
+        items = (item for value in values if type(value) is list for item in value)
+        item_type = _grown(kind.value_type, items, inferred, choices, depth + 1)
+        return pa.list_(kind.value_field.with_type(item_type))
+    if pa.types.is_map(kind):
+        items = (item for value in values for _, item in entries_of(value) or ())
+        item_type = _grown(kind.item_type, items, inferred, choices, depth + 2)
+        return pa.map_(kind.key_field, kind.item_field.with_type(item_type))
     if inferred and kind == _NUMBER and _number_type(values) == pa.float64():
         return pa.float64()
-    if is_.is_integer(kind) or is_.is_decimal(kind):
-        return _widened(kind, [number for each in values if (number := as_number(each)) is not None])
-    if kind == pa.float32() and any(not -(1 << 24) <= (as_number(each) or 0) <= 1 << 24 for each in values):
-        return pa.float64()
+    if pa.types.is_integer(kind) or pa.types.is_decimal(kind):
+        return _widened(kind, [number for number in map(as_number, values) if number is not None])
+    if kind == pa.float32():
+        exact_up_to = 1 << 24  # a float32 holds every integer up to this
+        if not all(-exact_up_to <= (as_number(value) or 0) <= exact_up_to for value in values):
+            return pa.float64()
     return kind
 
 
@@ -185,30 +190,56 @@ def common_schema(schemas: Iterable[pa.Schema], *, exact_names: bool = False, to
     def common_fields(fields: Iterable[pa.Field]) -> list[pa.Field]:
         by_name: dict[str, list[pa.Field]] = {}
         for field in fields:
-            same = by_name.setdefault(field.name.lower(), [])
-            if not (exact_names and same) or same[0].name == field.name:
-                same.append(field)
-        return [_inferred_field(same[0].name, common(map(known_type, same))) for same in by_name.values()]
+            namesakes = by_name.setdefault(field.name.lower(), [])
+            if exact_names and namesakes and namesakes[0].name != field.name:
+                continue
+            namesakes.append(field)
+        merged = []
+        for namesakes in by_name.values():
+            kind = common(map(known_type, namesakes))
+            merged.append(_inferred_field(namesakes[0].name, kind))
+        return merged
 
     def common(given: Iterable[pa.DataType]) -> pa.DataType:
-        is_ = pa.types
-        kinds = [each for each in given if each != _NONE]
+        kinds = [kind for kind in given if kind != _NONE]
         if not kinds:
             return _NONE
-        first = next(filter(is_.is_nested, kinds), None) if to_text else kinds[0]
-        if first is None:
-            first = pa.string() if set(kinds) & set(_TEXTS) and not set(kinds) <= set(_TEXTS[1:]) else kinds[0]
-        if is_.is_list(first):
-            return pa.list_(common(each.value_type for each in kinds if is_.is_list(each)))
-        if is_.is_nested(first):
-            fields = [field for each in kinds if is_.is_struct(each) for field in each]
-            if items := [each.item_type for each in kinds if is_.is_map(each) and each != _EMPTY_OBJECT]:
-                return pa.map_(pa.string(), common([*items, *map(known_type, fields)]))
-            return pa.struct(common_fields(fields)) if fields else _EMPTY_OBJECT
-        numbers = [each for each in kinds if is_.is_integer(each) or is_.is_decimal(each) or is_.is_floating(each)]
-        if first in numbers:
-            columns = [pa.schema({"number": each}) for each in numbers]
-            return pa.float64() if pa.float64() in kinds else functools.reduce(merge_schemas, columns).field(0).type
-        return next(each for each in _TEXTS if each in (first, *kinds)) if first in _TEXTS else first
+        first = _preferred_type(kinds) if to_text else kinds[0]
+        if pa.types.is_list(first):
+            return pa.list_(common(kind.value_type for kind in kinds if pa.types.is_list(kind)))
+        if not pa.types.is_nested(first):
+            return _common_scalar(first, kinds)
+        fields = [field for struct in filter(pa.types.is_struct, kinds) for field in struct]
+        items = [kind.item_type for kind in kinds if pa.types.is_map(kind) and kind != _EMPTY_OBJECT]
+        if items:
+            return pa.map_(pa.string(), common([*items, *map(known_type, fields)]))
+        return pa.struct(common_fields(fields)) if fields else _EMPTY_OBJECT
 
-    return pa.schema(common_fields(field for each in schemas for field in each))
+    return pa.schema(common_fields(field for schema in schemas for field in schema))
+
+
+def _preferred_type(kinds: list[pa.DataType]) -> pa.DataType:
+    """Choose among unrelated types: the first nested one, or else text if some values need it, or else the first."""
+    for kind in kinds:
+        if pa.types.is_nested(kind):
+            return kind
+    has_text = any(kind in _TEXTS for kind in kinds)
+    has_only_times = all(kind in _TEXTS and kind != pa.string() for kind in kinds)
+    if has_text and not has_only_times:
+        return pa.string()
+    return kinds[0]
+
+
+def _common_scalar(first: pa.DataType, kinds: list[pa.DataType]) -> pa.DataType:
+    """Widen `first` to hold those of `kinds` that are related to it."""
+    numbers = [
+        kind for kind in kinds if pa.types.is_integer(kind) or pa.types.is_decimal(kind) or pa.types.is_floating(kind)
+    ]
+    if first in numbers:
+        if pa.float64() in kinds:
+            return pa.float64()
+        columns = [pa.schema({"number": kind}) for kind in numbers]
+        return functools.reduce(merge_schemas, columns).field(0).type
+    if first in _TEXTS:  # these are listed widest first
+        return next(kind for kind in _TEXTS if kind in (first, *kinds))
+    return first

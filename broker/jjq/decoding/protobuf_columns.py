@@ -50,6 +50,7 @@ _SCALARS = {
     Field.CPPTYPE_STRING: pa.binary(),
 }
 _PLAIN = {Field.TYPE_MESSAGE: Field.TYPE_BYTES, Field.TYPE_STRING: Field.TYPE_BYTES, Field.TYPE_ENUM: Field.TYPE_INT32}
+# The letter for a field's kind in its tag. Integers, booleans and enums have none.
 _FAMILIES = {Field.CPPTYPE_MESSAGE: "m", Field.CPPTYPE_STRING: "s", Field.CPPTYPE_FLOAT: "f", Field.CPPTYPE_DOUBLE: "f"}
 
 
@@ -65,10 +66,16 @@ class TooManyItems(ValueError):
 
 
 class _Column(NamedTuple):
-    """`convert` takes what ptars has read for a field, without nulls. It raises Misfits."""
+    """A field's type as a column. `convert` takes what ptars has read for a field, without nulls. It raises Misfits."""
 
     type: pa.DataType
     convert: Callable[[pa.Array], pa.Array]
+
+
+class _PlacedField(NamedTuple):
+    tag: str
+    full_name: str
+    column: str
 
 
 class Layout:
@@ -76,7 +83,7 @@ class Layout:
 
     A field's *tag*, such as `shop.Order/2m/1s`, has the numbers and kinds of the fields that lead to it. `names` has the
     column name for each tag that earlier versions had, and gains the new tags. This lets a renamed field keep its column.
-    A reused number has a `+` for each earlier generation in the `history`.
+    A reused number has a `+` for each earlier generation in the `history`, and a repeated field has a `*`.
     In each method, `column` is the type that the table has for the value.
     """
 
@@ -86,12 +93,12 @@ class Layout:
         self._history = history
         self._unasked = unasked
         self._names = dict(names)
-        self._open = list[Any]()
-        self._count = 0
+        self._enclosing: list[Any] = []  # the message types around the current field
+        self._field_count = 0
         self._item_bytes = 0
         self.warnings: list[str] = []
         self._absent: dict[str, list[str]] = {}  # by `_numbers`, the tags of the columns that this type does not fill
-        self._placed: list[tuple[str, str, str]] = []  # each field's tag, full name and column
+        self._placed: list[_PlacedField] = []
         if not _fields(message):
             raise ValueError(f"the message {message.full_name} has no fields")
         self.type, self._convert = self._struct(message, pa.struct(table), message.full_name)
@@ -103,79 +110,108 @@ class Layout:
 
         The latter gets one warning, since a topic may mix many unrelated types.
         """
-        of_type: list[str] = []
-        for other in sorted({tag.partition("/")[0] for tag in self._names} - {message.full_name}):
-            if other.rpartition(".")[2] == message.name:
+        type_warnings: list[str] = []
+        other_types = {_root_type(tag) for tag in self._names} - {message.full_name}
+        for other in sorted(other_types):
+            _, _, short_name = other.rpartition(".")
+            if short_name == message.name:
                 both = " and ".join(sorted([other, message.full_name]))
-                of_type.append(f"{both} are different types, so a renamed field may have two columns")
+                type_warnings.append(f"{both} are different types, so a renamed field may have two columns")
         for tag, field, name in self._placed:
             for old in self._absent.get(_numbers(tag), ()):
-                other = old.partition("/")[0]
+                other = _root_type(old)
                 start = f"{field} has the number that {self._names[old]!r} had"
-                if other == message.full_name and old.replace("+", "") != tag.replace("+", ""):
+                differs_beyond_generation = old.replace("+", "") != tag.replace("+", "")
+                if other == message.full_name and differs_beyond_generation:
                     self.warnings.append(f"{start} with another type; its values are in {name!r}")
-                elif not of_type and not _has_type(message.file.pool, other):
-                    of_type.append(f"{start} in {other}; if that type was renamed, each renamed field has two columns")
-        self.warnings += of_type
+                elif not type_warnings and not _has_type(message.file.pool, other):
+                    type_warnings.append(
+                        f"{start} in {other}; if that type was renamed, each renamed field has two columns"
+                    )
+        self.warnings += type_warnings
 
     def convert(self, messages: pa.Array) -> pa.Array:
         self._item_bytes = 0
         return self._convert(messages)
 
     def _struct(self, message: Any, column: pa.DataType, parent: str) -> _Column:
+        """Lay out a message as a struct. `parent` is the tag that leads to it."""
         fields = _fields(message)
         read = []
         parts = []
         named: list[pa.Field] = []
         given_names: set[str] = set()
         taken = {field.name.lower() for field in fields}
-        for stored in column if pa.types.is_struct(column) else ():  # another pipe may have created the table
-            if _TAG in (stored.metadata or ()):
-                self._names.setdefault(stored.metadata[_TAG].decode(), stored.name)
-        self._open.append(message)
+        self._learn_stored_names(column)
+        self._enclosing.append(message)
         for field in fields:
-            generation = self._history.generation(field)
-            kind = _FAMILIES.get(field.cpp_type, "")
-            tag = f"{parent}/{field.number}{kind}{'+' * generation}{'*' * field.is_repeated}"
-            name = wanted = self._name(field, tag, column, taken)
+            tag = self._tag(field, parent)
+            wanted = self._name(field, tag, column, taken)
+            name = wanted
             while name.lower() in given_names:
                 name += f"_{field.number}"
             taken.add(name.lower())
             given_names.add(name.lower())
-            self._placed.append((tag, field.full_name, name))
+            self._placed.append(_PlacedField(tag, field.full_name, name))
             if self._unasked is Unasked.IGNORED and field_type(column, name) == NEW:
                 continue
             read.append(field)
-            parts.append(self._field(field, innermost(field_type(column, name)), tag))
-            named.append(pa.field(name, parts[-1].type, metadata={_TAG: tag} if name == wanted else None))
-        self._open.pop()
+            part = self._field(field, innermost(field_type(column, name)), tag)
+            parts.append(part)
+            metadata = {_TAG: tag} if name == wanted else None
+            named.append(pa.field(name, part.type, metadata=metadata))
+        self._enclosing.pop()
         self._note_absent(column, parent, taken)
         if not read:
             return _without_values(column)
         split = _splitter(read)
 
         def convert(messages: pa.Array) -> pa.Array:
-            return pa.StructArray.from_arrays(list(map(_with_nulls, parts, split(messages))), fields=named)
+            children = list(map(_with_nulls, parts, split(messages)))
+            return pa.StructArray.from_arrays(children, fields=named)
 
         return _Column(pa.struct(named), convert)
 
+    def _learn_stored_names(self, column: pa.DataType) -> None:
+        """Add the tags of a stored struct's fields, since another pipe may have created the table."""
+        if not pa.types.is_struct(column):
+            return
+        for stored in column:
+            if stored.metadata and _TAG in stored.metadata:
+                self._names.setdefault(stored.metadata[_TAG].decode(), stored.name)
+
+    def _tag(self, field: Any, parent: str) -> str:
+        kind = _FAMILIES.get(field.cpp_type, "")
+        generations = "+" * self._history.generation(field)
+        repeated = "*" if field.is_repeated else ""
+        return f"{parent}/{field.number}{kind}{generations}{repeated}"
+
     def _note_absent(self, column: pa.DataType, parent: str, taken: set[str]) -> None:
-        stored = {each.name.lower() for each in column} if pa.types.is_struct(column) else set()
+        """Record the tags of a stored struct's fields that the message does not fill."""
+        if not pa.types.is_struct(column):
+            return
+        stored = {field.name.lower() for field in column}
         absent = stored - taken - {column_name(name).lower() for name in taken}
-        for tag, name in self._names.items() if absent else ():
-            if name.lower() in absent and _numbers(tag.rpartition("/")[0]) == _numbers(parent):
+        if not absent:
+            return
+        for tag, name in self._names.items():
+            if name.lower() in absent and _numbers(_parent_tag(tag)) == _numbers(parent):
                 self._absent.setdefault(_numbers(tag), []).append(tag)
 
     def _name(self, field: Any, tag: str, column: pa.DataType, taken: set[str]) -> str:
-        """If either name is otherwise in use, the fields were renumbered, as Kafka Connect does. Then the name decides."""
+        """Choose a field's column. A renamed field keeps the column of its earlier name.
+
+        If either name is otherwise in use, the fields were renumbered, as Kafka Connect does. Then the name decides.
+        """
         name: str = field.name
         earlier = self._names.setdefault(tag, name)
         has_column = field_type(column, name) != NEW
         if earlier.lower() == name.lower() or earlier == column_name(name):
             return name
+        tag_with_other_label = tag.removesuffix("*") if field.is_repeated else f"{tag}*"
         if has_column and field_type(column, earlier) == NEW:
             self._names[tag] = name
-        elif self._names.get(tag[:-1] if field.is_repeated else f"{tag}*") == name:
+        elif self._names.get(tag_with_other_label) == name:
             has_column = False  # that column is for the versions that differ in `repeated`
         is_renumbered = has_column or earlier.lower() in taken or self._had_another_number(name, tag)
         chosen = name if is_renumbered else earlier
@@ -183,13 +219,13 @@ class Layout:
         return chosen
 
     def _had_another_number(self, name: str, tag: str) -> bool:
-        parent = tag.rpartition("/")[0]
+        parent = _parent_tag(tag)
         namesakes = [other for other, known in self._names.items() if known.lower() == name.lower()]
-        return any(other.rpartition("/")[0] == parent and _numbers(other) != _numbers(tag) for other in namesakes)
+        return any(_parent_tag(other) == parent and _numbers(other) != _numbers(tag) for other in namesakes)
 
     def _field(self, field: Any, column: pa.DataType, tag: str) -> _Column:
-        self._count += 1
-        if self._count > MAX_COLUMNS or len(self._open) > MAX_DEPTH // 2:
+        self._field_count += 1
+        if self._field_count > MAX_COLUMNS or len(self._enclosing) > MAX_DEPTH // 2:
             raise ValueError(
                 f"at {field.full_name}, it exceeds {MAX_COLUMNS:,} fields or {MAX_DEPTH // 2} levels; "
                 "declare a large message's column as string, to get it as JSON"
@@ -205,7 +241,9 @@ class Layout:
 
     def _repeated(self, parts: list[_Column], split: Callable[[pa.Array], list[pa.Array]]) -> _Column:
         """A list of one part, or a map of two. Maps are sorted, because Google's order differs between processes."""
-        kind = (pa.list_ if len(parts) == 1 else pa.map_)(*(part.type for part in parts))
+        is_list = len(parts) == 1
+        types = [part.type for part in parts]
+        kind = pa.list_(*types) if is_list else pa.map_(*types)
         item_bytes, _ = fixed_bytes([kind.field(0)])
 
         def convert(lists: pa.Array) -> pa.Array:
@@ -214,22 +252,27 @@ class Layout:
             if self._item_bytes > _MAX_ITEM_BYTES:
                 raise TooManyItems(f"its lists would take more than {_MAX_ITEM_BYTES >> 20} MiB as columns")
             items = [_owned(part, values, owners) for part, values in zip(parts, split(lists.values), strict=True)]
-            if len(parts) == 1:
+            if is_list:
                 return pa.ListArray.from_arrays(lists.offsets, *items, kind)
-            order = pc.sort_indices(pa.table([owners, items[0]], ["a", "b"]), [("a", "ascending"), ("b", "ascending")])
-            return pa.MapArray.from_arrays(lists.offsets, *(values.take(order) for values in items), kind)
+            keys, values = items
+            entries = pa.table([owners, keys], ["owner", "key"])
+            order = pc.sort_indices(entries, [("owner", "ascending"), ("key", "ascending")])
+            return pa.MapArray.from_arrays(lists.offsets, keys.take(order), values.take(order), kind)
 
         return _Column(kind, convert)
 
     def _value(self, field: Any, column: pa.DataType, tag: str) -> _Column:
-        if (message := field.message_type) is None:
+        """Lay out a single value of a field: a scalar, a well-known type, JSON text or a struct."""
+        message = field.message_type
+        if message is None:
             return _scalar(field, column)
         keeps_fields = pa.types.is_struct(column) or (column == NEW and self._unasked is Unasked.PLAIN)
         if not keeps_fields and (known := _well_known(field, column)):
             return known
         is_json = message.file.name == "google/protobuf/struct.proto" or column == pa.string()
-        if is_json or message in self._open or not _fields(message):
-            return _each_message(field, pa.string(), lambda value: _to_json(as_dict(value)))
+        is_recursive = message in self._enclosing
+        if is_json or is_recursive or not _fields(message):
+            return _per_message(field, pa.string(), lambda value: _to_json(as_dict(value)))
         return self._struct(message, column, tag)
 
 
@@ -246,6 +289,16 @@ def _without_values(column: pa.StructType) -> _Column:
     return _Column(pa.struct(fields), convert)
 
 
+def _root_type(tag: str) -> str:
+    """Return the message type at which a tag starts, such as `shop.Order`."""
+    return tag.partition("/")[0]
+
+
+def _parent_tag(tag: str) -> str:
+    """Return a tag without its last field."""
+    return tag.rpartition("/")[0]
+
+
 def _numbers(tag: str) -> str:
     """A tag without its message type and kinds, such as `/2/1`."""
     return "".join(re.findall(r"/\d+", tag))
@@ -260,11 +313,13 @@ def _has_type(pool: Any, name: str) -> bool:
 
 
 def _fields(message: Any) -> list[Any]:
-    return [*message.fields, *sorted(message.file.pool.FindAllExtensions(message), key=lambda field: field.number)]
+    extensions = sorted(message.file.pool.FindAllExtensions(message), key=lambda field: field.number)
+    return [*message.fields, *extensions]
 
 
 @functools.lru_cache(1024)
 def _handler(shape: tuple[tuple[int, int, bool], ...]) -> Any:
+    """Return the ptars reader of a flat message. `shape` has each field's number, type and whether it is repeated."""
     file = descriptor_pb2.FileDescriptorProto(name="flat.proto")
     pool = descriptor_pool.DescriptorPool()
     fields = file.message_type.add(name="Flat").field
@@ -278,7 +333,8 @@ def _handler(shape: tuple[tuple[int, int, bool], ...]) -> Any:
 
 def _splitter(fields: Sequence[Any]) -> Callable[[pa.Array], list[pa.Array]]:
     """Builds a function that returns the plain values of each field of some messages."""
-    handler = _handler(tuple((each.number, _PLAIN.get(each.type, each.type), each.is_repeated) for each in fields))
+    shape = tuple((field.number, _PLAIN.get(field.type, field.type), field.is_repeated) for field in fields)
+    handler = _handler(shape)
     defaults = {f"f{field.number}": _default(field) for field in fields}
 
     def split(messages: pa.Array) -> list[pa.Array]:
@@ -288,16 +344,19 @@ def _splitter(fields: Sequence[Any]) -> Callable[[pa.Array], list[pa.Array]]:
             raise
         except BaseException as error:  # noqa: BLE001 - a Rust panic is no Exception
             raise ValueError(f"invalid Protobuf: {error}") from None
-        return [
-            values.fill_null(pa.scalar(default, values.type)) if default is not None and values.null_count else values
-            for values, default in zip(map(batch.column, defaults), defaults.values(), strict=True)
-        ]
+        columns = []
+        for name, default in defaults.items():
+            values = batch.column(name)
+            if default is not None and values.null_count:
+                values = values.fill_null(pa.scalar(default, values.type))
+            columns.append(values)
+        return columns
 
     return split
 
 
 def _default(field: Any) -> Any:
-    """An absent field is null if it tracks its presence and declares no default."""
+    """Return the value of an absent field. That is null if the field tracks its presence and declares no default."""
     if is_entry(field.containing_type):
         return b"" if field.message_type else field.default_value
     is_null = field.is_repeated or field.containing_oneof or (field.has_presence and not field.has_default_value)
@@ -313,14 +372,16 @@ def _owned(column: _Column, values: pa.Array, owners: pa.Array) -> pa.Array:
 
 
 def _with_nulls(column: _Column, values: pa.Array) -> pa.Array:
+    """Convert the values that are present, and keep the nulls between them."""
     if not values.null_count:
         return column.convert(values)
     is_valid = values.is_valid()
     present = _owned(column, values.filter(is_valid), pc.indices_nonzero(is_valid))
-    return present.take(pc.replace_with_mask(pa.nulls(len(values), pa.int64()), is_valid, pc.arange(0, len(present))))
+    positions = pc.replace_with_mask(pa.nulls(len(values), pa.int64()), is_valid, pc.arange(0, len(present)))
+    return present.take(positions)
 
 
-def _each(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
+def _per_value(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
     """Calls a function once for each distinct value."""
 
     def convert(values: pa.Array) -> pa.Array:
@@ -341,9 +402,9 @@ def _each(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Col
     return _Column(kind, convert)
 
 
-def _each_message(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
+def _per_message(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
     parse = GetMessageClass(field.message_type).FromString
-    return _each(field, kind, lambda data: function(parse(data)))
+    return _per_value(field, kind, lambda data: function(parse(data)))
 
 
 def bytes_text(data: bytes) -> str:
@@ -355,24 +416,26 @@ def bytes_text(data: bytes) -> str:
 
 def _scalar(field: Any, column: pa.DataType) -> _Column:
     if field.type == Field.TYPE_BYTES and column == pa.string():
-        return _each(field, column, bytes_text)
+        return _per_value(field, column, bytes_text)
     if field.enum_type:
         names = {value.number: value.name for value in reversed(field.enum_type.values)}
-        return _each(field, pa.string(), lambda number: names.get(number) or str(number))
+        return _per_value(field, pa.string(), lambda number: names.get(number) or str(number))
     kind = pa.string() if field.type == Field.TYPE_STRING else _SCALARS[field.cpp_type]
 
     def convert(values: pa.Array) -> pa.Array:
         try:
             return values.cast(kind)
         except pa.ArrowInvalid:  # proto2's parser lets invalid UTF-8 pass
-            return _each(field, kind, bytes.decode).convert(values)
+            return _per_value(field, kind, bytes.decode).convert(values)
 
     return _Column(kind, convert)
 
 
 def _well_known(field: Any, column: pa.DataType) -> _Column | None:
+    """Return the column for a message that stands for one value, such as a timestamp, or None for any other."""
     message = field.message_type
-    match message.full_name if message.full_name == "confluent.type.Decimal" else message.file.name:
+    name = message.full_name if message.full_name == "confluent.type.Decimal" else message.file.name
+    match name:
         case "google/protobuf/timestamp.proto":
             return _time(field, TIMESTAMP, (EARLIEST_US // 10**6, LATEST_US // 10**6), (0, _NANOS))
         case "google/protobuf/duration.proto":
@@ -382,9 +445,9 @@ def _well_known(field: Any, column: pa.DataType) -> _Column | None:
             split = _splitter(message.fields)
             return _Column(inner.type, lambda messages: inner.convert(*split(messages)))
         case "google/type/date.proto":
-            return _each_message(field, pa.date32(), lambda day: date(day.year, day.month, day.day))
+            return _per_message(field, pa.date32(), lambda day: date(day.year, day.month, day.day))
         case "google/type/timeofday.proto":
-            return _each_message(field, TIME, lambda at: time(at.hours, at.minutes, at.seconds, at.nanos // 1000))
+            return _per_message(field, TIME, lambda at: time(at.hours, at.minutes, at.seconds, at.nanos // 1000))
         case "google/type/decimal.proto":
             return _decimal(field, column, lambda number: Decimal(number.value or 0))
         case "confluent.type.Decimal":
@@ -393,14 +456,18 @@ def _well_known(field: Any, column: pa.DataType) -> _Column | None:
 
 
 def _time(field: Any, kind: pa.DataType, *ranges: tuple[int, int]) -> _Column:
+    """Convert seconds and nanoseconds to microseconds. `ranges` has the lowest and highest value of both."""
     split = _splitter(field.message_type.fields)
     million, thousand = pa.array([10**6, 1000], pa.int64())
 
     def convert(messages: pa.Array) -> pa.Array:
-        seconds, nanos = parts = split(messages)
+        parts = split(messages)
+        seconds, nanos = parts
         for part, limits in zip(parts, ranges, strict=True):
             low, high = pa.array(limits, part.type)
-            if outside := pc.indices_nonzero(pc.or_(pc.less(part, low), pc.greater(part, high))).to_pylist():
+            is_outside = pc.or_(pc.less(part, low), pc.greater(part, high))
+            outside = pc.indices_nonzero(is_outside).to_pylist()
+            if outside:
                 raise Misfits(dict.fromkeys(outside, f"field {field.full_name} is outside the range of its type"))
         return pc.add(pc.multiply(seconds, million), pc.divide(nanos, thousand)).cast(kind)
 
@@ -408,13 +475,15 @@ def _time(field: Any, kind: pa.DataType, *ranges: tuple[int, int]) -> _Column:
 
 
 def _decimal(field: Any, column: pa.DataType, number_of: Callable[[Any], Decimal]) -> _Column:
-    """Each value has its own scale, so the type comes from the table or from Confluent's field option."""
+    """Convert decimals. Each has its own scale, so the type comes from the table or from Confluent's field option."""
     kind = _declared_decimal(field)
-    if column == pa.string() or (pa.types.is_decimal(column) and (kind is None or holds(column, kind))):
+    fits_column = pa.types.is_decimal(column) and (kind is None or holds(column, kind))
+    if fits_column or column == pa.string():
         kind = column
-    kind = pa.decimal128(MAX_DIGITS, 18) if kind is None else kind
+    elif kind is None:
+        kind = pa.decimal128(MAX_DIGITS, 18)
     fit: Callable[[Decimal], Any] = str if kind == pa.string() else exact_decimal(kind)
-    return _each_message(field, kind, lambda message: fit(number_of(message)))
+    return _per_message(field, kind, lambda message: fit(number_of(message)))
 
 
 def _declared_decimal(field: Any) -> pa.DataType | None:

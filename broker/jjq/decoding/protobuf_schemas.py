@@ -86,10 +86,16 @@ class Schema:
     def named(self, name: str | None) -> Any:
         """The message type with a full or unique short name, or without a name the main file's only one."""
         known = list(self._messages(self._files))
-        found = [each for each in known if each.full_name == name] or [each for each in known if each.name == name]
-        if len(found := self._top_level(self._main) if name is None else found) != 1:
+        if name is None:
+            found = self._top_level(self._main)
+        else:
+            found = [message for message in known if message.full_name == name]
+            if not found:
+                found = [message for message in known if message.name == name]
+        if len(found) != 1:
             problem = "choose a message" if name is None else f"it has no single message {short_repr(name)}"
-            listed = [each.full_name for each in found or self._messages(reversed(self._files))]
+            candidates = found or self._messages(reversed(self._files))
+            listed = [message.full_name for message in candidates]
             raise ValueError(f"{problem}; set message to one of: {', '.join(listed[:20])}")
         return found[0]
 

@@ -122,19 +122,30 @@ def has_inexact_time(value: Any) -> bool:
 
 def _type_check(kind: pa.DataType) -> Callable[[Any], Any]:
     """Refuses text for a number or boolean, and anything else for text, because the original could not be recovered."""
-    is_ = pa.types
-    item = (
-        _type_check(kind.value_type) if is_.is_list(kind) else _type_check(kind.item_type) if is_.is_map(kind) else None
+    check_item = None
+    if pa.types.is_list(kind):
+        check_item = _type_check(kind.value_type)
+    elif pa.types.is_map(kind):
+        check_item = _type_check(kind.item_type)
+    container = list if pa.types.is_list(kind) else dict
+    is_text = pa.types.is_string(kind)
+    is_parsed = (
+        pa.types.is_integer(kind)
+        or pa.types.is_floating(kind)
+        or pa.types.is_decimal(kind)
+        or pa.types.is_boolean(kind)
     )
-    is_text = is_.is_string(kind)
-    is_parsed = is_.is_integer(kind) or is_.is_floating(kind) or is_.is_decimal(kind) or is_.is_boolean(kind)
 
     def check(value: Any) -> Any:
-        if is_parsed if type(value) is str else is_text and value is not None:
+        has_text = type(value) is str
+        would_be_parsed = is_parsed and has_text
+        would_become_text = is_text and not has_text and value is not None
+        if would_be_parsed or would_become_text:
             raise Unfit("it has another type than its column")
-        if item is not None and type(value) is (list if is_.is_list(kind) else dict):
-            for each in value.values() if type(value) is dict else value:
-                item(each)
+        if check_item is not None and type(value) is container:
+            items = value.values() if type(value) is dict else value
+            for item in items:
+                check_item(item)
         return value
 
     return check

@@ -120,22 +120,30 @@ class Converters:
         return self.of(known_type(field), is_inferred(field))
 
     def of(self, kind: pa.DataType, inferred: bool = False) -> Convert:
-        is_ = pa.types
-        if inferred and is_.is_floating(kind):
+        """Return the function that converts a parsed value for a column of this type."""
+        if inferred and pa.types.is_floating(kind):
             return _exact_double
-        if inferred and self._can_change and is_.is_int64(kind):
+        if inferred and self._can_change and pa.types.is_int64(kind):
             return _inferred_integer
-        if is_.is_null(kind):
+        if pa.types.is_null(kind):
             return _first_item
-        if is_.is_string(kind):
+        if pa.types.is_string(kind):
             return _text
-        if is_.is_struct(kind):
+        if pa.types.is_struct(kind):
             return self._struct(kind)
-        if is_.is_list(kind) or is_.is_map(kind):
-            return self._list(kind, inferred) if is_.is_list(kind) else self._map(kind, inferred)
-        if is_.is_integer(kind) or is_.is_decimal(kind) or is_.is_floating(kind):
-            return _integer(kind) if is_.is_integer(kind) else _decimal(kind) if is_.is_decimal(kind) else _float(kind)
-        return self._timestamp(kind, inferred) if is_.is_timestamp(kind) else lambda value: self._other(value, kind)
+        if pa.types.is_list(kind):
+            return self._list(kind, inferred)
+        if pa.types.is_map(kind):
+            return self._map(kind, inferred)
+        if pa.types.is_integer(kind):
+            return _integer(kind)
+        if pa.types.is_decimal(kind):
+            return _decimal(kind)
+        if pa.types.is_floating(kind):
+            return _float(kind)
+        if pa.types.is_timestamp(kind):
+            return self._timestamp(kind, inferred)
+        return lambda value: self._other(value, kind)
 
     def _struct(self, kind: pa.DataType) -> Convert:
         fields = {field.name: self.of_field(field) for field in kind}
@@ -217,21 +225,31 @@ class Converters:
         return convert
 
     def _other(self, value: Any, kind: pa.DataType) -> Any:
-        is_ = pa.types
+        """Convert a value for a boolean, binary, date, time or duration column."""
         given = type(value)
-        if is_.is_boolean(kind) and given is bool:
+        if pa.types.is_boolean(kind) and given is bool:
             return value
-        if is_.is_boolean(kind) and given is str and value in BOOLEANS:
+        if pa.types.is_boolean(kind) and given is str and value in BOOLEANS:
             return BOOLEANS[value]
-        if is_.is_binary(kind) and given in (bytes, str, dict):
-            return value if given is bytes else value.encode() if given is str else decode_base64(value)
-        if is_.is_date(kind) and (found := midnight_date(parse_time(value) if given is str else value)):
-            return found
-        if is_.is_time(kind) and given in (time, str):
-            return value if given is time else fitted(_EXTRA_DIGITS.sub("", value), kind)
-        if is_.is_duration(kind) and given is timedelta:
+        if pa.types.is_binary(kind):
+            if given is bytes:
+                return value
+            if given is str:
+                return value.encode()
+            if given is dict:
+                return decode_base64(value)
+        if pa.types.is_date(kind):
+            moment = parse_time(value) if given is str else value
+            if day := midnight_date(moment):
+                return day
+        if pa.types.is_time(kind):
+            if given is time:
+                return value
+            if given is str:
+                return fitted(_EXTRA_DIGITS.sub("", value), kind)
+        if pa.types.is_duration(kind) and given is timedelta:
             return value // _MICROSECOND
-        if is_.is_duration(kind) and (number := as_number(value)) is not None:
+        if pa.types.is_duration(kind) and (number := as_number(value)) is not None:
             return self._microseconds(number)
         raise _unfit(value, kind)
 
@@ -319,6 +337,11 @@ def _may_be_double(number: Decimal) -> bool:
 
 def reason_of(error: Exception) -> str:
     """Why a record was rejected, as text that any store and terminal can take."""
-    text = "it is nested too deeply" if isinstance(error, RecursionError) else str(error) or type(error).__name__
-    text = error.message if isinstance(error, SchemaMismatch) else text
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:1000])
+    if isinstance(error, SchemaMismatch):
+        text = error.message
+    elif isinstance(error, RecursionError):
+        text = "it is nested too deeply"
+    else:
+        text = str(error) or type(error).__name__
+    escaped = (char if char.isprintable() else ascii(char).strip("'") for char in text[:1000])
+    return "".join(escaped)

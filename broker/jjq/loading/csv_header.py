@@ -63,6 +63,7 @@ def find_header(rows: list[Row], matches: list[int]) -> tuple[int, bool]:
 
 
 def _count_titles(rows: list[Row], width: int) -> int:
+    """Return the number of title rows above the header of a table with `width` columns."""
     fullest = max((row for row in rows if len(row.cells) == width), key=lambda row: row.filled)
     titles = list(itertools.takewhile(lambda row: _is_title(row, fullest), rows[: MAX_TITLE_ROWS - 1]))
     if not titles or len(titles) + 1 >= len(rows):
@@ -71,11 +72,16 @@ def _count_titles(rows: list[Row], width: int) -> int:
     if len(header.cells) != width or NUMBER_OR_DATE.fullmatch(header.cells[0]):
         return 0
     set_apart = _is_set_apart(titles, header)
-    if not set_apart and len(titles[0].cells) == width and 2 * sum(_is_title(row, header) for row in data) > len(data):
-        return 0  # most rows are as sparse as the first, so the fuller row merely has a note beside it
-    sparse = len(titles[-1].cells) - titles[-1].filled > 1
-    looks_like_names = not header.numbers and (sparse or all(row.numbers for row in data[:3]))
-    return len(titles) if looks_like_names or (set_apart and titles[0].filled < header.filled - 1) else 0
+    if not set_apart and len(titles[0].cells) == width:
+        sparse_rows = [row for row in data if _is_title(row, header)]
+        if 2 * len(sparse_rows) > len(data):
+            return 0  # most rows are as sparse as the first, so the fuller row merely has a note beside it
+    empty_cells = len(titles[-1].cells) - titles[-1].filled
+    looks_like_names = not header.numbers and (empty_cells > 1 or all(row.numbers for row in data[:3]))
+    header_is_much_fuller = titles[0].filled < header.filled - 1
+    if looks_like_names or (set_apart and header_is_much_fuller):
+        return len(titles)
+    return 0
 
 
 def _is_title(row: Row, header: Row) -> bool:

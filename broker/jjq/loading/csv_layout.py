@@ -45,21 +45,30 @@ def detect_layout(source: Source, sample: bytes, known: Collection[str]) -> Layo
 
 
 def _best_layout(source: Source, sample: bytes, known: Collection[str]) -> Layout:
+    """Try each possible delimiter, and return the layout with the best score. Raises InputError if that is ambiguous."""
     declared = _EXCEL_DELIMITER.match(sample)
     default = "\t" if source.origin.suffix == ".tsv" else ","
-    given = source.options.delimiter or source.delimiter or (declared[1].decode() if declared else None)
-    others = [each for each in "\t,;|" if each != default and each.encode() in sample]
-    if source.options.no_header and len(known) == 1:
-        others = []
-    first_line = source.options.header_line or source.header_line or (2 if declared else 1)
-    layouts = [_layout(source, sample, each, known, first_line) for each in ([given] if given else [default, *others])]
-    best = max(layouts, key=lambda each: each.score)
-    tied = {each.dialect.delimiter: each for each in layouts if each.score == best.score}
-    if len(tied) == 1 or best.score[0] or not best.score[1]:
+    given = source.options.delimiter or source.delimiter
+    if not given and declared:
+        given = declared[1].decode()
+    if given:
+        delimiters = [given]
+    elif source.options.no_header and len(known) == 1:
+        delimiters = [default]
+    else:
+        others = [delimiter for delimiter in "\t,;|" if delimiter != default and delimiter.encode() in sample]
+        delimiters = [default, *others]
+    default_line = 2 if declared else 1
+    first_line = source.options.header_line or source.header_line or default_line
+    layouts = [_layout(source, sample, delimiter, known, first_line) for delimiter in delimiters]
+    best = max(layouts, key=lambda layout: layout.score)
+    tied = {layout.dialect.delimiter: layout for layout in layouts if layout.score == best.score}
+    column_agreement, equal_width_share = best.score
+    if len(tied) == 1 or column_agreement or not equal_width_share:
         return best
     if "\t" in tied:  # tabs are rare in values
         return tied["\t"]
-    choices = " or ".join(f"--delimiter {each!r}" for each in tied)
+    choices = " or ".join(f"--delimiter {delimiter!r}" for delimiter in tied)
     raise source.error(best.rows[0].line, f"the separator is ambiguous; use {choices}")
 
 

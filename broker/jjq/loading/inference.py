@@ -206,17 +206,23 @@ class _Columns:
 
 def _without_nulls(field: pa.Field, other: pa.DataType) -> pa.Field:
     """Give the parts that have no type, such as the items of empty lists, their type in `other`, or else text."""
-    is_ = pa.types
     kind = field.type
-    if is_.is_null(kind):
-        return field.with_type(pa.string()) if is_.is_null(other) else _without_nulls(field.with_type(other), kind)
-    if is_.is_struct(kind):
-        types = {each.name: each.type for each in other} if is_.is_struct(other) else {}
-        return field.with_type(pa.struct([_without_nulls(each, types.get(each.name, pa.null())) for each in kind]))
-    if is_.is_map(kind):
-        item = _without_nulls(kind.item_field, other.item_type if is_.is_map(other) else pa.null())
-        return field if item.type == kind.item_type else field.with_type(pa.map_(kind.key_field, item))
-    if is_list(kind):
-        item = _without_nulls(kind.value_field, other.value_type if is_list(other) else pa.null())
-        return field if item.type == kind.value_type else field.with_type(pa.list_(item))
+    if pa.types.is_null(kind):
+        if pa.types.is_null(other):
+            return field.with_type(pa.string())
+        return _without_nulls(field.with_type(other), pa.null())
+    if pa.types.is_struct(kind):
+        types = {child.name: child.type for child in other} if pa.types.is_struct(other) else {}
+        children = [_without_nulls(child, types.get(child.name, pa.null())) for child in kind]
+        return field.with_type(pa.struct(children))
+    if pa.types.is_map(kind):
+        other_item = other.item_type if pa.types.is_map(other) else pa.null()
+        item = _without_nulls(kind.item_field, other_item)
+        if item.type != kind.item_type:
+            return field.with_type(pa.map_(kind.key_field, item))
+    elif is_list(kind):
+        other_item = other.value_type if is_list(other) else pa.null()
+        item = _without_nulls(kind.value_field, other_item)
+        if item.type != kind.value_type:
+            return field.with_type(pa.list_(item))
     return field

@@ -90,14 +90,18 @@ def _delta_table(folder: TableFolder, file_format: str | None) -> Input:
 
 
 def _data_files(directory: Path, file_format: str | None, notify: Notify) -> list[Input]:
+    """Choose a directory's files by their extensions. If none has that of `file_format`, all are chosen."""
     files = [Input.below(directory, path) for path in _walk(directory)]
     wanted = {file_format} if file_format else set(FORMAT_BY_SUFFIX.values())
-    chosen = [each for each in files if FORMAT_BY_SUFFIX.get(each.suffix) in wanted] or (files if file_format else [])
+    chosen = [file for file in files if FORMAT_BY_SUFFIX.get(file.suffix) in wanted]
+    if not chosen and file_format:
+        chosen = files
     if not chosen:
         raise InputError(
             f"directory {directory} has no CSV, JSON, Parquet or Arrow files; use --format for other files"
         )
-    if skipped := {str(each.path) for each in files} - {str(each.path) for each in chosen}:
+    skipped = {str(file.path) for file in files} - {str(file.path) for file in chosen}
+    if skipped:
         notify(f"{directory}: skipped {len(skipped):,} of its files because of the extension, such as {min(skipped)}")
     return chosen
 

@@ -217,31 +217,37 @@ class ColumnParser:
         return fitted(text, kind)
 
     def from_json(self, value: Any, kind: pa.DataType) -> Any:
-        is_ = pa.types
+        """Convert a parsed JSON value for a column of this type."""
         spark = self.options.spark_rules
         if value is None:
             return None
-        if is_.is_string(kind):
+        if pa.types.is_string(kind):
             return value if isinstance(value, str) else json_text(value, strict=False)
-        if isinstance(value, str) and not is_.is_nested(kind):
-            if is_.is_binary(kind):
+        if isinstance(value, str) and not pa.types.is_nested(kind):
+            if pa.types.is_binary(kind):
                 return base64.b64decode(value, validate=True) if spark else value
-            if is_.is_floating(kind) and NON_FINITE.fullmatch(value):
+            if pa.types.is_floating(kind) and NON_FINITE.fullmatch(value):
                 return float(value)
             return self.from_text(value, kind)
         if value == "":
             return None
-        if isinstance(value, list) and is_.is_list(kind):
-            return [self.from_json(each, kind.value_type) for each in value]
-        if isinstance(value, dict) and is_.is_struct(kind):
-            value = dict(zip(match_names(list(value), kind.names), value.values(), strict=True))
-            fields = {each.name: self.field(each.name).from_json(value.get(each.name), each.type) for each in kind}
-            return fields if spark else value | fields
-        if is_.is_map(kind) and (entries := entries_of(value)) is not None:
-            return [(self.from_json(key, kind.key_type), self.from_json(each, kind.item_type)) for key, each in entries]
+        if isinstance(value, list) and pa.types.is_list(kind):
+            return [self.from_json(item, kind.value_type) for item in value]
+        if isinstance(value, dict) and pa.types.is_struct(kind):
+            names = match_names(list(value), kind.names)
+            value = dict(zip(names, value.values(), strict=True))
+            fields = {}
+            for child in kind:
+                parser = self.field(child.name)
+                fields[child.name] = parser.from_json(value.get(child.name), child.type)
+            if spark:  # Spark ignores the fields that the type lacks
+                return fields
+            return value | fields
+        if pa.types.is_map(kind) and (entries := entries_of(value)) is not None:
+            return [(self.from_json(key, kind.key_type), self.from_json(item, kind.item_type)) for key, item in entries]
         if isinstance(value, Decimal) and value.adjusted() > 400:  # converting it to an integer could take minutes
             raise ValueError(f"{value} is too large")
-        if spark and is_.is_timestamp(kind) and (type(value) is int or isinstance(value, Decimal)):
+        if spark and pa.types.is_timestamp(kind) and (type(value) is int or isinstance(value, Decimal)):
             return value * 1_000_000
         return fitted(value, kind)
 

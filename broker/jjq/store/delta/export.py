@@ -91,7 +91,8 @@ class Exporter:
                 with self._location.errors():
                     result = self._attempt(outcome, began, may_repeat=attempt < _ROUNDS)
             except (CommitConflict, TopicDeleted, DataLoss) as error:
-                if attempt >= (_ROUNDS if isinstance(error, DataLoss) else _ATTEMPTS):
+                limit = _ROUNDS if isinstance(error, DataLoss) else _ATTEMPTS
+                if attempt >= limit:
                     raise
                 time.sleep(backoff.next())
         done = self._exported.position
@@ -159,7 +160,8 @@ class Exporter:
         self._check_location(is_new=table is None)
         read_at = time.monotonic()
         source = self._open_source(table)
-        retention = choose_retention(table.properties if table else {}, self._grace_hours)
+        properties = table.properties if table else {}
+        retention = choose_retention(properties, self._grace_hours)
         if table is None:
             table = Table.create(self._location, source.position.origin, source.layout, retention.properties)
         update = self._update(table, source, retention, outcome)
@@ -263,6 +265,7 @@ def _checked_metadata(metadata: object) -> list[str]:
 
 
 def _check(table: Table, source: Source) -> None:
+    """Raise InvalidArgument unless the table can be updated from this source without an overwrite."""
     wanted = source.layout.partition
     if table.foreign_change:
         problem = f"was changed by another program ({table.foreign_change})"

@@ -57,7 +57,9 @@ class Location:
         text = os.fspath(given) if isinstance(given, (str, os.PathLike)) else None
         if not text or not isinstance(text, str):
             raise InvalidArgument(f"a Delta table needs a folder or a URL, not {short_repr(given)}")
-        url = object_url.check_url(text if ":/" in text else os.path.abspath(reject_tilde(text)))
+        if ":/" not in text:
+            text = os.path.abspath(reject_tilde(text))
+        url = object_url.check_url(text)
         self.folder = object_url.local_path(url)
         self._client = Client(url)
         self.uri = url.partition("?")[0]
@@ -71,6 +73,7 @@ class Location:
             raise InvalidArgument(f"{self.name} is a file, and a Delta table needs a folder; choose another location")
 
     def _translate(self, url: str) -> None:
+        """Set `uri` and `options` from the URL of a bucket."""
         parts = urlsplit(url)
         given = dict(parse_qsl(parts.query))
         if parts.scheme == "s3":
@@ -162,7 +165,10 @@ class Location:
                     parent.rmdir()
 
     def remove_empty_partitions(self, before: float) -> None:
-        """Removes those last changed before a time. Another engine's vacuum leaves them, with a value in their name."""
+        """Remove the empty partition folders that last changed before a time.
+
+        Another engine's vacuum leaves them, with a value in their name.
+        """
         if self.folder:
             for path in self.folder.glob("*=*"):
                 with contextlib.suppress(OSError):  # it has files
@@ -179,7 +185,7 @@ class Location:
 
 
 def _s3_options(bucket: str, given: dict[str, str]) -> dict[str, str]:
-    """Removes the options that it translates from `given`."""
+    """Translate the options of an S3 URL for `deltalake`, and remove the translated ones from `given`."""
     names = {"connect_timeout": "connect_timeout", "request_timeout": "timeout"}
     options = {name: f"{float(given.pop(own)) * 1000:.0f}ms" for own, name in names.items() if own in given}
     scheme = given.pop("scheme", "https")
@@ -188,7 +194,9 @@ def _s3_options(bucket: str, given: dict[str, str]) -> dict[str, str]:
     options["aws_virtual_hosted_style_request"] = str(is_virtual).lower()
     if endpoint:
         own_scheme, _, host = endpoint.rpartition("://")
-        address = f"{own_scheme or scheme}://{f'{bucket}.' if is_virtual else ''}{host}"
+        if is_virtual:
+            host = f"{bucket}.{host}"
+        address = f"{own_scheme or scheme}://{host}"
         options |= {"aws_endpoint_url": address, "aws_allow_http": "true", "aws_region": aws.configured_region()}
     if "region" in given:
         options["aws_region"] = given.pop("region")

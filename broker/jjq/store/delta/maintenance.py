@@ -73,9 +73,10 @@ def vacuum(table: Table, retention: Retention) -> None:
     orphans = set(filter(_DATA_FILE.fullmatch, orphans))
     if orphans:
         table.touch()  # a slow run can then no longer commit these files
-    table.location.delete(sorted(replaced & unused | orphans))
+    table.location.delete(sorted((replaced & unused) | orphans))
     has_erased = erase_ended_values(table, log_kept_from)
-    table.location.remove_empty_partitions(math.inf if has_erased else _hours_ago(_ORPHAN_HOURS))
+    changed_before = math.inf if has_erased else _hours_ago(_ORPHAN_HOURS)
+    table.location.remove_empty_partitions(changed_before)
     if table.saved.version == table.delta.version():  # otherwise the commit with the position could go
         table.delta.cleanup_metadata()
 

@@ -88,7 +88,8 @@ class Source:
         """Yield the records at some offsets of a topic without a key."""
         starts = {partition: own[0].start for partition, own in ranges.items()}
         reaches_base = any(start < self.position.starts[partition] for partition, start in starts.items())
-        for records in self._scan(schema, start="earliest" if reaches_base else starts, partitions=list(ranges)):
+        scan_start = "earliest" if reaches_base else starts
+        for records in self._scan(schema, start=scan_start, partitions=list(ranges)):
             yield self.convert(records.filter(_is_within(records, ranges)), schema)
 
     def changes(self, schema: pa.Schema, saved: Position) -> Batches:

@@ -29,62 +29,82 @@ class _Call(NamedTuple):
 
 
 def name_of_call(frame: DataFrame) -> str | None:
-    """Return None if Spark called the write directly, as it is then the only one."""
+    """Return a stable name for the current write, or None if Spark called it directly, as it is then the only one."""
     calls, is_thread = _user_calls()
     if not calls:
         return None
     parts: list[object] = [(call.words, call.earlier_twins) for call in calls]
     if is_thread or any(call.is_in_loop for call in calls):  # one call then makes several writes
-        parts += [_UNSTABLE.sub("", each) for each in _CONDITION.findall(_plan(frame))]
+        parts += [_UNSTABLE.sub("", condition) for condition in _CONDITION.findall(_plan(frame))]
     digest = hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
-    shown = " in ".join(" ".join(filter(str.isidentifier, call.words)) for call in calls)
+    identifiers = [" ".join(filter(str.isidentifier, call.words)) for call in calls]
+    shown = " in ".join(identifiers)
     return f"{shown[:_SHOWN]} ({digest})"
 
 
 def _user_calls() -> tuple[list[_Call], bool]:
     """The calls between Spark's callback and this package, innermost first, and whether a thread started them."""
-    inside = 0
+    calls_inside_spark = 0
     is_thread = False
     frame = inspect.currentframe()
     places: list[tuple[CodeType, int]] = []
     while frame is not None:
         package = str(frame.f_globals.get("__package__")).partition(".")[0]
         if package == "pyspark":
-            inside = len(places)
+            calls_inside_spark = len(places)
             is_thread = frame.f_globals.get("__name__") == "pyspark.util"
         elif package != "pyspark_jjq":
             places.append((frame.f_code, frame.f_lasti))
         frame = frame.f_back
-    return [_call_at(*place) for place in places[:inside]], is_thread
+    return [_call_at(code, offset) for code, offset in places[:calls_inside_spark]], is_thread
 
 
 @functools.lru_cache(maxsize=256)
 def _call_at(code: CodeType, offset: int) -> _Call:
-    """Uses bytecode, because the source may be missing, as on Spark Connect, or replaced while the job runs."""
+    """Describe the call at a bytecode offset.
+
+    This uses bytecode, because the source may be missing, as on Spark Connect, or replaced while the job runs.
+    """
     steps = list(dis.get_instructions(code))
     current = [step for step in steps if step.offset <= offset][-1]
     words = _words(steps, current)
     earlier = {_span(step): step for step in steps if step.opname.startswith("CALL") and _span(step) < _span(current)}
-    twins = sum(_words(steps, step) == words for step in earlier.values())
+    twins = [step for step in earlier.values() if _words(steps, step) == words]
     loops = (step for step in steps if "JUMP_BACKWARD" in step.opname and step.opname != "JUMP_BACKWARD_NO_INTERRUPT")
-    return _Call(words, twins, any(step.argval <= offset <= step.offset for step in loops))
+    is_in_loop = any(step.argval <= offset <= step.offset for step in loops)
+    return _Call(words, len(twins), is_in_loop)
 
 
-def _span(step: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
-    line, end_line, column, end_column = (each or 0 for each in step.positions or (0, 0, 0, 0))
-    return (line, column), (end_line, end_column)
+class _Span(NamedTuple):
+    """A range of source code, from one (line, column) to another."""
+
+    start: tuple[int, int]
+    end: tuple[int, int]
+
+
+def _span(step: dis.Instruction) -> _Span:
+    line, end_line, column, end_column = step.positions or (0, 0, 0, 0)
+    return _Span(start=(line or 0, column or 0), end=(end_line or 0, end_column or 0))
 
 
 def _words(steps: list[dis.Instruction], call: dis.Instruction) -> tuple[str, ...]:
     """The identifiers, strings and integers in the source range of a call."""
     start, end = _span(call)
-    loads = (step for step in steps if step.opname.startswith("LOAD") and start <= _span(step)[0] <= end)
-    values = (each for step in loads for each in (step.argval if type(step.argval) is tuple else [step.argval]))
-    return tuple(str(each) for each in values if type(each) in (str, int))
+    loads = (step for step in steps if step.opname.startswith("LOAD") and start <= _span(step).start <= end)
+    values: list[object] = []
+    for step in loads:
+        if type(step.argval) is tuple:
+            values.extend(step.argval)
+        else:
+            values.append(step.argval)
+    return tuple(str(value) for value in values if type(value) in (str, int))
 
 
 def _plan(frame: Any) -> str:
-    """PySpark's public `explain` only prints."""
+    """Return a DataFrame's analysed plan as text. PySpark's public `explain` only prints it."""
     if hasattr(type(frame), "_explain_string"):  # Spark Connect
-        return str(frame._explain_string(extended=True)).partition("== Analyzed")[2].partition("== Optimized")[0]
+        all_plans = str(frame._explain_string(extended=True))
+        _, _, from_analyzed = all_plans.partition("== Analyzed")
+        analyzed, _, _ = from_analyzed.partition("== Optimized")
+        return analyzed
     return str(frame._jdf.queryExecution().analyzed().toString())

@@ -55,7 +55,9 @@ def columns_beyond_kafka(schema: StructType) -> list[str]:
     """Return the other columns of a frame that has Kafka's `key` and `value`. They give a new topic a schema."""
     kafka = StructType([field for field in schema if field.name in (*KAFKA_COLUMNS, *READ_ONLY_COLUMNS)])
     is_meant_for_kafka = "key" in kafka.names and looks_like_kafka(kafka)
-    return [name for name in schema.names if name not in kafka.names] if is_meant_for_kafka else []
+    if not is_meant_for_kafka:
+        return []
+    return [name for name in schema.names if name not in kafka.names]
 
 
 def check_case(schema: StructType) -> None:
@@ -94,6 +96,7 @@ def _typed_column(option: str, name: str, schema: StructType, kind: type[DataTyp
 
 
 def check_key(options: SinkOptions, given: pa.Schema) -> None:
+    """Check that keyColumn, if it is set, names a column that can be a record key."""
     if options.key_column is None:
         return
     kind = given.field(named_column("keyColumn", options.key_column, given.names)).type
@@ -106,7 +109,8 @@ def check_key(options: SinkOptions, given: pa.Schema) -> None:
 
 def check_declared_key(options: SinkOptions, key: Sequence[str], names: Sequence[str]) -> None:
     """Check a write of the columns `names` to a topic with this key, which is empty unless the topic is keyed."""
-    subject = f"topic {options.topic!r} has " + (f"the key {', '.join(key)}" if key else "no declared key")
+    declared = f"the key {', '.join(key)}" if key else "no declared key"
+    subject = f"topic {options.topic!r} has {declared}"
     if options.key is not None and match_names(options.key, key) != list(key):
         raise InvalidArgument(
             f"key is {', '.join(options.key)}, but {subject}, which cannot change; remove the option or write to a "
@@ -122,16 +126,15 @@ def check_declared_key(options: SinkOptions, key: Sequence[str], names: Sequence
 
 def check_sequence(options: SinkOptions, sequence: str | None, names: Sequence[str]) -> None:
     """Check a write of the columns `names` to an existing topic with this `sequence_by`."""
-    subject = f"topic {options.topic!r} has " + (
-        f"the sequence column {sequence}" if sequence else "no sequence column"
-    )
-    if options.sequence_by is not None and (
-        sequence is None or match_names([options.sequence_by], [sequence]) != [sequence]
-    ):
-        raise InvalidArgument(
-            f"sequenceBy is {options.sequence_by!r}, but {subject}, which cannot change; remove the option or write "
-            "to a new topic"
-        )
+    declared = f"the sequence column {sequence}" if sequence else "no sequence column"
+    subject = f"topic {options.topic!r} has {declared}"
+    if options.sequence_by is not None:
+        is_same_column = sequence is not None and match_names([options.sequence_by], [sequence]) == [sequence]
+        if not is_same_column:
+            raise InvalidArgument(
+                f"sequenceBy is {options.sequence_by!r}, but {subject}, which cannot change; remove the option or "
+                "write to a new topic"
+            )
     if sequence is not None and sequence not in match_names(names, [sequence]):
         raise SchemaMismatch(f"{subject}, but the DataFrame lacks it; every row and delete needs a value in it")
 

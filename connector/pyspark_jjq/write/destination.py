@@ -87,12 +87,13 @@ def destination(options: SinkOptions, schema: StructType, *, streaming: bool, ov
 
 
 def _without(schema: StructType, *names: str | None) -> StructType:
-    return StructType([each for each in schema if each.name not in names])
+    return StructType([column for column in schema if column.name not in names])
 
 
 def _with_deleted(options: SinkOptions, schema: StructType, stored: Collection[str] = ()) -> StructType:
     """The columns to write, with `_deleted` for the deleteColumn. That one stays only if the topic has it too."""
-    if (name := options.delete_column) is None:
+    name = options.delete_column
+    if name is None:
         return schema
     if match_names([name], list(stored))[0] not in stored:
         schema = _without(schema, name)
@@ -102,12 +103,14 @@ def _with_deleted(options: SinkOptions, schema: StructType, stored: Collection[s
 
 
 def _destination(options: SinkOptions, schema: StructType, streaming: bool) -> Destination:
+    """Look up the topic, check the options and columns against it, and choose the kind of target."""
     store = _store(options)
     if options.topic is None:
         return _rows_with_topics(options, schema, new=store is None)
-    if store is None or (topic := _topic(store, options.topic, options)) is None:
+    topic = None if store is None else _topic(store, options.topic, options)
+    if topic is None:
         return _new_topic(options, schema, options.topic)
-    _check_partitions(topic, options.partitions, streaming or options.batch_id is not None)
+    _check_partitions(topic, options.partitions, may_have_grown=streaming or options.batch_id is not None)
     _check_producer_time(topic, options)
     check_declared_key(options, topic.key or (), schema.names)
     check_sequence(options, topic.config.sequence_by, schema.names)
@@ -140,7 +143,9 @@ def _with_other_columns(options: SinkOptions, schema: StructType, topic: Topic) 
     if topic.schema is None and looks_like_kafka(_without(schema, options.delete_column)):
         return None
     target = _new_rows(replace(options, key=topic.key or None), schema)
-    return None if target.wanted == topic.schema else replace(target, new=False, replaces_schema=True)
+    if target.wanted == topic.schema:
+        return None
+    return replace(target, new=False, replaces_schema=True)
 
 
 def _check_holds_deletes(options: SinkOptions, is_keyed: bool) -> None:
@@ -175,6 +180,7 @@ def _topic(store: Store, name: str, options: SinkOptions) -> Topic | None:
 
 
 def _rows_with_topics(options: SinkOptions, schema: StructType, *, new: bool) -> Destination:
+    """Validate a write whose rows name their topics in the column `topic`."""
     check_case(schema)
     if "topic" not in schema.fieldNames():
         raise InvalidArgument(
@@ -186,6 +192,7 @@ def _rows_with_topics(options: SinkOptions, schema: StructType, *, new: bool) ->
 
 
 def _kafka_rows(options: SinkOptions, schema: StructType, subject: str, *, new: bool = False) -> Destination:
+    """Validate a write to one topic without a schema. Errors call that topic `subject`."""
     if options.merge_schema:
         raise InvalidArgument(f"mergeSchema is for topics with a schema, and {subject} has none; remove it")
     check_case(schema)
@@ -204,20 +211,26 @@ def _new_topic(options: SinkOptions, schema: StructType, name: str) -> Destinati
 
 
 def _new_rows(options: SinkOptions, schema: StructType) -> Destination:
+    """Validate a write whose columns become the topic's schema."""
     check_names(schema.fieldNames())
     _check_holds_deletes(options, options.key is not None)
     check_declared_key(options, options.key or (), schema.names)
     schema = _with_deleted(options, schema)
     columns = check_schema(topic_schema(schema))
     check_key(options, columns)
-    columns, key = (columns, ()) if options.key is None else declare(columns, options.key)
+    key: tuple[str, ...] = ()
+    if options.key is not None:
+        columns, key = declare(columns, options.key)
     if options.sequence_by is not None:
         options = replace(options, sequence_by=declare_sequence(columns, key, options.sequence_by))
     return SchemaRows(options, schema, columns, new=True, key=key)
 
 
-def _check_partitions(topic: Topic, wanted: int | None, streaming: bool) -> None:
-    if wanted is None or wanted == topic.partitions or (streaming and wanted < topic.partitions):
+def _check_partitions(topic: Topic, wanted: int | None, *, may_have_grown: bool) -> None:
+    """Check the option `partitions`. A topic may gain partitions between the batches of one job."""
+    if wanted is None or wanted == topic.partitions:
+        return
+    if may_have_grown and wanted < topic.partitions:
         return
     can_grow = wanted > topic.partitions and not topic.key
     more = ", or add partitions with `jjq topic alter --partitions`" if can_grow else ""
@@ -238,7 +251,7 @@ def _check_kafka_rows(options: SinkOptions, schema: StructType, why: str) -> Non
 def _schema_after_write(topic: Topic, schema: StructType, options: SinkOptions) -> pa.Schema:
     """Check the frame against the topic's schema and return the schema that it will have after the commit."""
     assert topic.schema is not None
-    fields = {each.name: each for each in topic.schema}
+    fields = {column.name: column for column in topic.schema}
     given = topic_schema(schema)
     names = match_names(given.names, list(fields))
     missing = [name for name in names if name not in fields]
@@ -315,24 +328,25 @@ class Destination(abc.ABC):
 
     def has_null_rows(self, batch: pa.RecordBatch) -> bool:
         """Return whether a row looks like a delete whose `_deleted` was not selected: it has only a key."""
-        if (
-            not self.key
-            or isinstance(self.plan, ChangeRows | Overwrite)
-            or DELETED in match_names(self.schema.names, [DELETED])
-        ):
+        if not self.key or isinstance(self.plan, ChangeRows | Overwrite):
             return False
-        in_deletes = list(filter(None, (*self.key, self.options.sequence_by, self.options.timestamp_column)))
-        ignored = match_names(in_deletes, self.schema.names)
-        values = [batch.column(each.name) for each in self.schema if each.name not in ignored]
-        if not values or not all(each.null_count for each in values):
+        if DELETED in match_names(self.schema.names, [DELETED]):
             return False
-        return bool(reduce(pc.and_, (each.is_null() for each in values)).true_count)
+        set_in_deletes = [name for name in (*self.key, self.options.sequence_by, self.options.timestamp_column) if name]
+        ignored = match_names(set_in_deletes, self.schema.names)
+        values = [batch.column(column.name) for column in self.schema if column.name not in ignored]
+        if not values or not all(column.null_count for column in values):
+            return False
+        is_all_null = reduce(pc.and_, (column.is_null() for column in values))
+        return bool(is_all_null.true_count)
 
     def _key_columns(self) -> Sequence[str]:
         """The columns that give each record its key."""
         if self.wanted is None:
             return ["key"]
-        return self.key or ([self.options.key_column] if self.options.key_column else [])
+        if self.key:
+            return self.key
+        return [self.options.key_column] if self.options.key_column else []
 
     def check_visible(self) -> None:
         """Raise StoreNotFound unless this task sees the driver's store. Tasks call this first."""
@@ -367,8 +381,9 @@ class Destination(abc.ABC):
     def add_columns(self, store: Store) -> None:
         """Apply mergeSchema's new columns for a write without rows, which has no staged file to carry them."""
         if self.options.merge_schema and self.options.topic is not None:
-            known = {each.name for each in store.topic(self.options.topic).schema or ()}
-            if added := [each for each in self.wanted or () if each.name not in known]:
+            known = {column.name for column in store.topic(self.options.topic).schema or ()}
+            added = [column for column in self.wanted or () if column.name not in known]
+            if added:
                 store.alter_topic(self.options.topic, add_columns=pa.schema(added))
 
     @property
@@ -385,7 +400,9 @@ class Destination(abc.ABC):
                 _warn_timestamps_ignored(self.options.path, topic.name)
             return None
         times = batch.column(self.time_column)
-        return times.cast(pa.timestamp("us", "UTC")).fill_null(datetime.now(UTC)) if times.null_count else times
+        if not times.null_count:
+            return times
+        return times.cast(pa.timestamp("us", "UTC")).fill_null(datetime.now(UTC))
 
     def all_have_keys(self, batch: pa.RecordBatch) -> bool:
         """Return whether the partition of every row is independent of the task that wrote it."""
@@ -393,7 +410,8 @@ class Destination(abc.ABC):
 
     def _route(self, topic: Topic, batch: pa.RecordBatch, task: int) -> dict[str, Any]:
         """The arguments of `Stage.write` that send rows without a key to the task's partition."""
-        if any(column.null_count < len(batch) for column in self._routing_columns(batch)) or topic.key:
+        some_have_keys = any(column.null_count < len(batch) for column in self._routing_columns(batch))
+        if some_have_keys or topic.key:
             return {"default_partition": task}
         return {"partition": task % topic.partitions}  # a broker of 0.2 has only one default for a stage
 
@@ -420,12 +438,19 @@ class SchemaRows(Destination):
             batch = _mark_deletes(batch, self.options.delete_column)
         # This also attaches the Spark type details that new columns keep.
         rows = conform(pa.Table.from_batches([batch.select(self.schema.names)]), self.wanted)
-        key = self.options.key_column and match_names([self.options.key_column], rows.schema.names)[0]
+        key = self.options.key_column
+        if key:
+            [key] = match_names([key], rows.schema.names)
         merge = self.options.merge_schema and rows.schema != topic.schema
         times = self._timestamps(topic, batch)
         route = self._route(topic, batch, task)
-        headers, inserted = _change_columns(batch) if self.has_change_columns else (None, None)
-        if any(admitted := self.plan.admit(rows, self.key or ([key] if key else []), inserted)):
+        headers = None
+        inserted = None
+        if self.has_change_columns:
+            headers, inserted = _change_columns(batch)
+        key_columns = [key] if key else []
+        admitted = self.plan.admit(rows, self.key or key_columns, inserted)
+        if any(admitted):  # the plan has noted something for the commit
             staging.admitted.append(admitted)
         staging.stage.write(topic, rows, key=key, headers=headers, timestamps=times, merge_schema=merge, **route)
 
@@ -477,14 +502,11 @@ class KafkaRows(Destination):
                     "drop the column partition to let the key choose"
                 )
             values = pa.RecordBatch.from_arrays([self._values(part)], names=["value"])
-            stage.write(
-                topic,
-                values,
-                keys=_binary(part, "key") if "key" in names else None,
-                headers=part.column("headers") if "headers" in names else None,
-                timestamps=self._timestamps(topic, part),
-                **(self._route(topic, part, task) if partition is None else {"partition": partition}),
-            )
+            keys = _binary(part, "key") if "key" in names else None
+            headers = part.column("headers") if "headers" in names else None
+            times = self._timestamps(topic, part)
+            route = self._route(topic, part, task) if partition is None else {"partition": partition}
+            stage.write(topic, values, keys=keys, headers=headers, timestamps=times, **route)
 
     def _values(self, batch: pa.RecordBatch) -> pa.Array:
         """The values, which are null in deletes."""
@@ -500,7 +522,9 @@ class KafkaRows(Destination):
 
     @property
     def time_column(self) -> str | None:
-        return self.options.timestamp_column or ("timestamp" if "timestamp" in self._names else None)
+        if self.options.timestamp_column:
+            return self.options.timestamp_column
+        return "timestamp" if "timestamp" in self._names else None
 
     @cached_property
     def _names(self) -> frozenset[str]:
@@ -546,8 +570,10 @@ def _warn_timestamps_ignored(path: str, topic: str) -> None:
 def _change_columns(batch: pa.RecordBatch) -> tuple[pa.Array | None, pa.Array]:
     """Decode CHANGE_COLUMNS. A row has no headers if its flag is true or null; ChangeWriter.java gives the reason."""
     headers, inserted = map(batch.column, CHANGE_COLUMNS)
-    own = pc.if_else(inserted, pa.scalar(None, headers.type), headers) if inserted.false_count else None
-    return own, inserted.fill_null(False)
+    kept_headers = None
+    if inserted.false_count:
+        kept_headers = pc.if_else(inserted, pa.scalar(None, headers.type), headers)
+    return kept_headers, inserted.fill_null(False)
 
 
 def _mark_deletes(batch: pa.RecordBatch, column: str) -> pa.RecordBatch:
@@ -573,4 +599,7 @@ def _by_value(batch: pa.RecordBatch, name: str) -> Iterator[tuple[Any, pa.Record
         yield values[0], batch
         return
     for value in values:
-        yield value, batch.filter(pc.is_null(column) if value is None else pc.fill_null(pc.equal(column, value), False))
+        if value is None:
+            yield value, batch.filter(pc.is_null(column))
+        else:
+            yield value, batch.filter(pc.fill_null(pc.equal(column, value), False))

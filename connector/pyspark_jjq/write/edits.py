@@ -24,6 +24,8 @@ _KAFKA_METADATA = ("headers", "key", "timestamp", "partition", "offset")
 
 @dataclass(frozen=True, kw_only=True)
 class EditedRows(Destination):
+    """Stages updates and deletes as edits of stored records, and passes new rows on to `inserts`."""
+
     inserts: Destination
     plan: EditRecords
 
@@ -36,8 +38,11 @@ class EditedRows(Destination):
         operation: str,
         selected_by: Sequence[str] = (),
     ) -> EditedRows:
-        rows = destination(options, StructType(schema.fields[: -len(EDIT_COLUMNS)]), streaming=False)
-        metadata = [f"_{name}" for name in _KAFKA_METADATA if rows.wanted is None]
+        table_columns = StructType(schema.fields[: -len(EDIT_COLUMNS)])
+        rows = destination(options, table_columns, streaming=False)
+        metadata = []
+        if rows.wanted is None:
+            metadata = [f"_{name}" for name in _KAFKA_METADATA]
         plan = EditRecords.begin(open_store(options.path), read_at, metadata)
         return cls(
             rows.options,
@@ -70,7 +75,8 @@ def _check_constants(topic: Topic, edits: pa.RecordBatch) -> None:
     """Refuse an update of the columns that describe the topic. Records do not store them, so the commit cannot check."""
     is_update = pc.invert(edits[EDIT_COLUMNS[-1].name])
     for name, value in (("topic", topic.name), ("timestampType", TIMESTAMP_TYPES[topic.config.timestamps])):
-        if set(edits[name].filter(is_update).unique().to_pylist()) - {value}:
+        written = set(edits[name].filter(is_update).unique().to_pylist())
+        if written - {value}:
             raise InvalidArgument(
                 f"an update cannot change the column {name} of table {topic.name!r}, so nothing was written; "
                 "change only value and headers"

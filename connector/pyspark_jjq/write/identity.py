@@ -43,7 +43,8 @@ def run_id_of(group: str | None) -> str | None:
 
 def run_of_thread(context: SparkContext) -> Run:
     """The run that called this thread's foreachBatch function, without Spark Connect."""
-    if (query_id := context.getLocalProperty(QUERY_ID)) is None:
+    query_id = context.getLocalProperty(QUERY_ID)
+    if query_id is None:
         raise InvalidArgument(
             "the function from write_batches was called outside a streaming query; pass it to foreachBatch, and wrap "
             "threads that call it in pyspark.inheritable_thread_target"
@@ -61,30 +62,31 @@ class ConnectCaller:
 
     def __init__(self, session: SparkSession) -> None:
         self._session = session
-        self._earlier = {str(each.runId) for each in session.streams.active}
+        self._earlier = {str(query.runId) for query in session.streams.active}
         self._found: Run | None = None
 
     def run(self, query_name: str | None) -> Run:
-        """Call this from the function, which blocks the query. Other queries are ruled out as they move on."""
+        """Return the calling query's run. That query waits for the function, so others are ruled out as they move on."""
         if self._found is None:
-            later = [each for each in self._session.streams.active if str(each.runId) not in self._earlier]
-            query = _blocked([each for each in later if query_name in (None, each.name)])
-            self._found = Run(str(query.id), str(query.runId))
+            later = [query for query in self._session.streams.active if str(query.runId) not in self._earlier]
+            caller = _blocked([query for query in later if query_name in (None, query.name)])
+            self._found = Run(str(caller.id), str(caller.runId))
         return self._found
 
 
 def _blocked(queries: list[StreamingQuery]) -> StreamingQuery:
     """The only query that stays in its current trigger. The query that was started last never has to wait."""
     deadline = time.monotonic() + WAIT_S
-    candidates = [(each, _last_trigger(each)) for each in queries]
+    candidates = [(query, _last_trigger(query)) for query in queries]
     while True:
         candidates = [
-            (each, trigger)
-            for each, trigger in candidates
-            if each.isActive and each.status["isTriggerActive"] and _last_trigger(each) == trigger
+            (query, trigger)
+            for query, trigger in candidates
+            if query.isActive and query.status["isTriggerActive"] and _last_trigger(query) == trigger
         ]
         if len(candidates) == 1:
-            return candidates[0][0]
+            [(blocked, _)] = candidates
+            return blocked
         if not candidates or time.monotonic() > deadline:
             raise InvalidArgument(
                 "write_batches cannot tell which query calls it on Spark Connect; name the query with "

@@ -16,7 +16,11 @@ DECLARE = f"ALTER TABLE … SET TBLPROPERTIES ('{PARTITIONED_BY}' 'day')"
 
 
 def declared_in(properties: Mapping[str, str | None]) -> str:
-    return next((text or "" for name, text in properties.items() if name.lower() == PARTITIONED_BY.lower()), "")
+    """Return the text of the property PARTITIONED_BY, whatever the case of its name. It is empty if unset."""
+    for name, text in properties.items():
+        if name.lower() == PARTITIONED_BY.lower():
+            return text or ""
+    return ""
 
 
 def is_partitioned(topic: Topic) -> bool:
@@ -24,7 +28,7 @@ def is_partitioned(topic: Topic) -> bool:
 
 
 def partition_columns(topic: Topic) -> list[str]:
-    """Raises InvalidArgument if the property does not fit the topic's columns."""
+    """Return the topic's partition columns. Raises InvalidArgument if the property does not fit its schema."""
     return resolve_columns(declared_in(dict(topic.config.properties)), topic.schema)
 
 
@@ -34,7 +38,8 @@ def resolve_columns(text: str, schema: pa.Schema | None) -> list[str]:
         return []
     fields = {field.name: spark_field(field) for field in schema or ()}
     try:
-        return list(dict.fromkeys(comparable([name.strip()], fields).path[0] for name in text.split(",")))
+        names = [comparable([name.strip()], fields).path[0] for name in text.split(",")]
+        return list(dict.fromkeys(names))
     except ValueError as error:
         raise InvalidArgument(
             f"the table cannot be partitioned by {text!r}: {str(error).partition(';')[0]}. In PARTITIONED BY or the "

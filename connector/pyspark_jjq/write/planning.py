@@ -74,7 +74,9 @@ class _InsertMissing(Overwrite):
     def commit(
         self, store: Any, files: Sequence[StagedFile], batch: WriterBatch | None = None, admitted: Any = ()
     ) -> Commit:
-        return super().commit(store, files, batch, admitted) if files or batch else Commit()
+        if not files and not batch:
+            return Commit()
+        return super().commit(store, files, batch, admitted)
 
 
 @dataclass(frozen=True)
@@ -88,16 +90,20 @@ class _DynamicBackfill(Overwrite):
     ) -> Commit:
         where = matching_values(Admitted.joined(admitted).partition_values)
         point = rebase(store.topic(self.read_at.topic), self.first_uses, where) or self.rows.read_at
-        return Overwrite.commit(replace(self, rows=replace(self.rows, read_at=point)), store, files, batch, admitted)
+        rebased = replace(self, rows=replace(self.rows, read_at=point))
+        return Overwrite.commit(rebased, store, files, batch, admitted)
 
 
 def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statement: Statement) -> Destination:
     """Validate a batch write, and return its target with a plan."""
     if statement.draft is not None:
         target = destination(replace(options, topic=statement.draft), schema, streaming=False)
-        if statement.source == "itself" and (old := find_topic(open_store(options.path), str(options.topic))):
-            check_losses(old, ALL_ROWS, _provenance(old, target, statement), keeps_key=bool(target.key))
-        return with_plan(target, Swap(statement.draft, statement.read_at, _condition(target, None) or ALL_ROWS))
+        if statement.source == "itself":
+            old = find_topic(open_store(options.path), str(options.topic))
+            if old:
+                check_losses(old, ALL_ROWS, _provenance(old, target, statement), keeps_key=bool(target.key))
+        where = _condition(target, given=None) or ALL_ROWS
+        return with_plan(target, Swap(statement.draft, statement.read_at, where))
     if overwrite:
         return _overwrite(options, schema, statement)
     if options.replace_where is not None:
@@ -114,15 +120,17 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
             return target
         rows = Provenance("itself", statement.read_at)
         return with_plan(target, _InsertMissing(statement.read_at, rows, ALL_ROWS, matches_nothing=True))
-    change = Change(
-        "merge" if statement.is_merge else statement.operation, 0 if statement.operation == "update" else None
-    )
+    operation = "merge" if statement.is_merge else statement.operation
+    removed_rows = 0 if statement.operation == "update" else None
+    change = Change(operation, removed_rows)
     plan = ChangeRows(statement.read_at, checks_inserts=statement.is_merge, change=change)
     return replace(target, plan=plan, has_change_columns=statement.has_change_columns)
 
 
 def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -> Destination:
-    if (name := options.topic) is None:
+    """Plan an overwrite of all rows, of those that match a condition, or of the written partition values."""
+    name = options.topic
+    if name is None:
         raise InvalidArgument('an overwrite replaces one topic; name it with .option("topic", "flights")')
     target = destination(options, schema, streaming=False, overwrite=True)
     where = _condition(target, statement.where)
@@ -135,8 +143,10 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
         statement = replace(statement, read_at=rebase(old, statement.first_uses, where) or statement.read_at)
     rows = _provenance(old, target, statement)
     columns = _dynamic_columns(old, options, where, statement)
-    _check_comparable(old, target, columns or (path[0] for path in paths(where or ALL_ROWS)))
-    if where is None and statement.is_dynamic is None and not options.partition_overwrite_mode:
+    compared_columns = columns or (path[0] for path in paths(where or ALL_ROWS))
+    _check_comparable(old, target, compared_columns)
+    is_mode_unknown = statement.is_dynamic is None and not options.partition_overwrite_mode
+    if where is None and is_mode_unknown:
         target = replace(target, needs_static_session=is_partitioned(old))
     if (target.replaces_schema and where is not None) or (options.overwrite_schema and columns):
         raise InvalidArgument(
@@ -144,6 +154,7 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
             "set partitionOverwriteMode to static"
         )
     if target.replaces_schema:
+        # This raises unless the new schema keeps the partition columns.
         resolve_columns(declared_in(dict(old.config.properties)), target.wanted)
         return with_plan(target, plan_overwrite(store, old, None, rows, schema=target.wanted))
     if columns:
@@ -153,14 +164,17 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
                 f"table {old.name!r} is partitioned by {', '.join(missing)}, which the rows of this dynamic overwrite "
                 "lack; add that column with the value to replace"
             )
-        if (now := rebase(old, statement.first_uses, NEVER)) and any(point != now for point in statement.first_uses):
+        now = rebase(old, statement.first_uses, NEVER)
+        if now and any(point != now for point in statement.first_uses):  # the rows come from an earlier state
             plan = _DynamicBackfill(now, rows, ALL_ROWS, first_uses=statement.first_uses)
             checked = Overwrite.of(old, replace(rows, read_at=now), columns=columns)
             return with_plan(target, replace(plan, columns=checked.columns, is_compacted=checked.is_compacted))
         return with_plan(target, Overwrite.of(old, rows, columns=columns).holding(store))
     try:
         chosen = plan_overwrite(store, old, where, rows)
-        return with_plan(target, chosen.holding(store) if isinstance(chosen, Overwrite) else chosen)
+        if isinstance(chosen, Overwrite):
+            chosen = chosen.holding(store)
+        return with_plan(target, chosen)
     except (TopicInUse, Forbidden):
         if where is None or old.key:
             raise
@@ -175,7 +189,8 @@ def _dynamic_columns(old: Topic, options: SinkOptions, where: Predicate | None, 
         raise InvalidArgument("an overwrite takes either a condition or partitionOverwriteMode=dynamic; remove one")
     if where is not None or not (by_option or statement.is_dynamic):
         return []
-    if not (columns := partition_columns(old)):
+    columns = partition_columns(old)
+    if not columns:
         log.warning(
             "table %r has no partition columns, so this dynamic overwrite replaces all its rows; `jjq topic restore` "
             "undoes that. To replace only the values that are written, declare their columns with %s",
@@ -186,19 +201,22 @@ def _dynamic_columns(old: Topic, options: SinkOptions, where: Predicate | None, 
 
 
 def _condition(target: Destination, given: Predicate | None) -> Predicate | None:
-    if (sql := target.options.replace_where) is None:
+    """Return an overwrite's condition, from the statement or from replaceWhere, or None if it has none."""
+    sql = target.options.replace_where
+    if sql is None:
         return given
     if given is not None:
         raise InvalidArgument("this overwrite already has a condition; remove the option replaceWhere")
     if target.wanted is None:
         raise InvalidArgument("replaceWhere is for topics with a schema; overwrite all records, or use DELETE")
-    fields = ArrowFields({each.name: spark_field(each) for each in target.wanted})
+    fields = ArrowFields({field.name: spark_field(field) for field in target.wanted})
     return parse_where(sql, fields, limited=False, strict=True, doubled_quotes=versions.SPARK >= (4, 1))
 
 
 def _check_comparable(old: Topic, target: Destination, columns: Iterable[str]) -> None:
-    """One condition is applied to the old rows and the new ones."""
-    before, after = ({each.name: each.type for each in schema or ()} for schema in (old.schema, target.wanted))
+    """Check that the write keeps the types of these columns, because one condition applies to old and new rows."""
+    before = {field.name: field.type for field in old.schema or ()}
+    after = {field.name: field.type for field in target.wanted or ()}
     for name in columns:
         if before.get(name) != after.get(name):
             raise InvalidArgument(
@@ -208,6 +226,7 @@ def _check_comparable(old: Topic, target: Destination, columns: Iterable[str]) -
 
 
 def _provenance(old: Topic, target: Destination, statement: Statement) -> Provenance:
+    """Describe where an overwrite's rows come from, and which record metadata they carry."""
     kafka_columns = target.schema.names if target.wanted is None else ()
     written = {
         "_key": "key" in kafka_columns or target.key or target.options.key_column,
@@ -217,11 +236,12 @@ def _provenance(old: Topic, target: Destination, statement: Statement) -> Proven
     return Provenance(
         statement.source,
         statement.read_at,
-        frozenset(filter(written.get, written)),
+        frozenset(name for name, is_written in written.items() if is_written),
         may_read_later=statement.may_read_later,
     )
 
 
 def with_plan(target: Destination, plan: WritePlan) -> Destination:
+    """Return the target with this plan. The rows of a swap go to its draft."""
     options = replace(target.options, topic=plan.draft) if isinstance(plan, Swap) else target.options
     return replace(target, options=options, plan=plan)

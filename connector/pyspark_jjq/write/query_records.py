@@ -90,7 +90,8 @@ def _obstacle(marks: list[ResumeMark], record: QueryRecord, options: SinkOptions
             return f"is {mark.writer!r}, but the sink's writerId is {options.writer_id!r}; give both the same name"
         if mark.store != _store_id(options.path):
             return f"looks for the writer in the source's store, but this query writes to another; remove the option. {by_hand}"
-    if len({mark.start is None for mark in marks}) > 1:
+    found_commit = [mark.start is not None for mark in marks]
+    if any(found_commit) and not all(found_commit):
         return "found that another query has just begun to commit as this writer; stop that query"
     return None
 

@@ -72,10 +72,12 @@ def write_task(
     room = allowance(task)
     for batch in remaining:
         held.append(batch)
-        if (room := room - batch.nbytes) < 0:
+        room -= batch.nbytes
+        if room < 0:
             break
-    else:
-        if len(rows := _serialised(held)) <= allowance(task):
+    if room >= 0:
+        rows = _serialised(held)
+        if len(rows) <= allowance(task):
             return Staged((), task=task, rows=rows)
     opened = store()
     with opened.stage(default_partition=task, owner=owner) as stage:
@@ -120,8 +122,13 @@ def stage_messages(
 
 def _merged(target: Destination, messages: Iterable[Staged]) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Join neighbouring batches, except where the task's number chooses the partition."""
+
+    def routing_task(output: tuple[int, pa.RecordBatch]) -> int:
+        task, batch = output
+        return 0 if target.all_have_keys(batch) else task
+
     batches = ((message.task, batch) for message in messages for batch in pa.ipc.open_stream(message.rows))
-    for task, group in itertools.groupby(batches, key=lambda each: 0 if target.all_have_keys(each[1]) else each[0]):
+    for task, group in itertools.groupby(batches, key=routing_task):
         yield task, pa.concat_batches([batch for _, batch in group])
 
 

@@ -27,16 +27,20 @@ def batch_owner(options: SinkOptions, setting: Callable[[str], str | None]) -> O
         return None
     if app is None or text is None:
         raise InvalidArgument(f"the session has only one of {APP_ID} and {VERSION}; set both, or unset both")
-    if (version := number(text.strip())) is None:
+    version = number(text.strip())
+    if version is None:
         raise InvalidArgument(f"{VERSION} must be a whole number from 0, not {short_repr(text)}")
     return _table_writer(app, options.topic), version
 
 
 def _table_writer(app: str, topic: str | None) -> str:
+    """Return the writer name that counts an application's batches for one table, or else the application's name."""
     try:
         check_name(app, "writer")
     except InvalidArgument:  # Delta Lake takes any text
         app = hashlib.sha256(app.encode()).hexdigest()[:_ID_LENGTH]
     name = visible_name(topic or "")
-    is_valid = "#" not in name and len(app + PER_TABLE) + max(len(name), _ID_LENGTH) <= _NAME_LENGTH
-    return f"{app}{PER_TABLE}{name}" if name and is_valid else app
+    longest = len(app + PER_TABLE) + max(len(name), _ID_LENGTH)  # the store replaces the table's name with an ID
+    if not name or "#" in name or longest > _NAME_LENGTH:
+        return app
+    return f"{app}{PER_TABLE}{name}"

@@ -68,14 +68,18 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
         )
     # A batch write inside foreachBatch also sees the query's properties. It must not count as the micro-batch itself,
     # but with a writerId it is attributed to the query.
-    named = None if streaming else batch_owner(target.options, context.getLocalProperty)
-    query_id = context.getLocalProperty(QUERY_ID) if streaming or named else None
+    named_owner = None
+    if not streaming:
+        named_owner = batch_owner(target.options, context.getLocalProperty)
+    query_id = None
+    if streaming or named_owner:
+        query_id = context.getLocalProperty(QUERY_ID)
     number = context.getLocalProperty(BATCH_ID)
     micro_batch = None if number is None else int(number)
     batch = micro_batch if streaming else target.options.batch_id
     writer = writer_of(target.options, query_id)
-    owner = named
-    origin = LetterOrigin(*named or ())
+    owner = named_owner
+    origin = _letter_origin(named_owner)
     if streaming and query_id is not None and batch is not None:
         owner = _stream_owner(query_id, batch)
         origin = LetterOrigin(writer, batch)
@@ -95,17 +99,28 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     target.check_visible()  # even without files, or a misconfigured query would run until its first large batch
     output = write_task(target, map(inspected, batches), context.partitionId(), owner, store, origin)
     freeze_gc()  # a small task has not opened the store
-    run_id = None if query_id is None else run_id_of(context.getLocalProperty(RUN_ID))
+    run_id = None
+    names = QueryInfo()
+    if query_id is not None:
+        run_id = run_id_of(context.getLocalProperty(RUN_ID))
+        names = names_in_task(context, query_id)
     return replace(
         output,
-        owner=named,
+        owner=named_owner,
         query_id=query_id,
         run_id=run_id,
         micro_batch=micro_batch,
         checkpoint=default_checkpoint(context),
         has_null_rows=has_null_rows,
-        names=QueryInfo() if query_id is None else names_in_task(context, query_id),
+        names=names,
     )
+
+
+def _letter_origin(owner: Owner) -> LetterOrigin:
+    if owner is None:
+        return LetterOrigin()
+    writer, batch = owner
+    return LetterOrigin(writer, batch)
 
 
 def _stream_owner(query_id: str, batch: int) -> Owner:
@@ -122,6 +137,7 @@ def store_for_stream(target: Destination, batch: int, writer: str | None = None,
 
 
 def _store_with_topic(target: Destination, batch: int) -> Store:
+    """Return the store of a stream that has written before. If it or the topic is gone, raise with advice."""
     try:
         store = open_store(target.options.path)
         if target.new and target.options.topic is not None:
@@ -129,8 +145,9 @@ def _store_with_topic(target: Destination, batch: int) -> Store:
         return store
     except (StoreNotFound, TopicNotFound) as error:
         which = f"this is micro-batch {batch}" if batch else "that is already committed"
+        full_stop = "" if error.message.endswith("?") else "."
         raise type(error)(
-            f"{error.message}{'' if error.message.endswith('?') else '.'} A stream creates it only in its first "
+            f"{error.message}{full_stop} A stream creates it only in its first "
             f"micro-batch, and {which}, so the earlier output is lost, unless it went to another topic. If the topic "
             "was renamed, restart the query with its new name. To continue "
             "without that output, create the topic with its columns and partitions (`jjq topic create`) and restart the query; "
@@ -142,7 +159,7 @@ def _store_with_topic(target: Destination, batch: int) -> Store:
 def _has_committed(path: str, writer: str | None, query_id: str | None) -> bool:
     """Return whether this query has committed before under this writer."""
     try:
-        return any((each.id, each.query_id) == (writer, query_id) for each in open_store(path).writers())
+        return any(known.id == writer and known.query_id == query_id for known in open_store(path).writers())
     except (StoreNotFound, Forbidden):  # a token may allow writes but not reads
         return False
 
@@ -156,7 +173,10 @@ def writer_of(options: SinkOptions, query_id: str | None) -> str | None:
 
 def query_of(messages: Sequence[WriterCommitMessage | None]) -> tuple[str | None, str | None]:
     """Return the query and run IDs that the tasks reported, if any."""
-    return next(((m.query_id, m.run_id) for m in messages if isinstance(m, Staged) and m.query_id), (None, None))
+    for message in messages:
+        if isinstance(message, Staged) and message.query_id:
+            return message.query_id, message.run_id
+    return None, None
 
 
 def commit_messages(
@@ -167,22 +187,23 @@ def commit_messages(
     record: QueryRecord | None = None,
 ) -> None:
     """Stage the rows in the messages, and commit them with the tasks' files and a micro-batch's `record`."""
-    staged = [each for each in messages if isinstance(each, Staged)]
+    staged = [message for message in messages if isinstance(message, Staged)]
     if len(staged) < len(messages):
         raise JjqError(
             f"{counted(len(messages) - len(staged), 'task')} of this write reported no result, so rows may be missing "
             "and nothing was written; a writer that wraps jjq's must return the message from its write method"
         )
-    if any(each.has_null_rows for each in staged):
+    if any(message.has_null_rows for message in staged):
         warn_of_null_rows(target.options.path, target.options.topic)
     owner = None if batch is None else batch.owner
-    origin = LetterOrigin(*owner or ())
+    origin = _letter_origin(owner)
     if batch is not None and record is not None and record.is_sink:
         owner = _stream_owner(str(batch.query_id), batch.batch_id)
     output = Output()
     files = output.files
+    is_later_micro_batch = record is not None and bool(origin.batch)
     try:
-        if target.options.dead_letter is not None and (record is None or not origin.batch):
+        if target.options.dead_letter is not None and not is_later_micro_batch:
             find_dead_letter_topic(store, target.options.dead_letter)  # refuses an unfit one before it is needed
         stage_messages(target, store, staged, owner, origin, output)
         if batch is not None and record is not None:
@@ -191,17 +212,21 @@ def commit_messages(
             batch = replace(batch, run_id=str(run))
         done = target.plan.commit(store, files, batch, output.admitted)
     except BaseException:
-        Append().abort(store, list(set(files) - set(files_of(messages))))  # Spark's abort knows only the tasks' files
+        driver_files = set(files) - set(files_of(messages))
+        Append().abort(store, list(driver_files))  # Spark's abort knows only the tasks' files
         raise
     if batch is not None and done.duplicate:
-        _log_duplicate(done, batch, files if isinstance(target.plan, Append) else None)
-    elif letters := sum(file.rows for file in files if file.topic == target.options.dead_letter):
+        _log_duplicate(done, batch, files, expects_same_rows=isinstance(target.plan, Append))
+        return
+    letters = sum(file.rows for file in files if file.topic == target.options.dead_letter)
+    if letters:
         log.warning("%s could not be stored, and went to topic %r", counted(letters, "row"), target.options.dead_letter)
 
 
 def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage | None]) -> None:
-    """Maintenance removes whatever remains."""
-    if (files := files_of(messages)) or target.plan.hidden_topic:
+    """Discard a failed write's staged files and hidden topic. Maintenance removes whatever remains."""
+    files = files_of(messages)
+    if files or target.plan.hidden_topic:
         try:
             target.plan.abort(open_store(target.options.path), files)
         except JjqError as error:  # do not mask the error that failed the write
@@ -209,8 +234,11 @@ def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage |
 
 
 def sink_options(given: Mapping[str, str], schema: StructType) -> SinkOptions:
-    options = parse_sink(to_write({k: v for k, v in given.items() if k not in (RUN_OPTION, SOURCE_OPTION)}, schema))
-    if options.writer_id is not None and not (options.is_per_table and options.batch_id is not None):
+    """Parse and check a write's options, apart from the connector's private ones."""
+    public = {name: value for name, value in given.items() if name not in (RUN_OPTION, SOURCE_OPTION)}
+    options = parse_sink(to_write(public, schema))
+    takes_any_name = options.is_per_table and options.batch_id is not None  # as Delta Lake's txnAppId does
+    if options.writer_id is not None and not takes_any_name:
         check_name(options.writer_id, "writer")
     return options
 
@@ -264,8 +292,11 @@ class BatchWriter(DataSourceArrowWriter):
         statement: Statement | None = None,
     ) -> None:
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
-        self.run = Run(*given[RUN_OPTION].split(maxsplit=1)) if RUN_OPTION in given else None
-        self.options = options = sink_options(given, schema)
+        self.run: Run | None = None
+        if RUN_OPTION in given:
+            self.run = Run(*given[RUN_OPTION].split(maxsplit=1))
+        options = sink_options(given, schema)
+        self.options = options
         self.logged = LoggedBatch.from_option(given.get(SOURCE_OPTION))
         statement = statement or Statement()
         only_appends = not overwrite and statement.draft is None and statement.operation == "append"
@@ -274,12 +305,14 @@ class BatchWriter(DataSourceArrowWriter):
             raise InvalidArgument(
                 "writerId and batchId must be set together in a batch write, as must txnAppId and txnVersion; set both (foreachBatch supplies a batch ID) or neither"
             )
-        self.target = target = plan_batch(options, schema, overwrite, statement)
+        target = plan_batch(options, schema, overwrite, statement)
+        self.target = target
         if target.new and not overwrite:
             if self.run is not None and _has_committed(options.path, options.writer_id, self.run.query_id):
                 _store_with_topic(target, options.batch_id or 0)
             target.create()
-        replace(target, options=replace(target.options, topic=options.topic)).warn()  # not under a draft's name
+        shown_options = replace(target.options, topic=options.topic)  # warnings name the topic, and not its draft
+        replace(target, options=shown_options).warn()
 
     @message_first()
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
@@ -288,21 +321,25 @@ class BatchWriter(DataSourceArrowWriter):
     @message_first()
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         store = open_store(self.options.path)
-        if not any(isinstance(each, Staged) and (each.rows or each.files) for each in messages):
+        has_rows = any(message.rows or message.files for message in messages if isinstance(message, Staged))
+        if not has_rows:
             self.target.add_columns(store)
         batch, record = self._batch(messages)
         commit_messages(self.target, store, messages, batch, record)
 
     def _batch(self, messages: Sequence[WriterCommitMessage | None]) -> tuple[WriterBatch | None, QueryRecord | None]:
         """Identify the write if it has a writer, and describe its query if it is part of a micro-batch."""
-        reported = next((each.owner for each in messages if isinstance(each, Staged)), None)
-        if (owner := reported or batch_owner(self.options, lambda _: None)) is None:
+        owner = _first_output(messages).owner or batch_owner(self.options, setting=lambda _: None)
+        if owner is None:
             return None, None
         writer, batch = owner
         record = None
         query, run = self.run or query_of(messages)
         may_differ = self.run is not None
-        if query and (self.run or any(isinstance(each, Staged) and each.micro_batch == batch for each in messages)):
+        is_micro_batch = self.run is not None or any(
+            message.micro_batch == batch for message in messages if isinstance(message, Staged)
+        )
+        if query and is_micro_batch:
             # A repeat can have other rows, if a lookup table has changed. Only the run tells it from a second write.
             may_differ = run is not None
             logged = _logged_batch(self.logged, self.options, messages, query, batch)
@@ -327,10 +364,14 @@ class StreamWriter(DataSourceStreamArrowWriter):
         is_table: bool = False,
         is_first: bool = False,
     ) -> None:
-        """`is_first` marks the first micro-batch of a run of `toTable`, for which Spark has created a missing table."""
+        """Validate and plan a micro-batch's write.
+
+        `is_first` marks the first micro-batch of a run of `toTable`, for which Spark has created a missing table.
+        """
         self.logged = LoggedBatch.from_option(given.get(SOURCE_OPTION))
         self.is_first = is_first
-        self.options = options = sink_options(given, schema)
+        options = sink_options(given, schema)
+        self.options = options
         check_appends(options, only_appends=not overwrite)
         if options.batch_id is not None:
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
@@ -379,7 +420,8 @@ class StreamWriter(DataSourceStreamArrowWriter):
         commit_messages(self.target, store, messages, batch, record)
 
     def _is_unwritten(self, store: Store) -> bool:
-        return not any(each.end for each in with_retries(store.topic_by_id(self.target.topic_id).offsets))
+        topic = store.topic_by_id(self.target.topic_id)
+        return not any(offsets.end for offsets in with_retries(topic.offsets))
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:
         abort_messages(self.target, messages)
@@ -387,7 +429,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
 
 def warn_if_new(topic: Topic) -> None:
     """Warn that `toTable` may have recreated a dropped target. Earlier batches may also just have had no output."""
-    if not any(each.end for each in topic.offsets()):
+    if not any(offsets.end for offsets in topic.offsets()):
         log.warning(
             "this query continues from a checkpoint, but table %r has never had a row. If the table was dropped or "
             "renamed, the new one lacks the query's earlier rows; to write all rows again, use an empty table and a "
@@ -396,10 +438,11 @@ def warn_if_new(topic: Topic) -> None:
         )
 
 
-def _log_duplicate(done: Commit, batch: WriterBatch, files: Sequence[StagedFile] | None) -> None:
-    """`files` is None if a repeat is expected to have other rows."""
+def _log_duplicate(done: Commit, batch: WriterBatch, files: Sequence[StagedFile], *, expects_same_rows: bool) -> None:
+    """Warn that a repeated batch was skipped, and again if its row count has changed unexpectedly."""
     log.warning("batch %s of writer %s was committed before; skipping the duplicate", batch.batch_id, batch.writer_id)
-    if files is not None and (rows := sum(each.rows for each in files)) != done.rows:
+    rows = sum(file.rows for file in files)
+    if expects_same_rows and rows != done.rows:
         log.warning(
             "the skipped batch has %s instead of %d, so the query is not deterministic or has changed; if its "
             "checkpoint was restored or copied instead, rows may be missing",

@@ -51,7 +51,9 @@ class Holder:
 def reap(context: Context, row: TopicRow) -> bool:
     """Deletes an ephemeral topic without holders, subscriptions or channel consumers. Returns whether it did."""
     coordinator = context.coordinator
-    if coordinator.holders(row.id) or any(each.matches(row.name) for each in coordinator.subscriptions()):
+    if coordinator.holders(row.id):
+        return False
+    if any(subscription.matches(row.name) for subscription in coordinator.subscriptions()):
         return False
     if _has_channel_consumers(context, row):
         return False
@@ -64,12 +66,13 @@ def reap(context: Context, row: TopicRow) -> bool:
 
 
 def _has_channel_consumers(context: Context, row: TopicRow) -> bool:
-    return any(
-        not context.coordinator.dead_consumers(channel.id, [consumer])
-        for channel in context.catalog.channels()
-        if channel.topic_id == row.id
-        for consumer, *_ in context.catalog.channel_state(channel).consumers(context.now_us())
-    )
+    for channel in context.catalog.channels():
+        if channel.topic_id != row.id:
+            continue
+        for consumer, *_ in context.catalog.channel_state(channel).consumers(context.now_us()):
+            if not context.coordinator.dead_consumers(channel.id, [consumer]):
+                return True
+    return False
 
 
 def reap_all(context: Context, idle_us: int, names: Sequence[str] | None = None) -> list[str]:
@@ -79,12 +82,14 @@ def reap_all(context: Context, idle_us: int, names: Sequence[str] | None = None)
     gone = []
     subscriptions = context.coordinator.subscriptions() if names else []
     for name in names:
-        if any(each.matches(name) for each in subscriptions):
+        if any(subscription.matches(name) for subscription in subscriptions):
             continue
         with contextlib.suppress(JjqError, OSError):
             row = topics.find(context, name)
-            idle = context.now_us() - max(context.storage.topics.modified_us(row.id), row.created_at) >= idle_us
-            if idle and row.config.get("ephemeral") and reap(context, row):
+            now = context.now_us()
+            last_used = max(context.storage.topics.modified_us(row.id), row.created_at)
+            is_idle = now - last_used >= idle_us
+            if is_idle and row.config.get("ephemeral") and reap(context, row):
                 gone.append(name)
     return gone
 
@@ -107,14 +112,14 @@ class Bound:
         if self._policy == "drop_oldest":
             return True
         self._topic.catch_up()
-        if (
-            0 < partition_count < self._topic.partitions
-        ):  # a dropped push never reaches the log, which normally detects this
+        # The log normally detects an outdated partition count, but a dropped push never reaches it.
+        if 0 < partition_count < self._topic.partitions:
             raise MorePartitions
         end = self._context.reader(self._topic.id, self._topic.name).offsets(partition).end
         if end + rows - self._floors.get(partition, 0) <= self._max:
             return True
-        floor = self._floors[partition] = self._floor(partition, end)
+        floor = self._floor(partition, end)
+        self._floors[partition] = floor
         if end + rows - floor <= self._max:
             return True
         if self._policy == "refuse" and rows > self._max:
@@ -132,13 +137,12 @@ class Bound:
 
     def _floor(self, partition: int, end: int) -> int:
         """The lowest offset that a live holder has yet to read, or the earliest offset without holders."""
+        holders = self._context.coordinator.holders(self._topic.id)
         # A holder without positions has only just arrived. One without this partition has read none of it.
-        offsets = [
-            each.get(partition, 0) if each else end for each in self._context.coordinator.holders(self._topic.id)
-        ]
-        return (
-            min(offsets) if offsets else self._context.reader(self._topic.id, self._topic.name).offsets(partition).start
-        )
+        offsets = [positions.get(partition, 0) if positions else end for positions in holders]
+        if offsets:
+            return min(offsets)
+        return self._context.reader(self._topic.id, self._topic.name).offsets(partition).start
 
     def appended(self, partition: int, end: int) -> None:
         """Drops the oldest segments that exceed the bound."""
@@ -147,10 +151,14 @@ class Bound:
             return
         with self._mutex:
             row, segments = self._context.catalog.segments(self._topic.id, partition, 0, end)
-            start = max([row.start_offset, *(s.end for s in segments if end - s.end >= self._max)])
+            start = row.start_offset
+            for segment in segments:
+                if end - segment.end >= self._max and segment.end > start:
+                    start = segment.end
             self._starts[partition] = start if end - start <= self._max else end - self._max
             if start > row.start_offset:
-                gone = segment_keys(self._topic.id, partition, (each for each in segments if each.end <= start))
+                dropped = (segment for segment in segments if segment.end <= start)
+                gone = segment_keys(self._topic.id, partition, dropped)
                 self._context.catalog.advance_start(self._topic.id, partition, start, gone, self._context.now_us())
 
 

@@ -51,7 +51,8 @@ def push_upload(
     references = context.catalog.objects
     reference = uuid.uuid4().hex
     references.reserve(reference, data.digest, data.size, topic_id, context.now_us())
-    if (current := successor(context.catalog.driver, topic_id)) is not None:  # a later correction copies the reference
+    current = successor(context.catalog.driver, topic_id)
+    if current is not None:  # the topic has been corrected already; a later correction would copy the reference
         references.drop_reference(reference)
         return push_upload(context, current.id, data, record, push)
     pushed = False
@@ -65,7 +66,8 @@ def push_upload(
         )
     except BaseException as error:
         # After an interrupt or a disk error the record may exist, or appear after the next boot.
-        if not pushed or (isinstance(error, JjqError) and not isinstance(error, StoreError)):
+        was_refused = isinstance(error, JjqError) and not isinstance(error, StoreError)
+        if not pushed or was_refused:
             with contextlib.suppress(JjqError):
                 references.drop_reference(reference)
         raise
@@ -83,7 +85,8 @@ def open_object(context: Context, digest: str) -> IO[bytes]:
     try:
         return context.objects.open(digest)
     except (InvalidArgument, DamagedSegment):
-        if (key := context.catalog.uploads.live(digest)) is None:
+        key = context.catalog.uploads.live(digest)
+        if key is None:
             raise
     create: Callable[[], IO[bytes]] = tempfile.TemporaryFile if context.read_only else context.storage.temporary_file
     return download(context.cold.objects(), key, digest, create, context.location)
@@ -101,11 +104,10 @@ def sweep(context: Context) -> tuple[int, int]:
                 references.mark_orphans(now)
                 context.objects.remove_unfinished()
     _resolve_orphans(context, now)
-    sizes = [
-        size
-        for digest, size in references.unreferenced()
-        if references.drop_if_unreferenced(digest, context.objects.remove)
-    ]
+    sizes = []
+    for digest, size in references.unreferenced():
+        if references.drop_if_unreferenced(digest, context.objects.remove):
+            sizes.append(size)
     return len(sizes), sum(sizes)
 
 
@@ -153,13 +155,14 @@ def _find_records(
     wanted = pa.array([f"sha256:{digest}".encode() for digest in digests], pa.binary())
     # This closes torn active files. Otherwise recovery after a reboot could still find a record in their tails.
     context.storage.appender.roll(topic, context.now_us())
-    bases = {each.partition: each.file for each in context.catalog.snapshots.bases(topic_id)}
+    bases = {base.partition: base.file for base in context.catalog.snapshots.bases(topic_id)}
     for partition in range(topic.partitions):
         offsets = reader.offsets(partition)
-        slices = reader.plan(partition, starts[partition] if starts else offsets.start, offsets.end, skip_lost=True)
+        start = starts[partition] if starts else offsets.start
+        slices = reader.plan(partition, start, offsets.end, skip_lost=True)
         in_base = context.storage.segments(topic, partition).scan(bases[partition]) if partition in bases else ()
         for batch in itertools.chain(
-            (each.select(["_offset", "_headers"]) for _, each in in_base),
+            (rows.select(["_offset", "_headers"]) for _, rows in in_base),
             reader.read(slices, pa.schema([]), ("_offset", "_headers"), BATCH_BYTES),
         ):
             values = pc.struct_field(pc.list_flatten(batch.column("_headers")), [1])
@@ -169,25 +172,29 @@ def _find_records(
                 for header in row["_headers"]:
                     digest = (header["value"] or b"").decode("ascii", "replace").removeprefix("sha256:")
                     if header["key"] == HEADER and digest in digests:
-                        at = row["_offset"] + KEPT * (row["_offset"] < offsets.start)
-                        yield {"hash": digest, "partition": partition, "record_offset": at}
+                        offset = row["_offset"]
+                        if offset < offsets.start:  # only the partition's base still has this record
+                            offset += KEPT
+                        yield {"hash": digest, "partition": partition, "record_offset": offset}
 
 
 def problems(context: Context) -> list[tuple[str, str]]:
     """`(path, problem)` for each referenced object that is missing or damaged."""
     found = []
     for digest, _, _, references in context.catalog.objects.all():
-        if not references or (not context.objects.keeps_local_copy and context.catalog.uploads.live(digest)):
+        if not references:
+            continue
+        if not context.objects.keeps_local_copy and context.catalog.uploads.live(digest):
             continue  # the verifier checks the objects in the bucket
         path = str(context.objects.location(digest))
         try:
             context.objects.open(digest).close()
         except InvalidArgument:
             # The file must exist only if a push got as far as writing its record, and it is not archived.
-            if (records := context.catalog.objects.count_begun(digest)) and not context.catalog.uploads.live(digest):
-                found.append(
-                    (path, f"the object is missing; {counted(records, 'record refers', 'records refer')} to it")
-                )
+            records = context.catalog.objects.count_begun(digest)
+            if records and not context.catalog.uploads.live(digest):
+                records_refer = counted(records, "record refers", "records refer")
+                found.append((path, f"the object is missing; {records_refer} to it"))
         except DamagedSegment:
             found.append((path, "the object does not match its checksum"))
         except StoreError as error:

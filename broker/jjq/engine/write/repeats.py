@@ -20,7 +20,7 @@ _START_OVER = (
 
 
 def find_repeat(context: Context, request: CommitRequest) -> Commit | None:
-    """Like `skip_repeat`, but returns None if the batch is new."""
+    """Skips a batch that was committed before, and returns its commit. Returns None if the batch is new."""
     known = None if request.writer is None else context.catalog.find_batch(*request.writer)
     if known is not None:
         return skip_repeat(context, request, known)
@@ -28,15 +28,21 @@ def find_repeat(context: Context, request: CommitRequest) -> Commit | None:
 
 
 def find_renamed_repeat(context: Context, request: CommitRequest) -> Commit | None:
-    """Compares the target of a run's first micro-batch with those of the query's earlier runs."""
+    """Skips a run's first micro-batch if it was committed under its topic's former name, and returns that commit.
+
+    Raises WriterConflict if the writer's earlier micro-batches went to another table.
+    """
     if not RunId.parse(request.run_id).is_first:
         return None
-    if request.writer is None or (query_id := request.writer[2]) is None:
+    if request.writer is None:
         return None
-    writer, batch, _ = request.writer
+    writer, batch, query_id = request.writer
+    if query_id is None:
+        return None
     records = last_batches(context.catalog.driver, query_id)
     if not writer.startswith(f"spark:{query_id}:"):
-        if any(each.writer == writer and each.targets and not is_same_target(request, each) for each in records):
+        own_records = (record for record in records if record.writer == writer)
+        if any(record.targets and not is_same_target(request, record) for record in own_records):
             raise WriterConflict(
                 f"the earlier micro-batches of writer {writer!r} went to another table, which may have been dropped or "
                 "renamed, and this empty one lacks their rows; nothing was written",
@@ -50,10 +56,13 @@ def find_renamed_repeat(context: Context, request: CommitRequest) -> Commit | No
         return None
     # The writers of `write_batches` are `spark:QUERY:NUMBER:TOPIC`, so a renamed topic's batch is under its former name.
     for record in records:
-        if record.writer.split(":")[:3] == writer.split(":")[:3] and is_same_target(request, record):
+        differs_only_in_topic = record.writer.split(":")[:3] == writer.split(":")[:3]
+        if differs_only_in_topic and is_same_target(request, record):
             former = (record.writer, batch, query_id)
             known = context.catalog.find_batch(*former)
-            return None if known is None else skip_repeat(context, request._replace(writer=former), known)
+            if known is None:
+                return None
+            return skip_repeat(context, request._replace(writer=former), known)
     return None
 
 
@@ -71,7 +80,8 @@ def skip_repeat(context: Context, request: CommitRequest, known: Positions) -> C
     assert request.writer is not None
     same_files = context.sink.are_committed(request.staged)
     context.sink.discard(request.staged)
-    record = batch_record(context.catalog.driver, *request.writer[:2])
+    writer, batch, _ = request.writer
+    record = batch_record(context.catalog.driver, writer, batch)
     if not (same_files and request.staged):
         _check_micro_batch(request, record)
     known = _under_current_names(context, request, record, known)
@@ -100,18 +110,19 @@ def _has_written_current(context: Context, request: CommitRequest, name: str) ->
 
 def _not_in_topic(request: CommitRequest, name: str) -> WriterConflict:
     assert request.writer is not None
+    writer, _, _ = request.writer
     advice = "if the current topic has kept its rows, skip this batch. To write it again, use another writer name or"
     if RunId.parse(request.run_id).is_micro_batch:
         advice = f"the current topic may lack the query's earlier rows. {_START_OVER} To write this batch again to all its topics,"
     return _conflict(
         request,
         f"to another topic than the current {name!r}, such as one that has been deleted or replaced",
-        reset_advice(request.writer[0], advice),
+        reset_advice(writer, advice),
     )
 
 
 def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
-    """After a restart, Spark repeats only the last micro-batch in its offset log, and with the same offsets."""
+    """Raises WriterConflict unless Spark could repeat this batch: the last one, with the same offsets and target."""
     before = record.run
     now = RunId.parse(request.run_id)
     from_older_connector = record.query_id is not None and request.rows_may_differ
@@ -158,12 +169,20 @@ def _under_current_names(context: Context, request: CommitRequest, record: Batch
         # Older versions and a rebuilt catalog have no IDs.
         if name in record.topic_ids or context.topic_row(topic_id).created_at > record.updated_at:
             raise _not_in_topic(request, name)
-    return {names.get(record.topic_ids.get(name, ""), name): spans for name, spans in known.items()}
+    renamed: Positions = {}
+    for recorded_name, spans in known.items():
+        recorded_id = record.topic_ids.get(recorded_name, "")
+        renamed[names.get(recorded_id, recorded_name)] = spans
+    return renamed
 
 
 def _is_continued(context: Context, topic_id: str, name: str, record: BatchRecord) -> bool:
     """Whether this topic is a corrected or reverted copy of the batch's. A rebuilt catalog may have only its time."""
-    if (current := context.catalog.topic(name)) is None or (continuation := current.swap.continuation) is None:
+    current = context.catalog.topic(name)
+    if current is None:
+        return False
+    continuation = current.swap.continuation
+    if continuation is None:
         return False
     former = record.topic_ids.get(name)
     is_dated = record.batch == record.last_batch or former is None
@@ -178,7 +197,10 @@ def _corrected_from(context: Context, topic_id: str, name: str, record: BatchRec
     """
     topic = context.topic_row(topic_id)
     is_later = topic.origin != topic.id and topic.named_at > record.updated_at
-    for former in [record.topic_ids[name]] if name in record.topic_ids else record.topic_ids.values():
+    candidates = list(record.topic_ids.values())
+    if name in record.topic_ids:
+        candidates = [record.topic_ids[name]]
+    for former in candidates:
         origin = _origin(context, former)
         if topic.origin in (former, origin) or (origin is None and is_later):
             return former
@@ -191,9 +213,12 @@ def _origin(context: Context, topic_id: str) -> str | None:
 
 
 def _check_rows(request: CommitRequest, known: Positions) -> None:
+    """Raises WriterConflict if the batch's topics or row counts have changed in a way that a repeat's cannot."""
     assert request.writer is not None
     writer, _, query_id = request.writer
-    before = Counter({topic: sum(end - first for first, end in each.values()) for topic, each in known.items()})
+    before: Counter[str] = Counter()
+    for topic, spans in known.items():
+        before[topic] = sum(end - first for first, end in spans.values())
     now: Counter[str] = Counter()
     for file in request.staged:
         now[file.topic] += file.rows
@@ -214,7 +239,10 @@ def _check_rows(request: CommitRequest, known: Positions) -> None:
 
 
 def _check_run(context: Context, request: CommitRequest, record: BatchRecord, same_files: bool) -> None:
-    """A run may repeat its own batch only with the same files, as it does after a lost reply."""
+    """Raises WriterConflict if this is a second write under one batch number.
+
+    A run may repeat its own batch only with the same files, as it does after a lost reply.
+    """
     if request.run_id is None:
         return
     before = record.run
@@ -241,6 +269,7 @@ def _check_run(context: Context, request: CommitRequest, record: BatchRecord, sa
 
 
 def _differ(before: str, now: str) -> bool:
+    """Whether both values are known, and differ."""
     return bool(before and now) and before != now
 
 

@@ -102,7 +102,10 @@ class EngineStage(Stage):
     def _merge(self, topic: TopicState, given: pa.Schema) -> TopicRow:
         """The topic with a schema that also holds `given` and this stage's earlier merged writes."""
         row = self._merged.get(topic.id, topic.row)
-        if given == row.schema or (schema := merge_schemas(row.schema, given)) == row.schema:
+        if given == row.schema:
+            return row
+        schema = merge_schemas(row.schema, given)
+        if schema == row.schema:
             return row
         version = -1 - len(self._proposed)
         self._proposed[version] = schema
@@ -110,7 +113,7 @@ class EngineStage(Stage):
 
     @contextlib.contextmanager
     def _abandon_on_error(self) -> Iterator[None]:
-        """Repeating a partly completed step would duplicate some rows, so a failure ends the stage."""
+        """Abandons the stage if the block fails, because repeating a partly completed step would duplicate rows."""
         try:
             yield
         except BaseException:
@@ -128,16 +131,21 @@ class EngineStage(Stage):
                     writer.finish()
             self._done[:] = self._context.sink.persist(self._done)
         texts = {version: schema_to_text(schema) for version, schema in self._proposed.items()}
-        return [
-            MergingFile(**asdict(file), schema=texts[file.schema_version]) if file.schema_version in texts else file
-            for file in self._done
-        ]
+        files: list[StagedFile] = []
+        for file in self._done:
+            if file.schema_version in texts:
+                files.append(MergingFile(**asdict(file), schema=texts[file.schema_version]))
+            else:
+                files.append(file)
+        return files
 
     def _fits_in_memory(self) -> bool:
+        """Whether the commit can take all rows from memory, so that the stage needs no files."""
         sizes = [writer.buffered_bytes() for writer in self._writers.values()]
-        return (
-            not (self._done or self._proposed or None in sizes) and 0 < sum(filter(None, sizes)) <= self._inline_bytes
-        )
+        if self._done or self._proposed or None in sizes:
+            return False
+        total_bytes = sum(filter(None, sizes))
+        return 0 < total_bytes <= self._inline_bytes
 
     def _abandon(self) -> None:
         for writer in self._writers.values():
@@ -157,7 +165,10 @@ def commit(
     *,
     versioned: bool = True,
 ) -> Commit:
-    """See `Store.commit`, and `CommitBatch` for the other arguments. `engine.conditions` applies `read_at`."""
+    """Commits staged files, unless their batch is a repeat.
+
+    See `Store.commit`, and `CommitBatch` for the other arguments. `engine.conditions` applies `read_at`.
+    """
     staged = request.staged
     writer = request.writer
     run_id = request.run_id
@@ -171,21 +182,25 @@ def commit(
     if not changes and writer is None:
         return Commit()
     context.check_open(write=True)
+    recorded_changes = changes if versioned else {}
+    batch = CommitBatch(staged, writer, run_id, also, scope, check, recorded_changes)
     try:
-        positions, transaction = context.sink.commit(
-            CommitBatch(staged, writer, run_id, also, scope, check, changes if versioned else {})
-        )
+        positions, transaction = context.sink.commit(batch)
     except TopicDeleted as error:
-        if error.outcome is not None or not (successors := find_successors(context, request)):
+        if error.outcome is not None:
             raise
-        changes = {successors[key].id if key in successors else key: change for key, change in changes.items()}
+        successors = find_successors(context, request)
+        if not successors:
+            raise
+        new_ids = {old_id: row.id for old_id, row in successors.items()}
+        changes = {new_ids.get(topic_id, topic_id): change for topic_id, change in changes.items()}
         again = functools.partial(
             commit, context, also=also, scope=scope, check=check, changes=changes, versioned=versioned
         )
         return commit_moved(context, request._replace(is_new_batch=False), successors, again)
-    return (
-        skip_repeat(context, request, positions) if transaction is None else Commit(positions, transaction=transaction)
-    )
+    if transaction is None:  # another attempt has committed this batch meanwhile
+        return skip_repeat(context, request, positions)
+    return Commit(positions, transaction=transaction)
 
 
 def commit_moved(
@@ -196,10 +211,12 @@ def commit_moved(
     moved = list[StagedFile]()
     try:
         for old_id, new in successors.items():
-            moved += restage(context, new, [file for file in outdated if file.topic_id == old_id], new)
+            files = [file for file in outdated if file.topic_id == old_id]
+            moved += restage(context, new, files, new)
         if request.writer is None and not request.read_at:  # nothing else would refuse a second commit of these files
             context.sink.discard(outdated)
-        done = run(request._replace(staged=[*moved, *(f for f in request.staged if f.topic_id not in successors)]))
+        unmoved = [file for file in request.staged if file.topic_id not in successors]
+        done = run(request._replace(staged=[*moved, *unmoved]))
     except BaseException:
         with contextlib.suppress(JjqError):  # maintenance removes leftovers
             context.sink.discard(moved)
@@ -210,11 +227,17 @@ def commit_moved(
 
 
 def find_successors(context: Context, request: CommitRequest) -> dict[str, TopicRow]:
-    """The topics that continue those of the staged files, by the old IDs. Files cannot leave their read point."""
+    """The topics that continue those of the staged files, by the old IDs. Topics with a read point are left out."""
     names = {file.topic_id: file.topic for file in request.staged}
     fixed = {point.topic_id for point in request.read_at}
     driver = context.catalog.driver
-    found = {key: row for key, name in names.items() if key not in fixed and (row := successor(driver, key, name))}
+    found = {}
+    for topic_id, name in names.items():
+        if topic_id in fixed:
+            continue
+        row = successor(driver, topic_id, name)
+        if row:
+            found[topic_id] = row
     for file in request.staged:
         if file.topic_id in found and context.sink.are_committed([file]):  # the correction has its rows
             raise committed_before(file.uuid, file.uuid)
@@ -232,11 +255,13 @@ def restage(
     """
     if current is target and all(isinstance(file, StagedRows) for file in files):
         return [replace(file, topic_id=target.id, topic=target.name) for file in files]
-    metadata = context.metadata(current.id if current else files[0].topic_id)
+    topic_id = current.id if current else files[0].topic_id
+    metadata = context.metadata(topic_id)
 
     def batches() -> Iterator[pa.RecordBatch]:
         for file in files:
-            for batch in read_staged(context.sink, metadata, metadata.staged_schema(file).names, file).to_batches():
+            columns = metadata.staged_schema(file).names
+            for batch in read_staged(context.sink, metadata, columns, file).to_batches():
                 yield batch.append_column("_partition", pa.repeat(file.partition, len(batch)))
 
     copies = list[StagedFile]()

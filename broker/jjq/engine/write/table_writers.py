@@ -13,38 +13,63 @@ from jjq.access.stage import CommitRequest
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.writers import KEPT_BATCHES, topic_ids_in
 from jjq.history.run_ids import PER_TABLE
+from jjq.model import TopicRow
 from jjq.storage.context import Context
 
 
 def resolve(context: Context, request: CommitRequest, draft: str | None = None) -> CommitRequest:
     """The request with the name under which its batch is stored. A swap gives the name of its draft."""
-    if request.writer is None or PER_TABLE not in request.writer[0]:
+    if request.writer is None:
         return request
     given, batch, query_id = request.writer
+    if PER_TABLE not in given:
+        return request
     app, _, name = given.partition(PER_TABLE)
-    catalog = context.catalog
-    topic = catalog.topic(name) or (None if draft is None else catalog.topic(draft))
+    topic = context.catalog.topic(name)
+    if topic is None and draft is not None:
+        topic = context.catalog.topic(draft)
     if topic is None or _exists(context, given):  # an older broker stores the name as it is
         return request
-    own = f"{app}{PER_TABLE}{topic.origin}"
-    has_rows = bool(request.staged or draft)
+    writer = _table_writer(app, topic)
+    if _is_stored_under_app(context, app, batch, topic, name=name, has_rows=bool(request.staged or draft)):
+        writer = app
+    return request._replace(writer=(writer, batch, query_id), is_per_table=True)
+
+
+def _table_writer(app: str, topic: TopicRow) -> str:
+    return f"{app}{PER_TABLE}{topic.origin}"
+
+
+def _is_stored_under_app(context: Context, app: str, batch: int, topic: TopicRow, *, name: str, has_rows: bool) -> bool:
+    """Whether a batch for the table `name` is stored under the application's own name. This may claim that name."""
+    catalog = context.catalog
+    table_writer = _table_writer(app, topic)
     batches = dict(catalog.driver.rows("writer_batches", writer_id=app))
-    filled = {number: names for number, positions in batches.items() if (names := json.loads(positions))}
-    here = [n for n in filled if name in filled[n] or {topic.id, topic.origin} & {*topic_ids_in(batches[n]).values()}]
-    if (first := catalog.meta(Meta.FIRST_TABLE.key(app))) == topic.origin:
-        here = list(filled)
-    elif first is not None:  # a name in the batches may be that of a dropped table
-        here = [n for n in here if {topic.id, topic.origin} & {*topic_ids_in(batches[n]).values()}]
-    if not batches:  # only a batch with rows shows whose table it is
-        is_apps = has_rows and not _exists(context, own) and catalog.claim_meta(Meta.FIRST_TABLE.key(app), topic.origin)
-    elif not here:
-        is_apps = not filled and batch <= max(batches) - KEPT_BATCHES  # its table is unknown, so it is refused
-    elif len(here) < len(filled):  # an older version has written several tables
-        is_apps = batch <= max(here)
-    else:
-        shows_table = has_rows or max(here) > batch - KEPT_BATCHES
-        is_apps = batch <= max(batches) or (shows_table and not _exists(context, own))
-    return request._replace(writer=(app if is_apps else own, batch, query_id), is_per_table=True)
+    first_table = catalog.meta(Meta.FIRST_TABLE.key(app))
+    if not batches:
+        if not has_rows or _exists(context, table_writer):  # only a batch with rows shows whose table it is
+            return False
+        return catalog.claim_meta(Meta.FIRST_TABLE.key(app), topic.origin)
+
+    def went_to_this_table(positions: str) -> bool:
+        if first_table == topic.origin:
+            return True
+        # If another table has claimed the application, the same name may be that of a dropped table.
+        if first_table is None and name in json.loads(positions):
+            return True
+        return not {topic.id, topic.origin}.isdisjoint(topic_ids_in(positions).values())
+
+    with_rows = [number for number, positions in batches.items() if json.loads(positions)]
+    in_this_table = [number for number in with_rows if went_to_this_table(batches[number])]
+    if not in_this_table:
+        return not with_rows and bool(batch <= max(batches) - KEPT_BATCHES)  # its table is unknown, so it is refused
+    last_in_table: int = max(in_this_table)
+    if len(in_this_table) < len(with_rows):  # an older version has written several tables
+        return batch <= last_in_table
+    if batch <= max(batches):
+        return True
+    shows_table = has_rows or last_in_table > batch - KEPT_BATCHES
+    return shows_table and not _exists(context, table_writer)
 
 
 def _exists(context: Context, writer_id: str) -> bool:
@@ -52,6 +77,7 @@ def _exists(context: Context, writer_id: str) -> bool:
 
 
 def reset(context: Context, writer_id: str) -> bool:
-    """See `Store.reset_writer`. An application's name stands for all its tables."""
-    others = [each.id for each in context.catalog.writers() if each.id.startswith(writer_id + PER_TABLE)]
-    return sum(map(context.catalog.drop_writer, [*others, writer_id])) > 0
+    """Forgets a writer's batches, and returns whether it had any. An application's name stands for all its tables."""
+    others = [writer.id for writer in context.catalog.writers() if writer.id.startswith(writer_id + PER_TABLE)]
+    dropped = [context.catalog.drop_writer(name) for name in [*others, writer_id]]
+    return any(dropped)

@@ -25,7 +25,7 @@ WAIT_S = 20.0  # for maintenance; Kafka's clients allow a request 30 s
 
 
 def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[int, int]:
-    """See `Topic.trim`. The offsets must not be beyond the ends of their partitions."""
+    """Deletes the records before `offsets`, which must not be beyond the ends. Returns each partition's start."""
     context.check_open(write=True)
     config = TopicConfig.from_dict(topic.config)
     if config.key or config.cleanup_policy == "compact" or has_bases(topic.config):
@@ -35,13 +35,22 @@ def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[
             "delete single keys, give the topic a history, or empty it, which deletes every row"
         )
     rows = context.catalog.partitions(topic.id)
-    if due := [row for row in rows if offsets.get(row.partition, 0) > row.start_offset]:
+    due = [row for row in rows if offsets.get(row.partition, 0) > row.start_offset]
+    if due:
         with _maintenance_lock(context, topic):
             if any(offsets[row.partition] > row.end_offset for row in due):
                 context.catalog.retry(lambda: _close_active(context, topic))
             while not _cut(context, topic, {row.partition: offsets[row.partition] for row in due}):
                 pass
-            run = MaintenanceRun(MaintenanceReport(), None, None, context.now_us, None, _unused, _unused)
+            run = MaintenanceRun(
+                MaintenanceReport(),
+                progress=None,
+                grace_us=None,
+                now=context.now_us,
+                stop=None,
+                release_files=_unused,
+                active_bytes=_unused,
+            )
             context.storage.housekeeping(run).save_topic(topic)
         rows = context.catalog.partitions(topic.id)
     return {row.partition: row.start_offset for row in rows}
@@ -53,7 +62,7 @@ def _unused(*_: object) -> None:
 
 @contextlib.contextmanager
 def _maintenance_lock(context: Context, topic: TopicRow) -> Iterator[None]:
-    """Maintenance would remove the copies as leftovers before they are in the catalog."""
+    """Keeps maintenance out, which would remove the copies as leftovers before they are in the catalog."""
     with wait_for(context.coordinator.maintenance_lock, WAIT_S) as held:
         if not held:
             raise StoreError(f"topic {topic.name!r} was not trimmed, because maintenance is running; try again later")
@@ -66,7 +75,7 @@ def _close_active(context: Context, topic: TopicRow) -> None:
 
 
 def _cut(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
-    """Returns False, without changes, if the segments changed meanwhile."""
+    """Moves the partitions' starts to `offsets`. Returns False, without changes, if the segments changed meanwhile."""
     source = context.reader(topic.id, topic.name).source
     ends = {row.partition: row.end_offset for row in context.catalog.partitions(topic.id)}
     if any(offset > ends[partition] for partition, offset in offsets.items()):
@@ -78,16 +87,19 @@ def _cut(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
     try:
         for bounds, segments in covered:
             partition = bounds.partition
-            for segment in (each for each in segments if each.end > offsets[partition]):
-                if segment.kind != LOST:
-                    if segment.base < starts[partition]:
-                        originals.append(segment)
-                        _copy(context, topic, partition, segment, starts[partition], copies)
-                    break
-                starts[partition] = segment.end  # as after a repair, a partition does not start with a lost range
+            for segment in segments:
+                if segment.end <= offsets[partition]:
+                    continue
+                if segment.kind == LOST:  # as after a repair, a partition does not start with a lost range
+                    starts[partition] = segment.end
+                    continue
+                if segment.base < starts[partition]:
+                    originals.append(segment)
+                    _copy(context, topic, partition, segment, starts[partition], copies)
+                break
         if copies:
             SegmentWriter.persist(copies)
-        rewrites = {each.rewrite.partition: (each.rewrite.inputs[0], each.segments) for each in copies}
+        rewrites = {copy.rewrite.partition: (copy.rewrite.inputs[0], copy.segments) for copy in copies}
         if context.catalog.history.trim(topic.id, starts, rewrites, context.now_us() + GRACE_US):
             return True
     except BaseException as error:
@@ -103,23 +115,32 @@ def _cut(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
 def _copy(
     context: Context, topic: TopicRow, partition: int, segment: Segment, start: int, copies: list[SegmentWriter]
 ) -> None:
+    """Copies a segment's records from `start` on. The writer joins `copies` first, so that a failure can discard it."""
     files = context.storage.segments(topic, partition)
     kept = replace(segment, base=start)
 
     def scan(_: Segment) -> Batches:
-        for base, batch in files.scan(segment):
-            if base + batch.num_rows > start:
-                yield max(base, start), batch.slice(max(start - base, 0))
+        for first_offset, batch in files.scan(segment):
+            if first_offset + batch.num_rows > start:
+                skipped = max(start - first_offset, 0)
+                yield first_offset + skipped, batch.slice(skipped)
 
-    # Above level 0, the cold store keeps the original until the copy is archived.
-    level = segment.level if segment.key is None else max(segment.level, 1)
-    copies.append(SegmentWriter(context.sink, context.metadata(topic.id), files, kept, segment.prefix_max_ts, level))
-    copies[-1].write([kept], scan, persist=False)
+    level = segment.level
+    is_in_bucket = segment.key is not None
+    if is_in_bucket:
+        # A level above 0 marks a rewritten segment, whose original the cold store keeps until the copy is archived.
+        level = max(level, 1)
+    copy = SegmentWriter(context.sink, context.metadata(topic.id), files, kept, segment.prefix_max_ts, level)
+    copies.append(copy)
+    copy.write([kept], scan, persist=False)
 
 
 def _discard_unused(context: Context, copies: Sequence[SegmentWriter]) -> None:
-    """A failed transaction may still have committed. If this check also fails, maintenance cleans up."""
+    """Discards the copies that are not in the catalog, where even a failed transaction may have put them.
+
+    If this also fails, maintenance cleans up.
+    """
     for copy in copies:
         with contextlib.suppress(OSError, JjqError):
-            if not any(context.catalog.segment(each.uuid) for each in copy.segments):
+            if not any(context.catalog.segment(segment.uuid) for segment in copy.segments):
                 copy.discard()

@@ -85,13 +85,15 @@ def enable_delta_features(spark: SparkSession, schema: T.StructType, options: ar
             writer.partitionBy(options.date).save(options.output)
     elif mapped or local:
         detail = spark.sql(f"DESCRIBE DETAIL {table}").collect()[0]
-        for columns, is_enabled, setting in (
-            (mapped, detail.properties.get(MAPPING_MODE, "none") != "none", f"'{MAPPING_MODE}' = 'name'"),
-            (local, "timestampNtz" in detail.tableFeatures, "'delta.feature.timestampNtz' = 'supported'"),
-        ):
-            if columns and not is_enabled:
-                spark.sql(f"ALTER TABLE {table} SET TBLPROPERTIES ({setting})")
-                warn(f"set {setting} on {options.output} for column {columns[0]!r}; its readers must support that")
+
+        def enable(setting: str, column: str) -> None:
+            spark.sql(f"ALTER TABLE {table} SET TBLPROPERTIES ({setting})")
+            warn(f"set {setting} on {options.output} for column {column!r}; its readers must support that")
+
+        if mapped and detail.properties.get(MAPPING_MODE, "none") == "none":
+            enable(f"'{MAPPING_MODE}' = 'name'", mapped[0])
+        if local and "timestampNtz" not in detail.tableFeatures:
+            enable("'delta.feature.timestampNtz' = 'supported'", local[0])
 
 
 def require_same_date(spark: SparkSession, options: argparse.Namespace) -> None:
@@ -106,9 +108,12 @@ def require_same_date(spark: SparkSession, options: argparse.Namespace) -> None:
 
 def check_types(spark: SparkSession, schema: T.StructType, options: argparse.Namespace) -> None:
     """Report widened columns. Delta casts to the table's types, and Spark cannot merge Parquet files that differ."""
-    log, suffix = ("_delta_log", ".json") if options.format == "delta" else ("_spark_metadata", ".compact")
+    if options.format == "delta":
+        written = last_batch(spark, f"{options.output}/_delta_log", ".json")
+    else:
+        written = last_batch(spark, f"{options.output}/_spark_metadata")
     archived = {}
-    if last_batch(spark, f"{options.output}/{log}", suffix) >= 0:
+    if written >= 0:
         with contextlib.suppress(PySparkException, Py4JJavaError):  # no files yet, or their owner removed them
             archived = dict(leaf_types(spark.read.format(options.format).load(options.output).schema))
     for name, new in leaf_types(schema):
@@ -129,6 +134,7 @@ def loses_digits(source: T.DataType, target: T.DataType) -> bool:
 
 
 def leaf_types(kind: T.DataType, *path: str) -> Iterator[tuple[str, T.DataType]]:
+    """Yield the dotted name and the type of every field that is not a struct, array or map."""
     if isinstance(kind, T.StructType):
         for field in kind:
             yield from leaf_types(field.dataType, *path, field.name)
@@ -180,7 +186,7 @@ def require_matching_checkpoint(spark: SparkSession, options: argparse.Namespace
             f"--output: {output} was written up to micro-batch {written} by a query with a checkpoint other than "
             f"{checkpoint}; use that query's checkpoint, or another --output"
         )
-    if written < 0 <= last_batch(spark, f"{checkpoint}/commits"):
+    if written < 0 and last_batch(spark, f"{checkpoint}/commits") >= 0:
         problem = f"{output} lacks the records that were already archived with {checkpoint}"
         if options.format == "parquet":  # Spark cannot read a file sink's log without its first batches
             raise jobs.Refused(f"--output: {problem}; use the previous --output, or a new --checkpoint")
@@ -195,7 +201,8 @@ def last_delta_batch(spark: SparkSession, options: argparse.Namespace, is_new: b
     if last_batch(spark, f"{output}/_delta_log", ".json") < 0:
         return -1
     history = spark.sql(f"DESCRIBE HISTORY delta.{quoted(output)}")
-    commits = {row[0]: row[1] or {} for row in history.select("version", "operationParameters").collect()}
+    rows = history.select("version", "operationParameters").collect()
+    commits = {version: parameters or {} for version, parameters in rows}
     query_id = json.loads(read_text(spark, f"{checkpoint}/metadata") or "{}").get("id", "")
     own = [int(commit["epochId"]) for commit in commits.values() if commit.get("queryId") == query_id]
     is_foreign = not own and (is_new or 0 in commits)  # Delta drops old history, so its absence proves nothing
@@ -212,7 +219,8 @@ def require_other_source(spark: SparkSession, options: argparse.Namespace) -> No
     if jobs.find_topic(options.store, options.topic).schema is not None:
         names = ["_partition", "_timestamp"]
         reader = reader.option("metadata", ",".join(names))
-    if set(names) <= set(archived.columns) and not reader.load().select(names).join(archived, names, "semi").isEmpty():
+    is_comparable = set(names) <= set(archived.columns)
+    if is_comparable and not reader.load().select(names).join(archived, names, "semi").isEmpty():
         raise jobs.Refused(
             f"--output: {options.output} has records with the partitions and timestamps of those in {options.topic!r}, "
             f"so {options.checkpoint} could archive them twice; use the table's own checkpoint or another --output, or "
@@ -227,13 +235,15 @@ def require_other_source(spark: SparkSession, options: argparse.Namespace) -> No
 
 def last_batch(spark: SparkSession, directory: str, suffix: str = ".compact") -> int:
     """Return the highest number in a log whose files are named like `7` or `9.compact`, or -1."""
-    names = file_names(spark, directory)
-    return max((int(number) for name in names if (number := name.removesuffix(suffix)).isdigit()), default=-1)
+    stems = [name.removesuffix(suffix) for name in file_names(spark, directory)]
+    return max((int(stem) for stem in stems if stem.isdigit()), default=-1)
 
 
 def file_names(spark: SparkSession, directory: str) -> list[str]:
     files, path = hadoop_path(spark, directory)
-    return [status.getPath().getName() for status in files.listStatus(path)] if files.exists(path) else []
+    if not files.exists(path):
+        return []
+    return [status.getPath().getName() for status in files.listStatus(path)]
 
 
 def hadoop_path(spark: SparkSession, location: str) -> tuple[Any, Any]:

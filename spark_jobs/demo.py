@@ -92,11 +92,18 @@ def expected(sources: nyc2013.Sources, until: datetime | None, schema: pa.Schema
     return pa.Table.from_pandas(frame, schema=schema, preserve_index=False)
 
 
+def row_counts(table: pa.Table) -> Counter[tuple[object, ...]]:
+    """Return how often each row occurs."""
+    columns = [column.to_pylist() for column in table.columns]
+    return Counter(zip(*columns, strict=True))
+
+
 def require_same(actual: pa.Table, wanted: pa.Table, what: str) -> None:
     """Raise Different unless both tables have exactly the same rows in the same order."""
     if actual.schema.equals(wanted.schema) and actual.equals(wanted):
         return
-    have, want = (Counter(zip(*(c.to_pylist() for c in t.columns), strict=True)) for t in (actual, wanted))
+    have = row_counts(actual)
+    want = row_counts(wanted)
     surplus = have - want
     missing = want - have
     lines = [f"{what}: {counted(actual.num_rows, 'row')}, {wanted.num_rows:,} expected"]
@@ -112,7 +119,7 @@ def require_intact(workspace: Workspace) -> str:
     """Verify the store and return a short summary. Raises Different if it is damaged."""
     with jjq.open(workspace.store, read_only=True) as store:
         report = store.verify()
-        rows = {topic.name: sum(each.end - each.start for each in topic.offsets()) for topic in store.topics()}
+        rows = {topic.name: sum(span.end - span.start for span in topic.offsets()) for topic in store.topics()}
     if not report.ok:
         raise Different(str(report))
     by_topic = ", ".join(f"{number:,} in {name}" for name, number in rows.items())
@@ -139,11 +146,15 @@ def run_killed(
         with Job(workspace.store, workspace.checkpoint, rows_per_batch, log) as job:
             job.kill_when(lambda: rows() >= kill_at_rows, JOB_SECONDS)
         in_log = max(writer.last_batch for writer in store.writers()) + 1
-        return rows(), in_log, len(list((workspace.checkpoint / "commits").glob("[0-9]*")))
+        in_topic = rows()
+        commits = list((workspace.checkpoint / "commits").glob("[0-9]*"))
+        return in_topic, in_log, len(commits)
 
 
 def counted(number: int, singular: str, plural: str | None = None) -> str:
-    return f"{number:,} {singular if number == 1 else plural or singular + 's'}"
+    plural = plural or f"{singular}s"
+    noun = singular if number == 1 else plural
+    return f"{number:,} {noun}"
 
 
 def heading(number: int, text: str) -> None:
@@ -189,7 +200,8 @@ def demo(directory: Path, fast: bool, picture: Path, workspace: Callable[[Path],
     sources = nyc2013.find_sources()
     until = nyc2013.month_start(1 + FAST_MONTHS) if fast else None
     per_batch = ROWS_PER_BATCH[fast]
-    first, second = (workspace(directory / name) for name in ("first", "second"))
+    first = workspace(directory / "first")
+    second = workspace(directory / "second")
 
     print("This takes a few minutes. Spark starts three times, and is silent until its first micro-batch ends.")
     period = f"the first {FAST_MONTHS} months of 2013" if fast else "2013"
@@ -289,8 +301,10 @@ def main() -> int:
         with working_directory(options.store, options.keep) as directory, workspaces as workspace:
             demo(directory, options.fast, options.picture.resolve(), workspace)
             print(f"\nAll three results are identical. Total time: {time.monotonic() - began:.0f} s.")
-            left = "" if options.keep or options.store else "; the stores are removed unless you pass --keep"
-            print(f"The plot is in {options.picture.resolve()}{'' if options.shared else left}.")
+            advice = ""
+            if not (options.keep or options.store or options.shared):
+                advice = "; the stores are removed unless you pass --keep"
+            print(f"The plot is in {options.picture.resolve()}{advice}.")
     except Different as error:
         print(f"\nThe check failed.\n{error}", file=sys.stderr)
         return 1

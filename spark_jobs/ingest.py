@@ -54,9 +54,10 @@ def require_subset(given: StructType, existing: StructType, topic: str) -> None:
     types = {field.name.lower(): field.dataType for field in existing}
     for field in given:
         if types.get(field.name.lower()) != field.dataType:
+            columns = existing.simpleString().removeprefix("struct<").removesuffix(">")
             raise jobs.Refused(
                 f"--schema: {field.name} {field.dataType.simpleString()} is not a column of topic {topic!r}, which has "
-                f"{existing.simpleString()[7:-1]}; omit --schema, or choose another topic"
+                f"{columns}; omit --schema, or choose another topic"
             )
 
 

@@ -69,7 +69,8 @@ def kafka_rows(records: DataFrame, keep_partitions: bool, position: bool) -> Dat
     """Select the columns of Kafka's sink. Rows of a topic with a schema, read with METADATA, become JSON."""
     if "_offset" in records.columns:
         row = F.struct(*[F.col(f"`{name}`") for name in records.columns if name not in METADATA])
-        records = records.select(F.to_json(row).alias("value"), *[F.col(name).alias(name[1:]) for name in METADATA])
+        metadata = [F.col(name).alias(name.removeprefix("_")) for name in METADATA]
+        records = records.select(F.to_json(row).alias("value"), *metadata)
     headers = F.col("headers")
     if position:
         text = F.concat_ws(":", "partition", "offset").cast("binary")

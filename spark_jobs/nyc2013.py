@@ -88,9 +88,12 @@ def write_csv(directory: Path) -> list[Path]:
     for name, path in (("flights", sources.flights), ("weather", sources.weather)):
         (directory / name).mkdir(parents=True, exist_ok=True)
         for month, lines in _by_month(path):
-            written.append(directory / name / f"{month}.csv")
-            written[-1].write_text("".join(lines))
-    written += [Path(shutil.copyfile(sources.weather.with_name(name), directory / name)) for name in TABLES]
+            file = directory / name / f"{month}.csv"
+            file.write_text("".join(lines))
+            written.append(file)
+    for name in TABLES:
+        shutil.copyfile(sources.weather.with_name(name), directory / name)
+        written.append(directory / name)
     return written
 
 
@@ -137,7 +140,8 @@ def closed(flights: pa.Table, weather: pa.Table) -> tuple[pa.Table, pa.Table]:
 
 def month_start(month: int) -> datetime:
     """Return the start of a month of 2013 in UTC. Month 13 is January 2014."""
-    return datetime(2013 + (month - 1) // 12, (month - 1) % 12 + 1, 1, tzinfo=UTC)
+    years, months = divmod(month - 1, 12)
+    return datetime(2013 + years, 1 + months, 1, tzinfo=UTC)
 
 
 def _csv_bytes(path: Path) -> bytes:

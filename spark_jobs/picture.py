@@ -31,7 +31,8 @@ def draw(delays: pd.DataFrame, path: Path) -> None:
         axes[1, column].set_xlabel(f"{label}, with the number of scheduled flights", color=GREY)
     axes[0, 0].set_ylabel("mean departure delay, minutes", color=GREY)
     axes[1, 0].set_ylabel("cancelled, percent", color=GREY)
-    first, last = (hour.tz_convert("America/New_York") for hour in (delays["hour"].min(), delays["hour"].max()))
+    first = delays["hour"].min().tz_convert("America/New_York")
+    last = delays["hour"].max().tz_convert("America/New_York")
     figure.suptitle(
         f"Departures from EWR, JFK and LGA from {first:%Y-%m-%d} to {last:%Y-%m-%d}: "
         f"{delays['flights'].sum():,} flights in {len(delays):,} airport hours"

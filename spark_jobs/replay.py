@@ -36,10 +36,13 @@ from pyspark_jjq import jobs
 def pipeline(spark: SparkSession, source: jjq.Topic, options: argparse.Namespace) -> None:
     store = jobs.store_options(options.store)
     read = functools.partial(load, spark, options.store, source, options.since, options.until)
-    rows = read().where(options.where) if options.where else read()
+    rows = read()
+    if options.where:
+        rows = rows.where(options.where)
 
     target = create_output(options, source)  # only now, after Spark has accepted --where
-    if options.where and is_table_copy(source, target) and not re.search(r"(?i)\b_deleted\b", options.where):
+    selects_rows = options.where and not re.search(r"(?i)\b_deleted\b", options.where)
+    if selects_rows and is_table_copy(source, target):
         changes = read(metadata="_partition,_offset") if source.key else read()
         rows = part_of_table(changes, load(spark, options.store, target), options.where, source)
     if source.schema is None:
@@ -70,7 +73,7 @@ def load(
         return reader.option("includeHeaders", topic.schema is None).load()
 
     with jjq.open(location, read_only=True) as store:
-        starts = {each.partition: each.start for each in store.topic(topic.name).offsets()}
+        starts = {offsets.partition: offsets.start for offsets in store.topic(topic.name).offsets()}
     if since is not None or topic.config.history_us is None or not any(starts.values()):
         # With this strategy, a range that starts after the last record is empty instead of an error.
         return read(startingTimestamp=since, startingOffsetsByTimestampStrategy="latest", endingTimestamp=until)
@@ -78,7 +81,8 @@ def load(
         read(latestByKey="true", endingTimestamp=until).isEmpty()  # fails if the table at that time is gone
     boundary = json.dumps({topic.name: starts})
     base = read(latestByKey="true", endingOffsets=boundary)
-    base = base.withColumn("_deleted", F.lit(False)) if topic.key else base
+    if topic.key:
+        base = base.withColumn("_deleted", F.lit(False))
     return base.unionByName(read(startingOffsets=boundary, endingTimestamp=until))
 
 
@@ -120,7 +124,8 @@ def create_output(options: argparse.Namespace, source: jjq.Topic) -> jjq.Topic:
             if source.schema is None:
                 store.create_topic(options.output, partitions=source.partitions, timestamps="producer")
             else:
-                key, sequence = (None, None) if options.key else (source.key, source.config.sequence_by)
+                key = None if options.key else source.key
+                sequence = None if options.key else source.config.sequence_by
                 store.create_topic(
                     options.output, partitions=source.partitions, schema=source.schema, key=key, sequence_by=sequence
                 )
@@ -130,9 +135,11 @@ def create_output(options: argparse.Namespace, source: jjq.Topic) -> jjq.Topic:
 
 
 def require_same_kind(source: jjq.Topic, target: jjq.Topic) -> None:
-    if (source.schema is None) != (target.schema is None):
-        typed, plain = (target, source) if source.schema is None else (source, target)
-        raise jobs.Refused(f"topic {typed.name!r} has a schema and {plain.name!r} has none; choose another --output")
+    for typed, plain in ((source, target), (target, source)):
+        if typed.schema is not None and plain.schema is None:
+            raise jobs.Refused(
+                f"topic {typed.name!r} has a schema and {plain.name!r} has none; choose another --output"
+            )
 
 
 def check(options: argparse.Namespace, source: jjq.Topic) -> None:
@@ -149,7 +156,7 @@ def check(options: argparse.Namespace, source: jjq.Topic) -> None:
 def records_written(options: argparse.Namespace) -> int:
     """Return how many records the output topic has ever received."""
     with contextlib.suppress(jjq.TopicNotFound), jjq.open(options.store, read_only=True) as store:
-        return sum(each.end for each in store.topic(options.output).offsets())
+        return sum(offsets.end for offsets in store.topic(options.output).offsets())
     return 0
 
 
@@ -174,7 +181,8 @@ def main(argv: Sequence[str] | None = None, spark: SparkSession | None = None) -
         before = records_written(options)
         pipeline(spark, source, options)
     added = records_written(options) - before
-    print(f"replay: {added:,} {'row' if added == 1 else 'rows'} more in {options.output}")
+    noun = "row" if added == 1 else "rows"
+    print(f"replay: {added:,} {noun} more in {options.output}")
 
 
 if __name__ == "__main__":

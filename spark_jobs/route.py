@@ -39,9 +39,10 @@ def pipeline(spark: SparkSession, options: argparse.Namespace) -> DataStreamWrit
     topics = F.array_distinct(F.array_compact(topics))
     if options.otherwise is not None:
         topics = F.when(F.size(topics) == 0, F.array(F.lit(options.otherwise))).otherwise(topics)
+    key = F.col(options.key) if options.key else F.lit(None)
     records = rows.select(
         F.explode(topics).alias("topic"),  # the sink writes each row to the topic in this column
-        (F.col(options.key) if options.key else F.lit(None)).cast("string").alias("key"),
+        key.cast("string").alias("key"),
         F.to_json(F.struct(*[F.col(f"`{name}`") for name in rows.columns])).alias("value"),
     )
     return records.writeStream.format("jjq").options(**jobs.store_options(options.store))
@@ -52,10 +53,10 @@ def lookup_from_file(spark: SparkSession, options: argparse.Namespace) -> DataFr
     reader = spark.read.format(options.dimension.suffix.lstrip(".") or "parquet")
     table = reader.options(header=True, inferSchema=True).load(str(options.dimension))
     jobs.require_column("--on (in the dimension)", options.on, table.columns)
-    if repeated := table.groupBy(options.on).count().where("count > 1").first():
-        raise jobs.Refused(
-            f"--dimension: {options.on} = {repeated[0]!r} occurs {repeated[1]} times; its values must be unique"
-        )
+    repeated = table.groupBy(options.on).count().where("count > 1").first()
+    if repeated:
+        value, count = repeated
+        raise jobs.Refused(f"--dimension: {options.on} = {value!r} occurs {count} times; its values must be unique")
     return table
 
 
@@ -76,7 +77,9 @@ def lookup_from_topic(spark: SparkSession, options: argparse.Namespace) -> DataF
 
 def check(options: argparse.Namespace) -> None:
     """Reject bad flags before Spark starts."""
-    if (options.dimension is None and options.dimension_topic is None) != (options.on is None):
+    has_dimension = options.dimension is not None or options.dimension_topic is not None
+    has_join_column = options.on is not None
+    if has_dimension != has_join_column:
         raise jobs.Refused("--on must be used together with --dimension or --dimension-topic")
     if options.dimension is not None and not options.dimension.exists():
         raise jobs.Refused(f"--dimension: {options.dimension} does not exist")

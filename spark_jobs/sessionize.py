@@ -55,7 +55,8 @@ def check(options: argparse.Namespace) -> None:
     jobs.require_column("--key", options.key, schema.names)
     for name in options.sums:
         jobs.require_column("--sum", name, schema.names)
-    if not pa.types.is_timestamp(kind := schema.field(options.time).type):
+    kind = schema.field(options.time).type
+    if not pa.types.is_timestamp(kind):
         raise jobs.Refused(f"--time: column {options.time!r} is {kind}, but must be a timestamp")
 
 

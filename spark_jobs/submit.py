@@ -126,14 +126,14 @@ class Job(Submitted):
 
     def __init__(self, store: str | Path, checkpoint: Path, rows_per_batch: int, log: Path | None = None) -> None:
         self._report = Path(tempfile.mkdtemp(prefix="jjq-report-")) / "figures.json"
-        arguments = [
-            *["--properties-file", "conf/spark-delays.conf"],
-            *(SPARK_4_0 if importlib.metadata.version("pyspark").startswith("4.0.") else []),
-            *(CLUSTER if "://" in str(store) else []),
-            str(ROOT / "spark_jobs" / "delays.py"),
-            *["--store", str(store), "--checkpoint", str(checkpoint)],
-            *["--rows", str(rows_per_batch), "--report", str(self._report)],
-        ]
+        arguments = ["--properties-file", "conf/spark-delays.conf"]
+        if importlib.metadata.version("pyspark").startswith("4.0."):
+            arguments += SPARK_4_0
+        if "://" in str(store):
+            arguments += CLUSTER
+        arguments.append(str(ROOT / "spark_jobs" / "delays.py"))
+        arguments += ["--store", str(store), "--checkpoint", str(checkpoint)]
+        arguments += ["--rows", str(rows_per_batch), "--report", str(self._report)]
         super().__init__(arguments, log)
 
     def __exit__(

@@ -41,7 +41,9 @@ NOT_GIVEN: Any = _NotGiven()  # distinct from None, which means no limit
 
 def dead_letter_name(topic: str, channel: str, chosen: str | None) -> str:
     """The name of a channel's dead-letter topic; raises InvalidName when that is too long."""
-    name = f"{topic.removesuffix(EPHEMERAL)}.{channel.removesuffix(EPHEMERAL)}.dead" if chosen is None else chosen
+    name = chosen
+    if name is None:
+        name = f"{topic.removesuffix(EPHEMERAL)}.{channel.removesuffix(EPHEMERAL)}.dead"
     return check_name(name, "topic")
 
 
@@ -52,7 +54,9 @@ def _check_reason(reason: object) -> str | None:
     if not isinstance(reason, str):
         raise InvalidArgument(f"reason must be a str, not {short_repr(reason)}")
     text = reason[: _REASON_CHARS + 1].encode(errors="backslashreplace").decode()
-    return text if len(text) <= _REASON_CHARS else text[: _REASON_CHARS - 3] + "..."
+    if len(text) <= _REASON_CHARS:
+        return text
+    return text[: _REASON_CHARS - 3] + "..."
 
 
 class Delivery:
@@ -65,9 +69,8 @@ class Delivery:
     __slots__ = ("_channel", "_is_started", "_is_suspect", "_lease", "_lock", "_settled", "attempts", "record")
 
     def __init__(self, channel: Channel, record: Record, lease: Any, attempts: int, _is_suspect: bool = False) -> None:
-        # the backend's reference to this delivery
         self._channel = channel
-        self._lease = lease
+        self._lease = lease  # the backend's reference to this delivery
         self._settled: str | None = None
         self._lock: threading.RLock | None = None  # keeps a worker's touch apart from its handler's calls
         self._is_suspect = _is_suspect  # on its last attempt, after one that may have crashed its consumer
@@ -143,7 +146,7 @@ class Channel(HidesInternals, Handle):
         self._topic = topic
         self.row = row
         self._max_in_flight = max_in_flight
-        topic._switches = "to consume"
+        topic._switches = "to consume"  # the handle follows its topic through corrections
         self._consumer_id: str | None = None  # set by the first receive
         self._suspect_beside: int | None = None  # set by a worker; see `LeaseRequest`
         self._process: tuple[str, int] | None = None
@@ -195,7 +198,12 @@ class Channel(HidesInternals, Handle):
         return self.row.created_at
 
     def __repr__(self) -> str:
-        state = "closed" if self._closed else "consuming" if self._consumer_id is not None else "open"
+        if self._closed:
+            state = "closed"
+        elif self._consumer_id is not None:
+            state = "consuming"
+        else:
+            state = "open"
         return f"<Channel {self.name!r} of topic {self._topic.name!r} {state}>"
 
     def receive(
@@ -219,9 +227,12 @@ class Channel(HidesInternals, Handle):
     def _check_receive(
         self, max_records: int, timeout: float | None, max_bytes: int | str | None
     ) -> tuple[int, float | None, int]:
-        checked = check_int(max_records, "max_records", 1), timeout_s(timeout), byte_limit(max_bytes, "max_bytes")
+        """Checks the arguments of `receive`, and returns those of `_receive`."""
+        most = check_int(max_records, "max_records", 1)
+        seconds = timeout_s(timeout)
+        most_bytes = byte_limit(max_bytes, "max_bytes")
         self._check_writable("receive")
-        return checked
+        return most, seconds, most_bytes
 
     def __iter__(self) -> Iterator[Delivery]:
         """Yields one delivery at a time, forever. Settle each in the loop. Receiving in batches is faster."""
@@ -293,7 +304,10 @@ class Channel(HidesInternals, Handle):
         limit_s = None if time_limit is None else delay_us(time_limit, "time_limit") / 1e6
         grace_s = None if grace is None else delay_us(grace, "grace") / 1e6
         self._check_writable("receive")
-        return WorkerSettings(concurrency, delay_us(retry_delay, "retry_delay") / 1e6, limit_s, grace_s, stop)
+        retry_delay_s = delay_us(retry_delay, "retry_delay") / 1e6
+        return WorkerSettings(
+            concurrency=concurrency, retry_delay_s=retry_delay_s, time_limit_s=limit_s, grace_s=grace_s, stop=stop
+        )
 
     @property
     def _releases(self) -> bool:
@@ -315,7 +329,8 @@ class Channel(HidesInternals, Handle):
         """Makes this handle's waiting receives return at once, if the backend can."""
 
     def _take_many_ahead(self, most: int, most_bytes: int) -> list[Delivery]:
-        count = fitting([each.record for each in self._ahead], most, most_bytes)
+        """Removes and returns as many of the deliveries received in advance as fit the limits."""
+        count = fitting([delivery.record for delivery in self._ahead], most, most_bytes)
         return [self._ahead.popleft() for _ in range(count)]
 
     def ack_many(self, deliveries: Iterable[Delivery]) -> None:
@@ -326,7 +341,7 @@ class Channel(HidesInternals, Handle):
         self, deliveries: Iterable[Delivery], delay: float | timedelta = 0.0, reason: str | None = None
     ) -> None:
         """Returns records for redelivery after `delay` seconds. Those on their last attempt become dead letters."""
-        delay_us(delay)
+        delay_us(delay)  # only checks the argument
         self._settle_many(deliveries, "requeued", delay=delay, reason=_check_reason(reason))
 
     def release_many(self, deliveries: Iterable[Delivery]) -> None:
@@ -366,30 +381,36 @@ class Channel(HidesInternals, Handle):
     def _settle_many(self, deliveries: Iterable[Delivery], how: str, **options: Any) -> None:
         self._check_open()
         given = list_of(deliveries, Delivery, "expected a list of deliveries from receive")
-        has_locks = any(each._lock is not None for each in given)
-        with locked(given) if has_locks else contextlib.nullcontext():
+        has_locks = any(delivery._lock is not None for delivery in given)
+        if has_locks:  # only a worker's deliveries have locks
+            with locked(given):
+                self._settle_locked(given, how, **options)
+        else:
             self._settle_locked(given, how, **options)
 
     def _settle_locked(self, deliveries: Iterable[Delivery], how: str, **options: Any) -> None:
+        """Settles the deliveries that are still held, and then raises DeliveryExpired if any had expired."""
         chosen: list[Delivery] = []
-        for each in deliveries:
-            owner = each._channel
+        for delivery in deliveries:
+            owner = delivery._channel
             if owner is not self and (owner.id, owner._store.identity) != (self.id, self._store.identity):
                 raise InvalidArgument(
-                    f"{each!r} does not belong to channel {self.name!r} of topic {self._topic.name!r}"
+                    f"{delivery!r} does not belong to channel {self.name!r} of topic {self._topic.name!r}"
                 )
-            if each._settled in (None, "expired"):
-                chosen.append(each)
-            elif each._settled != how:
-                raise InvalidArgument(f"{each!r} cannot be {how}")
-        if held := [each for each in chosen if each._settled is None]:
+            if delivery._settled in (None, "expired"):
+                chosen.append(delivery)
+            elif delivery._settled != how:
+                raise InvalidArgument(f"{delivery!r} cannot be {how}")
+        held = [delivery for delivery in chosen if delivery._settled is None]
+        if held:
             self._settle(held, how, **options)
-        if expired := [each.record for each in chosen if each._settled == "expired"]:
+        expired = [delivery.record for delivery in chosen if delivery._settled == "expired"]
+        if expired:
             subject = f"{len(expired)} of {len(chosen)} deliveries" if len(chosen) > 1 else "the delivery"
             raise DeliveryExpired(
                 f"{subject} of channel {self.name!r} had expired: each timed out and was redelivered or dead-lettered, "
                 "or the channel was emptied",
-                expired=sorted({(each.partition, each.offset) for each in expired}),
+                expired=sorted({(record.partition, record.offset) for record in expired}),
             )
 
     def describe(self) -> dict[str, Any]:
@@ -406,7 +427,7 @@ class Channel(HidesInternals, Handle):
             "dead_letter": self.dead_letter,
             "created_at": self.created_at,
             "counts": asdict(self.counts()),
-            "consumers": [asdict(each) for each in self.consumers()],
+            "consumers": [asdict(consumer) for consumer in self.consumers()],
         }
 
     def consume_for(self, host: str, pid: int) -> None:

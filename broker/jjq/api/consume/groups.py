@@ -13,13 +13,11 @@ MAX_NAME = 255
 
 
 def check_group_name(name: object) -> str:
-    """Kafka's clients may use any text."""
-    if (
-        isinstance(name, str)
-        and 0 < len(name) <= MAX_NAME
-        and not any(c == "\0" or "\ud800" <= c <= "\udfff" for c in name)
-    ):
-        return name
+    """Returns the name if the catalog can store it. Unlike a topic's name, it may be almost any text."""
+    if isinstance(name, str) and 0 < len(name) <= MAX_NAME:
+        has_surrogate = any("\ud800" <= character <= "\udfff" for character in name)
+        if "\0" not in name and not has_surrogate:
+            return name
     raise InvalidName(f"invalid group name {short_repr(name)}: use 1 to {MAX_NAME} characters other than NUL")
 
 
@@ -73,25 +71,26 @@ class GroupInfo:
     @property
     def records(self) -> int:
         """The lag in all partitions."""
-        return sum(each.records for each in self.partitions)
+        return sum(partition.records for partition in self.partitions)
 
     @property
     def lost(self) -> int:
         """The lost records of all partitions."""
-        return sum(each.lost for each in self.partitions)
+        return sum(partition.lost for partition in self.partitions)
 
     def limited_to(self, topics: Collection[str]) -> GroupInfo:
         """The part of the group that concerns some topics."""
 
         def kept(names: Collection[str]) -> list[str]:
-            return [each for each in names if each in topics]
+            return [name for name in names if name in topics]
 
-        members = [
-            replace(each, topics=kept(each.topics), partitions={t: each.partitions[t] for t in kept(each.partitions)})
-            for each in self.members
-            if kept(each.topics)
-        ]
-        partitions = [each for each in self.partitions if each.topic in topics]
+        members = []
+        for member in self.members:
+            subscribed = kept(member.topics)
+            if subscribed:
+                assigned = {topic: member.partitions[topic] for topic in kept(member.partitions)}
+                members.append(replace(member, topics=subscribed, partitions=assigned))
+        partitions = [partition for partition in self.partitions if partition.topic in topics]
         return replace(
             self, topics=kept(self.topics), members=members, partitions=partitions, damaged=kept(self.damaged)
         )
@@ -107,7 +106,7 @@ def unpack_group(packed: Mapping[str, Any]) -> GroupInfo:
     def build(kind: Any, values: Mapping[str, Any]) -> Any:
         return kind(*(values[name] for name in kind.__dataclass_fields__))
 
-    members = [build(GroupMember, each) for each in packed["members"]]
-    partitions = [build(GroupPartition, each) for each in packed["partitions"]]
-    found: GroupInfo = build(GroupInfo, {"protocol": None, **packed, "members": members, "partitions": partitions})
-    return found
+    members = [build(GroupMember, member) for member in packed["members"]]
+    partitions = [build(GroupPartition, partition) for partition in packed["partitions"]]
+    group: GroupInfo = build(GroupInfo, {"protocol": None, **packed, "members": members, "partitions": partitions})
+    return group

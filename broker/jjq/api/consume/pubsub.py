@@ -50,7 +50,10 @@ class _BackendDispatch(ABCMeta):
 
     @keywords("PubSub")
     def __call__(self, store: Any, *, decode_responses: bool = False, ignore_subscribe_messages: bool = False) -> Any:  # noqa: N804
-        create = store.pubsub if self is PubSub else functools.partial(super().__call__, store)
+        if self is PubSub:
+            create = store.pubsub
+        else:
+            create = functools.partial(super().__call__, store)
         return create(decode_responses=decode_responses, ignore_subscribe_messages=ignore_subscribe_messages)
 
 
@@ -76,12 +79,11 @@ class PubSub(Handle, metaclass=_BackendDispatch):
         self.dropped = 0  # messages that a bounded topic dropped before this subscription read them
 
     def __repr__(self) -> str:
-        state = (
-            "closed"
-            if self._closed
-            else f"{counted(len(self._names), 'name')}, {counted(len(self._patterns), 'pattern')}"
-        )
-        return f"<PubSub {state}>"
+        if self._closed:
+            return "<PubSub closed>"
+        names = counted(len(self._names), "name")
+        patterns = counted(len(self._patterns), "pattern")
+        return f"<PubSub {names}, {patterns}>"
 
     @property
     def subscribed(self) -> bool:
@@ -106,7 +108,9 @@ class PubSub(Handle, metaclass=_BackendDispatch):
     @property
     def channels(self) -> dict[Name, Handler | None]:
         """The subscribed names and their handlers."""
-        return {name if self._decode else name.encode(): self._name_handlers.get(name) for name in self.names}
+        if self._decode:
+            return {name: self._name_handlers.get(name) for name in self.names}
+        return {name.encode(): self._name_handlers.get(name) for name in self.names}
 
     def subscribe(self, *names: Name | Iterable[Name], **handlers: Handler | None) -> None:
         """Receives the messages of these topics from now on. The topics need not exist yet.
@@ -143,25 +147,34 @@ class PubSub(Handle, metaclass=_BackendDispatch):
         with self._mutex:
             self._check_open()
             self._buffer_backlog()
-            self._reply(self._message("pong", None, None, data.encode() if isinstance(data, str) else data))
+            if isinstance(data, str):
+                data = data.encode()
+            self._reply(self._message("pong", pattern=None, channel=None, data=data))
 
     def _change_each(self, kind: str, names: Iterable[str]) -> None:
+        """Applies one kind of change to each name or pattern, and queues the confirmations.
+
+        An empty name gives a confirmation without a channel, as Redis does when there is nothing to unsubscribe from.
+        """
         with self._mutex:
             self._check_open()
             if self.subscribed:
-                with contextlib.suppress(
-                    DamagedSegment, StoreError
-                ):  # the next read reports it, unless this change ends it
+                # The next read reports such an error, unless this change unsubscribes from the failing topic.
+                with contextlib.suppress(DamagedSegment, StoreError):
                     self._buffer_backlog()
             for name in names:
                 self._change(kind, name)
                 count = len(self._names) + len(self._patterns)
-                self._reply(self._message(kind, None, name.encode(errors="replace") or None, count))
+                channel = name.encode(errors="replace") or None
+                self._reply(self._message(kind, pattern=None, channel=channel, data=count))
 
     def _buffer_backlog(self) -> None:
         """Queues the messages published so far, so that they precede a change and are not affected by it."""
         size = size_of(list(self._waiting))
-        while len(self._waiting) < _BACKLOG_MESSAGES and size < _BACKLOG_BYTES and (message := self._buffer_next()):
+        while len(self._waiting) < _BACKLOG_MESSAGES and size < _BACKLOG_BYTES:
+            message = self._buffer_next()
+            if not message:
+                break
             size += size_of(message)
 
     def _reply(self, message: Message) -> None:
@@ -198,19 +211,25 @@ class PubSub(Handle, metaclass=_BackendDispatch):
         quiet = flag(ignore_subscribe_messages, "ignore_subscribe_messages") or self._quiet
         seconds = timeout_s(timeout)
         began = time.monotonic()
-        while found := self._get_message(seconds and max(0.0, began + seconds - time.monotonic())):
+        remaining_s = seconds
+        while True:
+            if seconds:
+                remaining_s = max(0.0, began + seconds - time.monotonic())
+            found = self._get_message(remaining_s)
+            if not found:
+                return None
             message, handler = self._route(found)
             if handler is not None:
                 _call(handler, message)
-                break
+                return None
             if not (quiet and _is_confirmation(message)):
                 return message
-        return None
 
     def listen(self) -> Iterator[Message]:
         """Yields messages, or calls their handlers, until there are no names, patterns or unread messages left."""
         while self._is_listening():
-            if found := self._get_message(None):
+            found = self._get_message(None)
+            if found:
                 message, handler = self._route(found)
                 if handler is not None:
                     _call(handler, message)
@@ -233,8 +252,9 @@ class PubSub(Handle, metaclass=_BackendDispatch):
             if self._waiting:
                 message, handler = self._route(self._waiting.popleft())
                 if handler is not None:
+                    result = handler(message)
                     # A handler that happens to return a producer's future has not asked to wait for the write.
-                    if inspect.isawaitable(result := handler(message)) and not isinstance(result, PushFuture):
+                    if inspect.isawaitable(result) and not isinstance(result, PushFuture):
                         await result
                 elif not (self._quiet and _is_confirmation(message)):
                     yield message
@@ -248,10 +268,10 @@ class PubSub(Handle, metaclass=_BackendDispatch):
         there is an `exception_handler(error, subscription, thread)`.
         """
         self._check_open()
-        for names, handlers in (self.names, self._name_handlers), (self.patterns, self._pattern_handlers):
-            for name in names:
-                if handlers.get(name) is None:
-                    raise InvalidArgument(f"{name!r} has no handler; subscribe to it with **{{{name!r}: handler}}")
+        names = self.names
+        patterns = self.patterns
+        _require_handlers(names, self._name_handlers)
+        _require_handlers(patterns, self._pattern_handlers)
         thread = PubSubWorkerThread(self, timeout_s(sleep_time) or 0.0, daemon, exception_handler)
         thread.start()
         return thread
@@ -325,8 +345,16 @@ def _checked_handlers(names: list[str], handlers: Mapping[str, Any]) -> dict[str
     return {name: handlers.get(name) for name in names}
 
 
+def _require_handlers(names: list[str], handlers: Mapping[str, Handler | None]) -> None:
+    for name in names:
+        if handlers.get(name) is None:
+            raise InvalidArgument(f"{name!r} has no handler; subscribe to it with **{{{name!r}: handler}}")
+
+
 def _call(handler: Handler, message: Message) -> None:
-    if inspect.iscoroutine(result := handler(message)):
+    """Calls a handler, which must not be a coroutine function."""
+    result = handler(message)
+    if inspect.iscoroutine(result):
         result.close()
         raise InvalidArgument("the handler is a coroutine function; read the subscription with `async for`")
 

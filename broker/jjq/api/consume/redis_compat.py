@@ -20,7 +20,13 @@ def as_text(name: object) -> object:
 def flatten(arguments: Iterable[object]) -> list[object]:
     """Returns the names in arguments that are each a name or a collection of names."""
     collections = (list, tuple, set, frozenset, KeysView, Iterator)
-    return [as_text(name) for each in arguments for name in (each if isinstance(each, collections) else [each])]
+    names: list[object] = []
+    for argument in arguments:
+        if isinstance(argument, collections):
+            names.extend(as_text(name) for name in argument)
+        else:
+            names.append(as_text(argument))
+    return names
 
 
 def text_list(arguments: Iterable[object]) -> list[str]:
@@ -31,11 +37,16 @@ def as_payload(data: Any) -> Any:
     """Converts a number to its decimal text."""
     if isinstance(data, bool) or not isinstance(data, (int, float)):
         return data
-    return repr(int(data) if isinstance(data, int) else float(data))
+    if isinstance(data, int):
+        return repr(int(data))
+    return repr(float(data))
 
 
 def flag_may_come_first(get_message: Method) -> Method:
-    """Also accepts redis-py's order of positional arguments. A timeout is never a bool, so there is no ambiguity."""
+    """Lets `get_message` take `ignore_subscribe_messages` as its first argument, as in redis-py.
+
+    A timeout is never a bool, so there is no ambiguity.
+    """
 
     @functools.wraps(get_message)
     def call(self: object, *args: Any, **options: Any) -> Any:
@@ -58,7 +69,9 @@ class SubscriberCounts(dict[str, int]):
         raise KeyError(key)
 
     def __eq__(self, other: object) -> bool:
-        return other in (self._pairs(), list(self.items())) if isinstance(other, list) else dict(self) == other
+        if isinstance(other, list):
+            return other in (self._pairs(), list(self.items()))
+        return dict(self) == other
 
     def __ne__(self, other: object) -> bool:
         return not self == other

@@ -14,14 +14,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from jjq.api.consume.worker import ACK, RELEASE, Job, Settlement, Worker, WorkerSettings, log
+from jjq.api.consume.stop_signals import forward_stop_signals
+from jjq.api.consume.worker import ACK, RELEASE, Job, Settlement, Worker, WorkerSettings, log, requeue
 from jjq.base.awaiting import in_thread
 from jjq.base.clock import monotonic
-from jjq.base.forks import register_at_fork
-from jjq.base.interrupts import in_main_thread
 from jjq.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -30,80 +28,22 @@ if TYPE_CHECKING:
 Handler = Callable[[Any], object]
 
 _POLL_S = 0.1  # between checks of a `stop` event or a time limit
-_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _GRACE_POLL_S = 0.01
 _CANCEL_S = 2.0  # for cancelled handlers to clean up
-_CUT_SHORT: Settlement = ("requeue_many", 0.0, "its worker stopped")
-
-_listeners: list[Callable[[int], None]] = []  # the workers of the main thread
-_replaced: dict[int, Any] = {}  # the program's own signal handlers
-_masks: dict[int, set[int | signal.Signals]] = {}  # the signals that each forking thread had blocked before
-
-
-def _on_signal(number: int, frame: FrameType | None) -> None:
-    for listener in _listeners:
-        listener(number)
-    previous = _replaced.get(number)
-    if callable(previous) and not (_listeners and previous is signal.default_int_handler):
-        previous(number, frame)  # such as a web server's, which must stop too
-    elif not _listeners and signal.getsignal(number) is _on_signal:  # other code restored it after the workers ended
-        signal.signal(number, signal.SIG_DFL)
-        signal.raise_signal(number)
-
-
-@contextlib.contextmanager
-def _signals(listener: Callable[[int], None]) -> Iterator[None]:
-    """In the main thread, passes SIGTERM and SIGINT to `listener` in place of their default actions."""
-    if not in_main_thread():
-        yield
-        return
-    _listeners.append(listener)
-    try:
-        for number in _SIGNALS:
-            # A handler that replaced ours may call it, so replacing that one in turn could form a loop.
-            if len(_listeners) == 1 and signal.getsignal(number) not in (signal.SIG_IGN, None, _on_signal):
-                _replaced[number] = signal.signal(number, _on_signal)
-        yield
-    finally:
-        if listener in _listeners:  # a forked child has none
-            _listeners.remove(listener)
-        if not _listeners:
-            _restore_handlers()
-
-
-def _restore_handlers() -> None:
-    for number, previous in _replaced.items():
-        if signal.getsignal(number) is _on_signal:
-            signal.signal(number, previous)
-
-
-def _before_fork() -> None:
-    """A child would lose a signal that arrives before it has restored the handlers."""
-    if _listeners:
-        _masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
-
-
-def _after_fork() -> None:
-    if (mask := _masks.pop(threading.get_ident(), None)) is not None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-
-def _after_fork_in_child() -> None:
-    _listeners.clear()
-    _restore_handlers()
-    _after_fork()
-
-
-register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork_in_child)
+_CUT_SHORT = requeue(delay_s=0.0, reason="its worker stopped")
 
 
 class _Runner:
+    """The stop signals, grace period and job context that both runners use. `wake` ends the runner's wait."""
+
     def __init__(self, handler: Handler, settings: WorkerSettings, wake: Callable[[], object]) -> None:
         self._handler = handler
         self._settings = settings
         self._wake = wake
-        # A signal that the kernel gives to another thread ends no wait, so even that needs polling.
-        self._poll_s = 1.0 if settings.stop is None and settings.time_limit_s is None else _POLL_S
+        if settings.stop is None and settings.time_limit_s is None:
+            self._poll_s = 1.0  # still polls, because a signal that goes to another thread does not end the wait
+        else:
+            self._poll_s = _POLL_S
         self._grace_until = math.inf
         self._was_interrupted = False
         self._context = contextvars.copy_context()
@@ -115,10 +55,14 @@ class _Runner:
         context.run(decimal.setcontext, self._decimals.copy())
         return context
 
-    def _hear(self, worker: Worker, number: int) -> None:
-        """Runs in a signal handler, so it takes no lock. A second Ctrl-C ends the grace period."""
+    def _on_stop_signal(self, worker: Worker, number: int) -> None:
+        """Asks the worker to stop. A second Ctrl-C ends the grace period.
+
+        It runs in a signal handler, so it takes no lock.
+        """
         if number == signal.SIGINT:
-            self._grace_until = 0.0 if self._was_interrupted else self._grace_until
+            if self._was_interrupted:
+                self._grace_until = 0.0
             self._was_interrupted = True
         worker.is_stopping = True
         self._wake()
@@ -136,11 +80,15 @@ class ThreadRunner(_Runner):
     def __init__(self, channel: Any, handler: Handler, settings: WorkerSettings) -> None:
         self._events: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in a signal handler
         super().__init__(handler, settings, lambda: self._events.put(None))
-        self._worker = Worker(channel, settings, lambda: self._worker.is_stopping and self._wake())
+        self._worker = Worker(channel, settings, on_change=self._wake_if_stopping)
+
+    def _wake_if_stopping(self) -> None:
+        if self._worker.is_stopping:
+            self._wake()
 
     def run(self) -> None:
         worker = self._worker
-        with _signals(functools.partial(self._hear, worker)):
+        with forward_stop_signals(functools.partial(self._on_stop_signal, worker)):
             worker.start()
             try:
                 threads = 0
@@ -166,7 +114,8 @@ class ThreadRunner(_Runner):
         while (job := worker.take(wait=True)) is not None:
             settlement = ACK
             try:
-                if inspect.iscoroutine(result := self._job_context().run(self._handler, job.delivery)):
+                result = self._job_context().run(self._handler, job.delivery)
+                if inspect.iscoroutine(result):
                     result.close()
                     settlement = RELEASE
                     worker.fail(InvalidArgument("the handler is a coroutine function; use `await channel.arun(...)`"))
@@ -189,7 +138,7 @@ class TaskRunner(_Runner):
         import asyncio
 
         worker = self._worker
-        with _signals(functools.partial(self._hear, worker)):
+        with forward_stop_signals(functools.partial(self._on_stop_signal, worker)):
             worker.start()
             try:
                 while not worker.must_stop:
@@ -212,6 +161,7 @@ class TaskRunner(_Runner):
             await self._end()
 
     async def _end(self) -> None:
+        """Cancels the handlers that are still running, and waits for the worker's last requests."""
         import asyncio
 
         try:
@@ -227,8 +177,10 @@ class TaskRunner(_Runner):
             self._loop.call_soon_threadsafe(self._dispatch)
 
     def _dispatch(self) -> None:
+        """Creates a task for each job that can start, and wakes `run` if the worker must stop."""
         for _ in range(self._worker.demand() - len(self._tasks)):
-            self._tasks.add(task := self._loop.create_task(self._take_job(), context=self._job_context()))
+            task = self._loop.create_task(self._take_job(), context=self._job_context())
+            self._tasks.add(task)
             task.add_done_callback(self._forget)
         if self._worker.must_stop:
             self._stopping.set()
@@ -238,9 +190,14 @@ class TaskRunner(_Runner):
         self._dispatch()
 
     async def _take_job(self) -> None:
-        """The task takes its own job, because a lease can end while the loop is blocked before the task's first step."""
-        if (job := self._worker.take(wait=False)) is not None:
-            self._worker.finish(job, await self._work(job))
+        """Runs the next job, if one can start.
+
+        The task takes its own job, because a lease can end while the loop is blocked before the task's first step.
+        """
+        job = self._worker.take(wait=False)
+        if job is not None:
+            settlement = await self._work(job)
+            self._worker.finish(job, settlement)
 
     async def _work(self, job: Job) -> Settlement:
         import asyncio
@@ -248,11 +205,14 @@ class TaskRunner(_Runner):
         limit = asyncio.timeout(self._settings.time_limit_s)
         try:
             async with limit:
-                if inspect.isawaitable(result := self._handler(job.delivery)):
+                result = self._handler(job.delivery)
+                if inspect.isawaitable(result):
                     await result
         except asyncio.CancelledError:
             log.warning("the handler was cancelled on %r", job.delivery)
-            return _CUT_SHORT if self._worker.must_stop else self._worker.retry(job, "its handler was cancelled")
+            if self._worker.must_stop:
+                return _CUT_SHORT
+            return self._worker.retry(job, "its handler was cancelled")
         except BaseException as error:  # noqa: BLE001 - logged, and raised by `run` unless it is an Exception
             if limit.expired():
                 error.add_note(f"The job exceeded its time_limit of {self._settings.time_limit_s:g} s.")
@@ -267,7 +227,8 @@ async def _despite_cancellation(task: asyncio.Task[None]) -> None:
     anyio = sys.modules.get("anyio")
     cancellation = None
     # AnyIO would repeat its cancellation in every iteration of the loop, which takes a whole core.
-    with contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True):
+    shield = contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True)
+    with shield:
         while not task.done():
             try:
                 await asyncio.wait([task])

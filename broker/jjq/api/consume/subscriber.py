@@ -57,7 +57,7 @@ class Subscriber(HidesInternals, Handle):
         super().__init__(store)
         self._topic = topic
         self.row = row
-        topic._switches = "to consume"
+        topic._switches = "to consume"  # the handle follows its topic through corrections
         self.skipped = 0  # lost records that this handle has skipped
         self._polls = False
         self._iterating: int | None = None  # the thread that has an open iterator
@@ -89,7 +89,12 @@ class Subscriber(HidesInternals, Handle):
         return self.row.created_at
 
     def __repr__(self) -> str:
-        state = "closed" if self._closed else "polling" if self._polls else "open"
+        if self._closed:
+            state = "closed"
+        elif self._polls:
+            state = "polling"
+        else:
+            state = "open"
         return f"<Subscriber {self.name!r} of topic {self._topic.name!r} {state}>"
 
     def _repr_html_(self) -> str:
@@ -133,13 +138,16 @@ class Subscriber(HidesInternals, Handle):
     async def _poll_async(
         self, most: int, seconds: float | None, most_bytes: int, *, iterating: bool = False
     ) -> list[Record]:
-        me = object()
+        claim = object()
         try:
-            await with_lock(self._mutex, lambda: self._claim(me))
-            await (in_thread(self._take_lock) if self._lacks_lock() else with_lock(self._mutex, self._take_lock))
+            await with_lock(self._mutex, lambda: self._claim(claim))
+            if self._lacks_lock():
+                await in_thread(self._take_lock)
+            else:
+                await with_lock(self._mutex, self._take_lock)
             return await self._apoll(most, seconds, most_bytes, iterating=iterating)
         finally:
-            if self._consumer is me:
+            if self._consumer is claim:
                 self._consumer = None
 
     def __iter__(self) -> Iterator[Record]:
@@ -165,29 +173,31 @@ class Subscriber(HidesInternals, Handle):
 
     async def _records_async(self) -> AsyncIterator[Record]:
         def begin() -> None:
-            self._claim(None)
+            self._claim(None)  # only checks that the handle is free; each step claims it
             self._iterating = threading.get_ident()
 
         await with_lock(self._mutex, begin)
         try:
             while True:
-                yield (await self._poll_async(1, None, TAKE_BYTES, iterating=True))[0]
+                records = await self._poll_async(most=1, seconds=None, most_bytes=TAKE_BYTES, iterating=True)
+                yield records[0]
         finally:
             self._iterating = None
 
     @contextlib.contextmanager
     def _consuming(self) -> Iterator[None]:
         """Makes this thread the subscriber's only consumer, across handles and processes."""
-        me = object()
+        claim = object()
         try:
-            self._claim(me)
+            self._claim(claim)
             self._take_lock()
             yield
         finally:
-            if self._consumer is me:
+            if self._consumer is claim:
                 self._consumer = None
 
     def _claim(self, consumer: object) -> None:
+        """Reserves this handle for a consumer. Raises SubscriberBusy if another is polling or iterating."""
         with self._mutex:
             if self._consumer is not None or self._iterating not in (None, threading.get_ident()):
                 raise SubscriberBusy(
@@ -216,19 +226,19 @@ class Subscriber(HidesInternals, Handle):
 
     def describe(self) -> dict[str, Any]:
         """The settings, positions and lag, in total and by partition."""
-        lag = self.lag()
+        lags = self.lag()
         return {
             "name": self.name,
             "id": self.id,
             "topic": self.topic.name,
             "on_data_loss": self.on_data_loss,
             "created_at": self.created_at,
-            "records": sum(each.records for each in lag),
-            "bytes": sum(each.bytes for each in lag),
-            "seconds": max((each.seconds for each in lag if each.seconds is not None), default=None),
-            "lost": sum(each.lost for each in lag),
-            "positions": {str(each.partition): each.position for each in lag},
-            "partitions": [asdict(each) for each in lag],
+            "records": sum(lag.records for lag in lags),
+            "bytes": sum(lag.bytes for lag in lags),
+            "seconds": max((lag.seconds for lag in lags if lag.seconds is not None), default=None),
+            "lost": sum(lag.lost for lag in lags),
+            "positions": {str(lag.partition): lag.position for lag in lags},
+            "partitions": [asdict(lag) for lag in lags],
         }
 
     @abstractmethod

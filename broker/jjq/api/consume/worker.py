@@ -14,7 +14,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from jjq.base.backoff import Backoff
 from jjq.base.clock import monotonic
@@ -30,9 +30,21 @@ _SPARE_THREADS = 32  # these, or `concurrency` if that is more, can replace thre
 _LONGEST_DELAY_S = 600.0
 _FLUSH_S = 3.0  # for the last requests, after the grace period
 
-Settlement = tuple[Any, ...]  # the name of a channel's method, and its arguments after the deliveries
-ACK: Settlement = ("ack_many",)
-RELEASE: Settlement = ("release_many",)
+
+class Settlement(NamedTuple):
+    """A call of a `Channel` method for some deliveries. Jobs with equal settlements share one request."""
+
+    method: str
+    arguments: tuple[Any, ...] = ()  # those after the deliveries
+
+
+ACK = Settlement("ack_many")
+RELEASE = Settlement("release_many")
+_TOUCH = Settlement("touch_many")
+
+
+def requeue(delay_s: float, reason: str) -> Settlement:
+    return Settlement("requeue_many", (delay_s, reason))
 
 
 class Flag(Protocol):
@@ -52,7 +64,7 @@ class WorkerSettings:
 
 @dataclass(eq=False, slots=True)
 class Job:
-    """Times are monotonic."""
+    """A delivery that the worker holds. Its times are from the monotonic clock."""
 
     delivery: Any
     received_at: float
@@ -63,14 +75,20 @@ class Job:
 
 
 class Worker:
-    """Thread-safe. `on_change` is called from any thread when jobs can start or the worker has failed."""
+    """Receives jobs for a runner, keeps their leases alive and sends their results.
+
+    It is thread-safe. `on_change` is called from any thread when jobs can start or the worker has failed.
+    A *suspect* is a job on its last attempt, after an attempt that may have crashed its consumer.
+    """
 
     def __init__(self, channel: Any, settings: WorkerSettings, on_change: Callable[[], object]) -> None:
         self._channel = channel
         self._settings = settings
         self._on_change = on_change
         self._mutex = threading.Lock()
-        self._has_room, self._has_jobs, self._has_results = (threading.Condition(self._mutex) for _ in range(3))
+        self._has_room = threading.Condition(self._mutex)
+        self._has_jobs = threading.Condition(self._mutex)
+        self._has_results = threading.Condition(self._mutex)
         self._waiting: deque[Job] = deque()
         self._running: set[Job] = set()
         self._overdue: set[Job] = set()  # the running jobs whose threads have exceeded `time_limit`
@@ -114,7 +132,8 @@ class Worker:
         with self._mutex:
             while not self.must_stop:
                 if self._can_start_locked():
-                    if self._start_locked(job := self._waiting.popleft()):
+                    job = self._waiting.popleft()
+                    if self._start_locked(job):
                         return job
                     self._has_room.notify()
                 elif wait:
@@ -124,13 +143,13 @@ class Worker:
         return None
 
     def _start_locked(self, job: Job) -> bool:
-        """Returns False if the job is dropped, requeued or blocked instead."""
+        """Marks a job as running. Returns False if it is dropped, requeued or blocked instead."""
         if job.delivery.expired:
-            self._suspect = None if job is self._suspect else self._suspect
+            if job is self._suspect:
+                self._suspect = None
         elif self._overdue and self._would_hang_locked(job):
-            self._queue_locked(
-                self.retry(job, "an earlier attempt exceeded its time_limit and is still running"), [job]
-            )
+            settlement = self.retry(job, "an earlier attempt exceeded its time_limit and is still running")
+            self._queue_locked(settlement, [job])
         elif job.key is not None and self._keys.setdefault(job.key, job) is not job:
             self._blocked.append(job)
         else:
@@ -141,14 +160,17 @@ class Worker:
         return False
 
     def _would_hang_locked(self, job: Job) -> bool:
-        """One record may take two threads, or one if its key is ordered."""
+        """Whether overdue attempts at this job's record already occupy all the threads that one record may have."""
         record = job.delivery.record
         records = [overdue.delivery.record for overdue in self._overdue]
-        threads = sum((other.partition, other.offset) == (record.partition, record.offset) for other in records)
-        return threads >= (2 if job.key is None else 1)
+        threads = sum(1 for other in records if other.partition == record.partition and other.offset == record.offset)
+        max_threads = 2 if job.key is None else 1  # jobs with an ordered key must not overlap
+        return threads >= max_threads
 
     def _unblock_locked(self, key: bytes | None) -> None:
-        if unblocked := [job for job in self._blocked if job.key == key]:
+        """Moves the jobs that were waiting for a key to the front of the queue."""
+        unblocked = [job for job in self._blocked if job.key == key]
+        if unblocked:
             self._blocked = [job for job in self._blocked if job.key != key]
             self._waiting.extendleft(reversed(unblocked))
 
@@ -156,7 +178,8 @@ class Worker:
         """Raises `capacity` for each job that has exceeded its time limit, because a thread cannot be interrupted."""
         with self._mutex:
             started_by = monotonic() - limit_s
-            if not (late := [job for job in self._running - self._overdue if job.started_at <= started_by]):
+            late = [job for job in self._running - self._overdue if job.started_at <= started_by]
+            if not late:
                 return
             self._set_overdue_locked(self._overdue.union(late))
             for job in late:
@@ -171,7 +194,10 @@ class Worker:
 
     def _set_overdue_locked(self, jobs: set[Job]) -> None:
         concurrency = self._settings.concurrency
-        self._overdue, self.capacity = jobs, concurrency + min(len(jobs), max(concurrency, _SPARE_THREADS))
+        max_spare_threads = max(concurrency, _SPARE_THREADS)
+        capacity = concurrency + min(len(jobs), max_spare_threads)
+        self._overdue = jobs
+        self.capacity = capacity
 
     def finish(self, job: Job, settlement: Settlement) -> None:
         """Queues the settlement of a running job. It does not apply if the handler has settled the delivery."""
@@ -183,7 +209,10 @@ class Worker:
             if job.key is not None:
                 del self._keys[job.key]
                 self._unblock_locked(job.key)
-            self._job_s = took if self._job_s == math.inf else 0.9 * self._job_s + 0.1 * took
+            if self._job_s == math.inf:
+                self._job_s = took
+            else:
+                self._job_s = 0.9 * self._job_s + 0.1 * took
             self._queue_locked(settlement, [job])
             if self._room_locked():
                 self._has_room.notify()
@@ -196,9 +225,12 @@ class Worker:
         return self.retry(job, "".join(traceback.format_exception_only(error)).strip())
 
     def retry(self, job: Job, reason: str) -> Settlement:
-        first = self._settings.retry_delay_s
-        delay = min(first * 2 ** min(job.delivery.attempts - 1, 40), max(first, _LONGEST_DELAY_S))
-        return "requeue_many", delay, reason
+        """Returns the settlement that requeues a job, with a delay that doubles with each attempt."""
+        first_delay_s = self._settings.retry_delay_s
+        longest_delay_s = max(first_delay_s, _LONGEST_DELAY_S)
+        doublings = min(job.delivery.attempts - 1, 40)
+        delay_s = min(first_delay_s * 2**doublings, longest_delay_s)
+        return requeue(delay_s, reason)
 
     def fail(self, error: BaseException) -> None:
         """Stops the worker. The caller of `run` gets the first such error."""
@@ -220,7 +252,7 @@ class Worker:
         """Waits for the last requests, after `stop`. Jobs that still run are no longer touched or settled."""
         deadline = monotonic() + _FLUSH_S
         while self._receiver.is_alive() and monotonic() < deadline:
-            self._channel._interrupt()  # again, since it can overtake the receive
+            self._channel._interrupt()  # repeated, because an interrupt is lost if the receive has not begun
             self._receiver.join(0.05)
         self._channel._suspect_beside = None
         with self._mutex:
@@ -231,6 +263,7 @@ class Worker:
             log.warning("%r stopped with unsettled jobs, which will be delivered again", self._channel)
 
     def _guard(self, loop: Callable[[], None]) -> None:
+        """Runs the loop of a background thread, and stops the worker if it fails."""
         try:
             loop()
         except BaseException as error:  # noqa: BLE001 - `run` raises it
@@ -246,7 +279,7 @@ class Worker:
         time.sleep(backoff.next())
 
     def _doubt_leases(self) -> None:
-        """After a failed request, this consumer may have lost all its deliveries."""
+        """Makes the waiting jobs need a touch before they start, because a failed request may have cost their leases."""
         with self._mutex:
             for job in (*self._waiting, *self._blocked):
                 job.start_by = -math.inf
@@ -261,22 +294,32 @@ class Worker:
         # a crash before, and none waits on its only attempt.
         if self._channel._releases and self._channel.max_attempts != 1 and not self._is_retrying:
             spare = (self._channel.max_in_flight - concurrency) // 2  # the rest is for unsent acknowledgements
-            ahead = min(spare, int(concurrency * _AHEAD_S / max(self._job_s, 1e-6)))
+            starting_soon = int(concurrency * _AHEAD_S / max(self._job_s, 1e-6))
+            ahead = min(spare, starting_soon)
         room = self.capacity + ahead - len(self._running) - len(self._waiting)
-        return room if room > ahead // 2 else 0
+        if room <= ahead // 2:
+            return 0  # wait until one request can receive more
+        return room
 
     def _long_jobs_locked(self) -> int:
         """Counts the jobs that have run longer than `ack_timeout`. They may hang, so last attempts do not wait for them."""
         now = monotonic()
         least_s = self._channel.ack_timeout
         most_s = self._settings.time_limit_s or math.inf
-        return sum(least_s < now - job.started_at < most_s and job.delivery._settled is None for job in self._running)
+        count = 0
+        for job in self._running:
+            running_s = now - job.started_at
+            if least_s < running_s < most_s and job.delivery._settled is None:
+                count += 1
+        return count
 
     def _limit_suspects_locked(self) -> None:
+        """Tells the channel how many other deliveries this consumer may hold when it receives a suspect."""
         if not self.is_stopping:
             self._channel._suspect_beside = self._long_jobs_locked() + len(self._blocked)
 
     def _receive(self) -> None:
+        """The receiver thread: asks for deliveries whenever there is room for them."""
         backoff = None
         asked_at = 0.0
         while True:
@@ -291,7 +334,8 @@ class Worker:
             try:
                 deliveries = self._channel.receive(max(room, 1), self._channel._worker_wait_s)
             except JjqError as error:
-                self._outlast(error, backoff := backoff or _backoff())
+                backoff = backoff or _backoff()
+                self._outlast(error, backoff)
                 continue
             backoff = None
             if deliveries and self._is_ending:  # the settler may have ended
@@ -300,6 +344,7 @@ class Worker:
                 self._add(deliveries, max(asked_at, self._channel._leased_at))
 
     def _add(self, deliveries: list[Any], asked_at: float) -> None:
+        """Queues deliveries as jobs. Their leases began no earlier than `asked_at`."""
         now = monotonic()
         is_ordered = self._channel.ordered
         start_by = min(now + _STALE_S, asked_at + min(self._channel.ack_timeout, _REPLY_S))
@@ -307,10 +352,9 @@ class Worker:
             delivery._lock = threading.RLock()
         with self._mutex:
             self._is_retrying = any(delivery.attempts > 1 for delivery in deliveries)
-            self._waiting.extend(
-                Job(delivery, now, asked_at, start_by, delivery.record.key if is_ordered else None)
-                for delivery in deliveries
-            )
+            for delivery in deliveries:
+                key = delivery.record.key if is_ordered else None
+                self._waiting.append(Job(delivery, now, asked_at, start_by, key))
             self._suspect = next((job for job in self._waiting if job.delivery._is_suspect), None)
             if self.is_stopping:
                 self._release_waiting_locked()
@@ -320,6 +364,7 @@ class Worker:
         self._on_change()
 
     def _queue_locked(self, settlement: Settlement, jobs: Iterable[Job]) -> None:
+        """Passes jobs to the settler thread."""
         if not self._results:
             self._has_results.notify()
         self._results.setdefault(settlement, []).extend(jobs)
@@ -330,18 +375,24 @@ class Worker:
             self._waiting.clear()
 
     def _settle(self) -> None:
+        """The settler thread: sends the queued settlements, and touches the jobs that are still held."""
         check_at = 0.0
         while True:
             with self._mutex:
                 if not self._results and not self._is_ending:
                     self._is_settler_idle = not (self._running or self._waiting)
-                    self._has_results.wait(None if self._is_settler_idle else check_at - monotonic())
+                    if self._is_settler_idle:
+                        self._has_results.wait()
+                    else:
+                        self._has_results.wait(check_at - monotonic())
                     self._is_settler_idle = False
                 self._limit_suspects_locked()  # for a receive that is waiting
                 due: list[Job] = []
-                if (now := monotonic()) >= check_at:
+                now = monotonic()
+                if now >= check_at:
                     touch_s = self._channel.ack_timeout / 3  # it can change when the broker restarts
-                    due, check_at = self._review_locked(now, touch_s), now + min(touch_s, _STALE_S) / 2
+                    due = self._review_locked(now, touch_s)
+                    check_at = now + min(touch_s, _STALE_S) / 2
                 results = self._results
                 self._results = {}
                 if self._is_ending and not results:
@@ -368,39 +419,50 @@ class Worker:
         limit = math.inf if self._settings.time_limit_s is None else self._settings.time_limit_s
         held = [job for job in (*self._running, *self._waiting, *self._blocked) if now - job.started_at < limit]
         is_due = any(now - job.touched_at >= touch_s for job in held)
-        return held if is_due or any(now >= job.start_by for job in self._waiting) else []
+        if is_due or any(now >= job.start_by for job in self._waiting):
+            return held
+        return []
 
     def _touch(self, jobs: list[Job]) -> None:
+        """Renews the leases of jobs, so that those that are waiting may start."""
         asked_at = monotonic()
-        self._send(("touch_many",), jobs)
+        self._send(_TOUCH, jobs)
         with self._mutex:
             now = monotonic()
             start_by = min(now + _STALE_S, asked_at + self._channel.ack_timeout)
             for job in jobs:
                 if job.start_by <= asked_at:  # it was waiting for this touch, and not behind a slow job
                     job.received_at = now
-                job.touched_at, job.start_by = asked_at, math.inf if job.delivery.expired else start_by
+                job.touched_at = asked_at
+                if job.delivery.expired:
+                    job.start_by = math.inf  # so that `take` reaches the job and drops it
+                else:
+                    job.start_by = start_by
             self._has_jobs.notify(len(self._waiting))
         if start_by <= now:
             log.warning("%r: a touch took %.3f s, which is longer than its ack_timeout", self._channel, now - asked_at)
         self._on_change()
 
     def _send(self, settlement: Settlement, jobs: list[Job]) -> None:
-        method, *arguments = settlement
+        """Applies a settlement to the jobs that are still unsettled. Retries during an outage."""
+        # A touch skips a delivery that its handler is settling or touching, rather than delay the others.
+        waits_for_locks = settlement != _TOUCH
         backoff = None
         while jobs:
             try:
-                # A touch skips a delivery that its handler is settling or touching, rather than delay the others.
-                with locked([job.delivery for job in jobs], wait=method != "touch_many") as deliveries:
-                    if held := [delivery for delivery in deliveries if delivery._settled is None]:
-                        getattr(self._channel, method)(held, *arguments)
+                with locked([job.delivery for job in jobs], wait=waits_for_locks) as deliveries:
+                    held = [delivery for delivery in deliveries if delivery._settled is None]
+                    if held:
+                        settle = getattr(self._channel, settlement.method)
+                        settle(held, *settlement.arguments)
                 return
             except DeliveryExpired as error:
                 self._doubt_leases()
                 log.warning("%s", error)
                 return
             except JjqError as error:
-                self._outlast(error, backoff := backoff or _backoff())
+                backoff = backoff or _backoff()
+                self._outlast(error, backoff)
 
 
 @contextlib.contextmanager
@@ -408,7 +470,8 @@ def locked(deliveries: list[Any], *, wait: bool = True) -> Iterator[list[Any]]:
     """Locks a worker's deliveries, always in the same order. Yields those that are not locked by another thread."""
     with contextlib.ExitStack() as stack:
         busy = set()
-        for lock in sorted((delivery._lock for delivery in deliveries if delivery._lock is not None), key=id):
+        locks = (delivery._lock for delivery in deliveries if delivery._lock is not None)
+        for lock in sorted(locks, key=id):
             if lock.acquire(blocking=wait):
                 stack.callback(lock.release)
             else:

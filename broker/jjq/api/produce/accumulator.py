@@ -59,12 +59,14 @@ class PushFuture:
             raise error
         batch, index = self._batch.where(self._index)
         stamp = batch.timestamp if batch.stamps is None else batch.stamps[index]
-        return Position(batch.partition, -1 if batch.offset < 0 else batch.offset + index, stamp)
+        offset = -1 if batch.offset < 0 else batch.offset + index  # -1: a full ephemeral topic dropped the batch
+        return Position(batch.partition, offset, stamp)
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Waits like `result`, and returns the error of the push, or None if it succeeded."""
         self._batch.wait(timeout)
-        return self._batch.where(self._index)[0].error
+        batch, _ = self._batch.where(self._index)
+        return batch.error
 
     def add_done_callback(self, callback: Callable[[PushFuture], Any]) -> None:
         """Calls `callback(self)` from the writer thread on completion, or immediately if already done."""
@@ -151,10 +153,12 @@ class Batch:
         """Adds a record and returns its index."""
         index = len(self.values)
         if key is not None or self.keys is not None:
-            self.keys = self.keys if self.keys is not None else [None] * index
+            if self.keys is None:
+                self.keys = [None] * index
             self.keys[index:] = [key]  # slice assignment overwrites leftovers of an interrupted add
         if headers is not None or self.headers is not None:
-            self.headers = self.headers if self.headers is not None else [None] * index
+            if self.headers is None:
+                self.headers = [None] * index
             self.headers[index:] = [headers]
         if stamp is not None:
             self.stamps = self.stamps or []
@@ -165,69 +169,81 @@ class Batch:
 
     def trim(self) -> None:
         """Removes leftovers of an interrupted add, once the batch is complete."""
-        for each in (self.keys, self.headers, self.stamps):
-            if each is not None:
-                del each[len(self.values) :]
+        for column in (self.keys, self.headers, self.stamps):
+            if column is not None:
+                del column[len(self.values) :]
 
     def divide(self, *, in_halves: bool = False) -> list[Batch]:
-        """Routes the records again under the current partition count or, with `in_halves`, keeps their route."""
+        """Splits the batch into new ones, and remembers where each record went.
+
+        The records are routed again under the current partition count. With `in_halves`, they keep their partition.
+        """
         parts: dict[tuple[int, int, bool], Batch] = {}
         self._moved = []
-        for i, value in enumerate(self.values):
-            key = None if self.keys is None else self.keys[i]
-            route = (self.partition, self.partition_count) if in_halves else self.topic.choose(None, key)
-            which = *route, in_halves and i >= len(self.values) // 2
-            part = parts.get(which) or parts.setdefault(which, Batch(self.topic, *route, self.row_format))
-            headers = None if self.headers is None else self.headers[i]
-            stamp = None if self.stamps is None else self.stamps[i]
-            self._moved.append((part, part.add(value, key, headers, stamp)))
+        for index, value in enumerate(self.values):
+            key = None if self.keys is None else self.keys[index]
+            if in_halves:
+                partition = self.partition
+                partition_count = self.partition_count
+            else:
+                partition, partition_count = self.topic.choose(None, key)
+            is_second_half = in_halves and index >= len(self.values) // 2
+            destination = partition, partition_count, is_second_half
+            if destination not in parts:
+                parts[destination] = Batch(self.topic, partition, partition_count, self.row_format)
+            part = parts[destination]
+            headers = None if self.headers is None else self.headers[index]
+            stamp = None if self.stamps is None else self.stamps[index]
+            index_in_part = part.add(value, key, headers, stamp)
+            self._moved.append((part, index_in_part))
         for part in parts.values():
             part.size = self.size  # an upper bound
         return list(parts.values())
 
     def move_to(self, topic: Topic) -> None:
         """Moves the batch to its topic's replacement. If the rows do not fit it, raises the same error as a push."""
-        old = self.row_format
-        new = topic._row_format
+        old_format = self.row_format
+        new_format = topic._row_format
         values = self.values
         keys = self.keys
-        if old is not None and (new is None or (old.schema, self.topic.key) != (new.schema, topic.key)):
-            rows = pa.array(values, with_doubles(pa.struct(old.schema)))
-            # A column that the caller left out is null by now, and the new topic need not have it.
-            values = [
-                {
-                    name: cell
-                    for name, cell in python_value(row).items()
-                    if cell is not None and (cell or name != DELETED)
-                }
-                for row in rows
-            ]
-            old = None
-            keys = None if self.topic.key else keys
-        if new is not None and old is None:
-            checked = list(map(new.check, values))
+        if old_format is not None and (
+            new_format is None or (old_format.schema, self.topic.key) != (new_format.schema, topic.key)
+        ):
+            values = _as_pushed(values, old_format)
+            old_format = None  # the values must be checked again
+            if self.topic.key:
+                keys = None  # they came from the old topic's key columns
+        if new_format is not None and old_format is None:
+            checked = list(map(new_format.check, values))
             values = [row for row, _ in checked]
             self.size = self.size + sum(size for _, size in checked)
-            if new.key is not None:
-                keys = list(map(new.key.of_row, values, keys or [None] * len(values)))
-        if new is not None:
-            topic.check_records(new.columns(values), topic.config.max_record_bytes)
-        if not self.partition_count:
+            if new_format.key is not None:
+                keys = list(map(new_format.key.of_row, values, keys or [None] * len(values)))
+        if new_format is not None:
+            topic.check_records(new_format.columns(values), topic.config.max_record_bytes)
+        if not self.partition_count:  # the caller chose the partition, so check that the new topic allows it
             for key in keys or [None]:
                 topic.choose(self.partition, key)
         self.stamps = topic.stamps(self.stamps, len(values))
         self.topic = topic
-        self.row_format = new
+        self.row_format = new_format
         self.values = values
         self.keys = keys
 
     def request(self) -> Append:
-        """Raises the errors of an invalid push."""
-        if (row_format := self.row_format) is None:
+        """Builds the request that appends the records. Raises the errors of an invalid push."""
+        row_format = self.row_format
+        if row_format is None:
             return append.request(self.topic, self.values, self.keys, self.headers, self.stamps)
         size = self.size + OVERHEAD_BYTES
         return Append(
-            row_format.version, self.keys, self.values, self.headers, None, self.stamps, size, row_format=row_format
+            row_format.version,
+            keys=self.keys,
+            values=self.values,
+            headers=self.headers,
+            stamps=self.stamps,
+            size=size,
+            row_format=row_format,
         )
 
     def write(self) -> None:
@@ -237,7 +253,7 @@ class Batch:
         self.timestamp = written.timestamp
 
     def where(self, index: int) -> tuple[Batch, int]:
-        """The final batch and index of a record."""
+        """Returns the batch that holds a record after any `divide`, and the record's index there."""
         if self._moved is None or self.error is not None:
             return self, index
         batch, index = self._moved[index]
@@ -248,7 +264,8 @@ class Batch:
     def wait(self, timeout: float | None) -> None:
         seconds = timeout_s(timeout)
         if not self.finished:
-            self._wait(-1 if seconds is None else seconds)
+            lock_timeout = -1 if seconds is None else seconds  # a lock waits forever with -1
+            self._wait(lock_timeout)
 
     def _wait(self, seconds: float) -> None:
         waiter = threading.Lock()
@@ -270,7 +287,8 @@ class Batch:
 
         loop = asyncio.get_running_loop()
         if loop not in self._events:
-            event = self._events[loop] = asyncio.Event()
+            event = asyncio.Event()
+            self._events[loop] = event
 
             def wake() -> None:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -280,7 +298,9 @@ class Batch:
         return self._events[loop]
 
     def leave_to_parent(self) -> None:
-        self._waiters, self._callbacks = [], deque()
+        """In a forked child, fails the futures without running the parent's callbacks."""
+        self._waiters = []
+        self._callbacks = deque()
         self.finish(
             StoreError(
                 "the record was pushed before the fork, so only the parent process writes it and learns its position"
@@ -288,6 +308,7 @@ class Batch:
         )
 
     def finish(self, error: BaseException | None) -> None:
+        """Stores the result, wakes the waiting threads and runs the callbacks."""
         self.error = error
         self.finished = True
         with contextlib.suppress(IndexError):  # a waiter that times out removes itself concurrently
@@ -305,9 +326,27 @@ class Batch:
                     log.exception("a push callback failed")
 
 
+def _as_pushed(checked_rows: list[Any], row_format: RowFormat) -> list[Any]:
+    """Converts checked rows back to dicts, without the nulls and the false `_deleted` that checking has added.
+
+    The topic that they move to need not have those columns.
+    """
+    rows = []
+    for checked_row in pa.array(checked_rows, with_doubles(pa.struct(row_format.schema))):
+        row = {}
+        for name, cell in python_value(checked_row).items():
+            is_default = cell is None or (name == DELETED and not cell)
+            if not is_default:
+                row[name] = cell
+        rows.append(row)
+    return rows
+
+
 def _is_final(error: BaseException | None) -> bool:
-    """A batch for a replaced topic is written again alone, which finds any successor."""
-    return isinstance(error, JjqError) and not (isinstance(error, TopicDeleted) and error.outcome is None)
+    """Whether a request's error in a combined write counts as an attempt of its batch."""
+    if isinstance(error, TopicDeleted) and error.outcome is None:
+        return False  # the batch is written again alone, which finds any successor of the topic
+    return isinstance(error, JjqError)
 
 
 def write_together(batches: Sequence[Batch]) -> dict[Batch, BaseException | None]:
@@ -316,13 +355,17 @@ def write_together(batches: Sequence[Batch]) -> dict[Batch, BaseException | None
     Returns None for each written batch, and the error for each one in a write that failed. The rest were not attempted.
     """
     try:
-        requests = {batch: batch.request() for batch in sorted(batches, key=lambda each: each.partition)}
+        in_order = sorted(batches, key=lambda batch: batch.partition)
+        requests = {batch: batch.request() for batch in in_order}
     except Exception:  # noqa: BLE001 - the batch at fault raises it again when it is written alone
         return {}
     by_topic: dict[tuple[Topic, int], list[tuple[int, Append]]] = {}
     for batch, request in requests.items():
         by_topic.setdefault((batch.topic, batch.partition_count), []).append((batch.partition, request))
-    writes = {topic._log: TopicAppend(topic.id, topic.name, own, count) for (topic, count), own in by_topic.items()}
+    writes = {
+        topic._log: TopicAppend(topic.id, topic.name, parts, partition_count)
+        for (topic, partition_count), parts in by_topic.items()
+    }
     results: dict[Batch, BaseException | None]
     try:
         batches[0].topic._log.append_topics(writes)

@@ -22,28 +22,29 @@ _closed_at_exit = False  # whether this process has registered its exit handlers
 
 def close_all(store: object = None) -> None:
     """Closes the producers of a store, or of the process, in parallel."""
-    closing = [each for each in live_members(producers) if store is None or each._store is store]
-    for each in closing:
-        each._end()
-    for each in closing:
-        each.close()
+    closing = [producer for producer in live_members(producers) if store is None or producer._store is store]
+    for producer in closing:
+        producer._end()
+    for producer in closing:
+        producer.close()
 
 
 def flush_all() -> None:
     """Flushes every producer before the process exits."""
     ending = live_members(producers)
-    for each in ending:
-        each._end(close=False)
-    for each in ending:
-        each._wait_for_writer(each.flush)
+    for producer in ending:
+        producer._end(close=False)
+    for producer in ending:
+        producer._wait_for_writer(producer.flush)
 
 
 def _write_at_exit(write: Callable[[], object]) -> None:
+    """Runs an exit handler. On Ctrl-C, gives up and logs how many records remain unwritten."""
     try:
         write()
     except KeyboardInterrupt:
         atexit.unregister(_write_at_exit)  # skip the remaining handlers too
-        left = sum(each._pending for each in live_members(producers))
+        left = sum(producer._pending for producer in live_members(producers))
         log.warning(
             "interrupted during exit: %s not written", counted(left, "pushed record was", "pushed records were")
         )
@@ -73,15 +74,15 @@ def close_at_exit() -> None:
 
 def _before_fork() -> None:
     """Waits for pyarrow's lazy import of pandas in a producer thread, whose lock would stay held in the child."""
-    if any(each._thread is not None for each in live_members(producers)):
+    if any(producer._thread is not None for producer in live_members(producers)):
         pa.array([0])
 
 
 def _after_fork_in_child() -> None:
     global _closed_at_exit
     _closed_at_exit = False  # a child may exit in a different way
-    for each in live_members(producers):
-        each._after_fork()
+    for producer in live_members(producers):
+        producer._after_fork()
 
 
 register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)

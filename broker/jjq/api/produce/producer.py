@@ -142,14 +142,17 @@ class Producer:
         data = value
         row_format = None
         size = 0
-        limit = -1
+        fast_path_bytes = -1  # the largest size for the fast path; -1 rules it out
         target = self._topics.get(topic) if type(topic) is str else None
         if target is None:
-            target = self._topics[topic] = self._first_use(
+            target = self._first_use(
                 topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition, delay=delay
             )
+            self._topics[topic] = target
         if delay is not None:
-            headers = defer(None if headers is None else check_headers(headers), target._log.now_us() + delay_us(delay))
+            given_headers = None if headers is None else check_headers(headers)
+            due_us = target._log.now_us() + delay_us(delay)
+            headers = defer(given_headers, due_us)
         if target._row_format is not None:
             try:
                 row_format, data, size = target._check_row(value)  # here, so that a bad row fails alone
@@ -157,19 +160,24 @@ class Producer:
                 self._topics.pop(topic, None)
                 return self.push(topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition)
             if target.most_at_once is None:
-                limit = target._record_bytes
+                fast_path_bytes = target._record_bytes
         elif type(value) is bytes:
             size = len(value)
-            limit = target._plain_bytes
+            fast_path_bytes = target._plain_bytes
         if (
-            size <= limit
+            size <= fast_path_bytes
             and key is None
             and headers is None
             and timestamp is None
             and (partition is None or type(partition) is int)
         ):
             # Fast path: the value joins an open batch whose partition is already checked.
-            chosen, partition_count = (0, 1) if partition is None else (partition, 0)
+            if partition is None:
+                chosen = 0
+                partition_count = 1  # matches only the batch of a topic with one partition
+            else:
+                chosen = partition
+                partition_count = 0  # the caller chose, so the count does not matter
             with self._mutex:
                 batch = self._open.get((topic, chosen))
                 if (
@@ -184,8 +192,8 @@ class Producer:
                     values = batch.values
                     values.append(data)
                     self._pending += 1
-                    batch.size = filled = batch.size + size
-                    if filled >= self._batch_bytes:
+                    batch.size += size
+                    if batch.size >= self._batch_bytes:
                         self._fill_locked(batch)
                     return PushFuture(batch, len(values) - 1)
         plain_key = None if key is None else key_to_bytes(key)
@@ -193,22 +201,28 @@ class Producer:
             plain_key = row_format.key.of_row(data, plain_key)
         chosen, partition_count = target.choose(partition, plain_key)
         if row_format is None:
-            data = value if type(value) is bytes or value is None else target.plain(value)
+            if type(value) is not bytes and value is not None:
+                data = target.plain(value)
             size = len(data or b"") + len(plain_key or b"")
             target.check_size(size, target.config.max_record_bytes, "the record")
-        elif (size := size + len(plain_key or b"")) > target._record_bytes:
-            append.request(target, [value], [plain_key], None, None)  # `size` is an upper bound; this check is exact
+        else:
+            size += len(plain_key or b"")
+            if size > target._record_bytes:
+                # `size` is an upper bound. Building a request checks the exact size.
+                append.request(target, [value], [plain_key], headers=None, timestamps=None)
         pairs = None if headers is None else check_headers(headers)
         if pairs:
-            long = headers_size(pairs)
-            target.check_size(long, target.config.max_record_bytes, "the headers of a record")
-            size += long
-        stamps = target.stamps(None if timestamp is None else [timestamp], 1)
+            header_bytes = headers_size(pairs)
+            target.check_size(header_bytes, target.config.max_record_bytes, "the headers of a record")
+            size += header_bytes
+        timestamps = None if timestamp is None else [timestamp]
+        stamps = target.stamps(timestamps, 1)
         while True:
             with self._mutex:
                 if self._closed:
                     raise StoreClosed("the producer was closed; create another with store.producer()")
-                if (fits := self._pending < self._window) or self._may_overflow_locked():
+                fits = self._pending < self._window
+                if fits or self._may_overflow_locked():
                     stamp = None if stamps is None else stamps[0]
                     future = self._add_locked(
                         target, chosen, partition_count, data, size, plain_key, pairs, stamp, row_format
@@ -230,13 +244,14 @@ class Producer:
         if not on_event_loop():
             return False
         batches = {*self._writing, *self._ready, *self._open.values()}
-        return sum(each.overflow for each in batches if not each.finished) < _OVERFLOW_BYTES
+        return sum(batch.overflow for batch in batches if not batch.finished) < _OVERFLOW_BYTES
 
     def _is_urgent_locked(self) -> bool:
         """Whether a caller is waiting for the pending records, so that batches must not linger."""
         return bool(self._flushing or self._full or self._closed or self._pending > self._window)
 
     def _first_use(self, topic: str, value: Any, **options: Any) -> Topic:
+        """Opens a topic. A missing one is created only if it would accept this record."""
         known = self._topics.get(check_topic(topic))
         return known or self._store.topic_on_first_use(topic, lambda dry_run: dry_run.push(value, **options))
 
@@ -252,13 +267,15 @@ class Producer:
         stamp: int | None,
         row_format: RowFormat | None,
     ) -> PushFuture:
+        """Adds a checked record to its partition's open batch, or to a new one. Starts the writer thread if needed."""
         topic = target.name
         routing = target.id, partition_count
         if partition_count and self._routings.setdefault(topic, routing) != routing:
             # An earlier record with this key may be in another partition's batch, which must go first.
             self._routings[topic] = routing
-            for each in [each for each in self._open if each[0] == topic]:
-                self._end_locked(self._open[each])
+            open_partitions = [partition for name, partition in self._open if name == topic]
+            for partition in open_partitions:
+                self._end_locked(self._open[topic, partition])
         if self._thread is None:
             close_at_exit()
             thread = threading.Thread(target=self._run, name="jjq-producer", daemon=True)
@@ -321,7 +338,10 @@ class Producer:
             self._changed.notify_all()
         try:
             for batch in before:
-                batch.wait(None if deadline is None else max(0.0, deadline - time.monotonic()))
+                if deadline is None:
+                    batch.wait(None)
+                else:
+                    batch.wait(max(0.0, deadline - time.monotonic()))
         except TimeoutError:
             raise TimeoutError(f"{counted(self._pending, 'record is', 'records are')} not written yet") from None
         finally:
@@ -356,11 +376,13 @@ class Producer:
         with self._mutex:
             if self._is_abandoned or time.monotonic() < max(self._until, self._writing_since + seconds):
                 return
-            self._is_abandoned = self._closed = True
-            self._unreached = error = BrokerUnavailable(f"the broker did not answer within {seconds:g} s")
+            self._is_abandoned = True
+            self._closed = True
+            error = BrokerUnavailable(f"the broker did not answer within {seconds:g} s")
+            self._unreached = error
             sent = self._unreported
             queued = dict.fromkeys([*self._ready, *self._open.values()])
-            divided = [each for each in self._writing if each not in sent and not each.finished]
+            divided = [batch for batch in self._writing if batch not in sent and not batch.finished]
             self._ready.clear()
             self._open.clear()
         for batch in sent:
@@ -376,7 +398,8 @@ class Producer:
             if not self._closed:
                 self._until = time.monotonic() + self._delivery_timeout_s
             self._flushing += 1
-            self._closed = self._closed or close
+            if close:
+                self._closed = True
             self._notify_locked()
 
     def __enter__(self) -> Producer:
@@ -414,36 +437,52 @@ class Producer:
             self._write_all()
 
     def _write_all(self) -> None:
+        """Writes batches as they become due, until the producer is closed and has none left."""
         while True:
             with self._mutex:
                 first = self._next_locked()
-                self._writing = batches = [] if first is None else [first, *self._companions_locked(first)]
+                batches: list[Batch] = []
+                if first is not None:
+                    batches = [first, *self._companions_locked(first)]
+                self._writing = batches
                 self._unreported = list(batches)
                 self._start_clock(batches)
             if not batches:
                 return
             for batch in batches:
                 batch.trim()
-            results = write_together(batches) if len(batches) > 1 and self._unreached is None else {}
+            results: dict[Batch, BaseException | None] = {}
+            if len(batches) > 1 and self._unreached is None:
+                results = write_together(batches)
             # The written batches go first, so that they do not wait for the retries of others.
-            for batch in sorted(batches, key=lambda each: each.offset < 0):
+            for batch in sorted(batches, key=lambda batch: batch.offset < 0):
                 if batch.offset >= 0:
                     self._finish(batch, None)
                 else:
                     self._deliver(batch, results.get(batch))
 
     def _start_clock(self, batches: list[Batch]) -> None:
-        """An embedded write is never abandoned, because the store would close under it."""
-        self._writing_since = time.monotonic() if batches and batches[0].topic._log.is_remote else math.inf
+        """Notes when a write to a broker begins, so that `close` can abandon it if it stalls.
+
+        An embedded write is never abandoned, because the store would close under it.
+        """
+        if batches and batches[0].topic._log.is_remote:
+            self._writing_since = time.monotonic()
+        else:
+            self._writing_since = math.inf
 
     def _deliver(self, batch: Batch, failure: BaseException | None = None, divide_until: float | None = None) -> None:
-        """`failure` is the error of a first attempt that was made together with other batches.
+        """Writes one batch and reports its result, dividing it if necessary.
+
+        `failure` is the error of a first attempt that was made together with other batches.
 
         A batch with a refused record is halved until that record is alone, or `divide_until` has passed.
         """
         self._start_clock([batch])
+        if blames_a_record(failure):
+            failure = None  # the refused record may be in another batch, so try this one alone
         try:
-            error = self._write(batch, None if blames_a_record(failure) else failure)
+            error = self._write(batch, failure)
         except MorePartitions:
             parts = batch.divide()
         else:
@@ -455,12 +494,13 @@ class Producer:
         with self._mutex:
             if self._is_abandoned:
                 return
-            self._unreported = [each for each in (*parts, *self._unreported) if each is not batch]
+            self._unreported = [other for other in (*parts, *self._unreported) if other is not batch]
         for part in parts:
-            self._deliver(part, None, divide_until)
+            self._deliver(part, divide_until=divide_until)
         batch.finish(None)
 
     def _finish(self, batch: Batch, error: BaseException | None) -> None:
+        """Reports the writer's result for a batch, unless `close` has already failed it."""
         with self._mutex:
             if self._is_abandoned:
                 return
@@ -469,6 +509,7 @@ class Producer:
         self._report(batch, error)
 
     def _report(self, batch: Batch, error: BaseException | None) -> None:
+        """Counts a batch's records as acknowledged or failed, completes their futures and calls `on_error`."""
         with self._mutex:
             rows = len(batch.values)
             self._pending -= rows
@@ -481,7 +522,8 @@ class Producer:
             self._notify_locked()
         batch.finish(error)
         if error is not None:
-            outcome = "possibly not" if isinstance(error, JjqError) and error.outcome == "unknown" else "not"
+            may_be_written = isinstance(error, JjqError) and error.outcome == "unknown"
+            outcome = "possibly not" if may_be_written else "not"
             log.warning("%s for topic %r %s written: %s", counted(rows, "record"), batch.topic.name, outcome, error)
             if self._on_error is not None:
                 for index in range(rows):
@@ -493,13 +535,14 @@ class Producer:
     def _next_locked(self) -> Batch | None:
         """Waits for the next due batch. Returns None when the producer is closed and drained."""
         while True:
-            left = None
-            oldest = next((each for each in self._open.values() if not each.ready), None)
+            linger_left_s = None
+            oldest = next((batch for batch in self._open.values() if not batch.ready), None)
             if oldest is not None:
-                left = oldest.began + self._linger_s - time.monotonic()
+                linger_left_s = oldest.began + self._linger_s - time.monotonic()
                 # Oldest first, so that full batches cannot starve a lingering one. This also keeps partition order.
-                due = left <= 0 or self._is_urgent_locked()
-                if due and not (self._ready and self._ready[0].began <= oldest.began):
+                is_due = linger_left_s <= 0 or self._is_urgent_locked()
+                has_older_ready = bool(self._ready) and self._ready[0].began <= oldest.began
+                if is_due and not has_older_ready:
                     del self._open[oldest.topic.name, oldest.partition]
                     return oldest
             if self._ready:
@@ -508,8 +551,8 @@ class Producer:
                 if self._open.get(topic_partition) is batch:
                     del self._open[topic_partition]
                 return batch
-            if left is not None:
-                self._changed.wait(left)
+            if linger_left_s is not None:
+                self._changed.wait(linger_left_s)
             elif self._closed:
                 return None
             else:
@@ -522,23 +565,29 @@ class Producer:
         """
         if first.topic.config.ephemeral:  # a full topic refuses or drops each batch separately
             return []
-        began_by = math.inf if self._is_urgent_locked() or not first.ready else time.monotonic() - self._linger_s
-        found = {(first.topic.name, first.partition): first}
+        if self._is_urgent_locked() or not first.ready:
+            began_by = math.inf
+        else:
+            began_by = time.monotonic() - self._linger_s
+        group = {(first.topic.name, first.partition): first}
         size = first.size
         routings: dict[str, object] = {first.topic.name: (first.topic, first.partition_count)}
-        for batch in [*self._ready, *(each for each in self._open.values() if not each.ready)]:
+        lingering = [batch for batch in self._open.values() if not batch.ready]
+        for batch in [*self._ready, *lingering]:
             name = batch.topic.name
             routing = (batch.topic, batch.partition_count)
             if routings.setdefault(name, routing) != routing or batch.topic.config.ephemeral:
                 routings[name] = None  # this batch may hold earlier records for the keys of any later one
-            elif (name, batch.partition) not in found and (batch.ready or batch.began <= began_by):
-                if (size := size + batch.size) > _GROUP_BYTES:
+            elif (name, batch.partition) not in group and (batch.ready or batch.began <= began_by):
+                size += batch.size
+                if size > _GROUP_BYTES:
                     break
-                found[name, batch.partition] = batch
-        companions = list(found.values())[1:]
+                group[name, batch.partition] = batch
+        companions = list(group.values())[1:]
         for batch in companions:
-            if self._open.get(key := (batch.topic.name, batch.partition)) is batch:
-                del self._open[key]
+            topic_partition = batch.topic.name, batch.partition
+            if self._open.get(topic_partition) is batch:
+                del self._open[topic_partition]
             if batch.ready:
                 self._ready.remove(batch)
         return companions
@@ -551,9 +600,10 @@ class Producer:
             return failure or self._unreached
         while True:
             try:
-                if (first_error := failure) is not None:
+                if failure is not None:  # handle an earlier error as if this attempt had raised it
+                    earlier_error = failure
                     failure = None
-                    raise first_error
+                    raise earlier_error
                 batch.write()
                 return None
             except TopicDeleted as error:
@@ -566,7 +616,8 @@ class Producer:
                 raise
             except JjqError as error:
                 if not error.retryable or time.monotonic() + backoff.delay > min(deadline, self._until):
-                    if self._until < math.inf and isinstance(error, BrokerUnavailable):
+                    is_closing = self._until < math.inf
+                    if is_closing and isinstance(error, BrokerUnavailable):
                         # So that close does not wait again for every batch. The later ones are never sent.
                         unsent = BrokerUnavailable("the broker could not be reached for an earlier record")
                         self._unreached = unsent if error.outcome else error

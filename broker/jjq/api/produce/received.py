@@ -50,9 +50,8 @@ def append(
     `partition_count` is as in `Topic.choose`, and `push_id` is the client's producer ID and sequence. Raises MorePartitions if the
     client must route again, and the errors of `Topic.push_many`.
     """
-    return _append(
-        topic, partition, partition_count, _checked(topic, partition, batch, stamps, max_record_bytes), push_id
-    )
+    request = _checked(topic, partition, batch, stamps, max_record_bytes)
+    return _append(topic, partition, partition_count, request, push_id)
 
 
 def append_parts(
@@ -73,16 +72,20 @@ def append_parts(
     if sum(rows for _, rows in parts) != batch.num_rows or len(dict(parts)) != len(parts):
         raise InvalidArgument("parts must name each partition once, and their rows must add up to the batch")
     requests = []
-    at = 0
+    first_row = 0
     for partition, rows in parts:
-        own_stamps = None if stamps is None else stamps[at : at + rows]
-        request = _checked(topic, partition, tight(batch.slice(at, rows)), own_stamps, max_record_bytes)
+        part_stamps = None if stamps is None else stamps[first_row : first_row + rows]
+        part = tight(batch.slice(first_row, rows))
+        request = _checked(topic, partition, part, part_stamps, max_record_bytes)
         request.producer, request.sequence = push_id or NO_PRODUCER
         request.offset, request.timestamp = written.get(partition, (-1, 0))
         requests.append((partition, request))
-        at += rows
+        first_row += rows
+    unwritten = [(partition, request) for partition, request in requests if partition not in written]
+    if written:
+        partition_count = 0  # a partly written batch cannot be routed again, so accept any count
     try:
-        topic._log.append_all([each for each in requests if each[0] not in written], 0 if written else partition_count)
+        topic._log.append_all(unwritten, partition_count)
     except MorePartitions:
         topic.refresh()
         raise
@@ -96,6 +99,7 @@ def append_parts(
 def _checked(
     topic: Topic, partition: int, batch: pa.RecordBatch, stamps: Sequence[int] | None, max_record_bytes: int
 ) -> Append:
+    """Checks a client's batch, with its partition and timestamps, and builds its request."""
     topic.check_partition(partition)
     missing = [name for name in ("_key", "_headers") if name not in batch.schema.names]
     if missing:
@@ -123,14 +127,17 @@ def append_value(
     if len(value) + len(key or b"") <= min(topic._plain_bytes, max_record_bytes):
         appender = topic._log.appender(topic.check_partition(partition))
         return appender.append_value(topic.schema_version, value, partition_count, key, push_id)
-    request = rows_request(topic, topic._row_format, partition, max_record_bytes, [value], [key], None, None)
+    request = rows_request(
+        topic, topic._row_format, partition, max_record_bytes, [value], [key], headers=None, stamps=None
+    )
     return _append(topic, partition, partition_count, request, push_id)
 
 
 def append_topics(writes: Mapping[Topic, TopicAppend]) -> None:
     """See `TopicLog.append_topics`."""
     if writes:
-        next(iter(writes))._log.append_topics({topic._log: write for topic, write in writes.items()})
+        any_topic = next(iter(writes))
+        any_topic._log.append_topics({topic._log: write for topic, write in writes.items()})
 
 
 def rows_request(
@@ -145,8 +152,10 @@ def rows_request(
 ) -> Append:
     """Checks Python values as a push does. With a schema, each is a list with the columns of `row_format`."""
     topic.check_partition(partition)
-    keys = [None if key is None else key_to_bytes(key) for key in keys or [None] * len(values)]
-    headers = headers and list(map(check_headers, headers))
+    given_keys = keys or [None] * len(values)
+    keys = [None if key is None else key_to_bytes(key) for key in given_keys]
+    if headers:
+        headers = list(map(check_headers, headers))
     if row_format is None:
         values = [value if value is None or type(value) is bytes else topic.plain(value) for value in values]
         request = _plain(topic, keys, values, headers, max_record_bytes)
@@ -155,11 +164,12 @@ def rows_request(
         if any(type(row) is not list or len(row) != len(names) for row in values):
             raise InvalidArgument(f"topic {topic.name!r} has a schema, so a row must be a list of its columns' values")
         checked = [row_format.check(dict(zip(names, row, strict=True))) for row in values]
-        request = checked_request(row_format, checked, keys, headers, None)
+        request = checked_request(row_format, checked, keys, headers, stamps=None)
         if request.size > min(topic._record_bytes, max_record_bytes):
             _request(topic, as_batch(request), max_record_bytes)  # the size is an upper bound; this check is exact
-        for key in keys_of(request) if topic.key else ():
-            topic.choose(partition, key)
+        if topic.key:
+            for key in keys_of(request):
+                topic.choose(partition, key)  # raises if the key belongs to another partition
     request.stamps = _stamps(topic, stamps, len(values))
     return request
 
@@ -168,9 +178,11 @@ def format_of(topic: Topic, version: int, physical: Callable[[Topic, int], pa.Sc
     """The format of a client's rows, whose schema version may be older or newer than this handle's."""
     if version > topic.schema_version:
         topic.refresh()
-    if (current := topic._row_format) is None or current.version == version:
+    current = topic._row_format
+    if current is None or current.version == version:
         return current
-    fields = list(physical(topic, check_int(version, "version", 1, current.version)))[SYSTEM_COLUMNS:]
+    physical_schema = physical(topic, check_int(version, "version", 1, current.version))
+    fields = list(physical_schema)[SYSTEM_COLUMNS:]
     return RowFormat(pa.schema(fields), version, topic.config.key, topic.config.sequence_by)
 
 
@@ -187,30 +199,42 @@ def _append(
 def _plain(
     topic: Topic, keys: list[bytes | None], values: list[bytes | None], headers: list[Any] | None, max_record_bytes: int
 ) -> Append:
-    """The path for small batches, whose columnar checks would take longer than the append."""
+    """Builds the request for a few records without a schema. Columnar checks would take longer than their append."""
     for key, value in zip(keys, values, strict=True):
         check_limit("the record", len(value or b"") + len(key or b""), max_record_bytes, "max_record_bytes")
     if headers is not None:
-        longest = max(headers_size(each or ()) for each in headers)
+        longest = max(headers_size(pairs or ()) for pairs in headers)
         check_limit("the headers of a record", longest, max_record_bytes, "max_record_bytes")
-    return build_request(topic, values, keys, headers, None)
+    return build_request(topic, values, keys, headers, timestamps=None)
 
 
 def _stamps(topic: Topic, given: Sequence[int] | None, rows: int) -> list[int] | None:
-    """Accepts any int64: the client has checked Python values, and table columns are unrestricted."""
+    """Returns each row's checked timestamp, or None if the broker assigns them.
+
+    Accepts any int64: the client has checked Python values, and table columns are unrestricted.
+    """
     if given is not None and topic.config.timestamps == "broker":
         topic.refresh()  # a new pipe gives its target producer timestamps
     return topic.stamps(given, rows, lambda stamp: check_int(stamp, "a timestamp", -(1 << 63), (1 << 63) - 1))
 
 
+def _header_pairs(column: pa.Array) -> list[Any]:
+    """Returns each record's headers as a list of (key, value) pairs, or None where the column is null."""
+    by_record: list[Any] = header_column(column).to_pylist()
+    for index, headers in enumerate(by_record):
+        if headers:
+            by_record[index] = [(header["key"], header["value"]) for header in headers]
+    return by_record
+
+
 def _request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: int) -> Append:
-    few = topic.schema is None and batch.num_rows <= _SINGLES and batch.schema.equals(PLAIN)
-    if few and len(batch.column(1).values) <= _PAIRS:
+    """Checks a batch against the topic's schema and the size limits, and builds its request."""
+    is_small_and_plain = topic.schema is None and batch.num_rows <= _SINGLES and batch.schema.equals(PLAIN)
+    if is_small_and_plain and len(batch.column("_headers").values) <= _PAIRS:
         keys, headers, values = batch.columns
         pairs: list[Any] | None = None
         if headers.null_count < len(headers):
-            listed = header_column(headers).to_pylist()
-            pairs = [each and [(pair["key"], pair["value"]) for pair in each] for each in listed]
+            pairs = _header_pairs(headers)
         return _plain(topic, keys.to_pylist(), values.to_pylist(), pairs, max_record_bytes)
     limit = min(topic.config.max_record_bytes, max_record_bytes)
 
@@ -221,18 +245,21 @@ def _request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: int) -> Appe
     topic.check_size(buffer_bytes(batch), topic.config.max_batch_bytes, "the batch")
     keys = cast(batch.column("_key"), pa.binary(), "_key")
     headers = header_column(batch.column("_headers"))
-    own = pa.Table.from_batches([batch]).drop_columns(["_key", "_headers"])
-    user: pa.Table = topic.retry_schema(lambda: conform(own, RAW if topic.schema is None else topic.schema))
+    sent_rows = pa.Table.from_batches([batch]).drop_columns(["_key", "_headers"])
+
+    def conform_to_current_schema() -> pa.Table:
+        schema = RAW if topic.schema is None else topic.schema
+        return conform(sent_rows, schema)
+
+    rows: pa.Table = topic.retry_schema(conform_to_current_schema)
     if topic.key:
         if keys.null_count:
             raise InvalidArgument(f"topic {topic.name!r} is keyed, but the client sent no key; upgrade the client")
-        _, user = with_declared_keys(topic, user, keys)
-    topic.check_records([keys, *user.columns], limit, check)
+        _, rows = with_declared_keys(topic, rows, keys)
+    topic.check_records([keys, *rows.columns], limit, check)
     if headers.null_count < len(headers):
         check(longest_headers(headers), limit, "the headers of a record")
-    body = pa.RecordBatch.from_arrays(
-        [keys, headers, *(each.combine_chunks() for each in user.columns)], schema=pushed(user.schema)
-    )
-    return Append(
-        topic.schema_version, batch=body, stamps=topic.stamps(None, body.num_rows), size=body.nbytes + OVERHEAD_BYTES
-    )
+    columns = [column.combine_chunks() for column in rows.columns]
+    body = pa.RecordBatch.from_arrays([keys, headers, *columns], schema=pushed(rows.schema))
+    stamps = topic.stamps(None, body.num_rows)
+    return Append(topic.schema_version, batch=body, stamps=stamps, size=body.nbytes + OVERHEAD_BYTES)

@@ -157,12 +157,14 @@ class Backend(Protocol):
         return Features()
 
     def topic_on_first_use(self, name: str, use: Callable[[Topic], object], **settings: Any) -> Topic:
+        """Opens a topic. A missing one is created if the store allows that and `use` succeeds in a dry run."""
         try:
             return self.topic(name)
         except TopicNotFound:
             if not self.create_topics or self.state.read_only or is_hidden(name):
                 raise
-        partitions = 1 if settings.get("ephemeral") or name.endswith(EPHEMERAL) else self.default_partitions
+        is_ephemeral = settings.get("ephemeral") or name.endswith(EPHEMERAL)
+        partitions = 1 if is_ephemeral else self.default_partitions
         try:
             use(DryRunTopic(name, partitions))
         except JjqError:
@@ -171,6 +173,6 @@ class Backend(Protocol):
             raise
         while True:  # other processes may create and delete the topic at any time
             with contextlib.suppress(TopicExists):
-                return self.create_topic(name, partitions, None, False, settings)
+                return self.create_topic(name, partitions, schema=None, exist_ok=False, settings=settings)
             with contextlib.suppress(TopicNotFound):
                 return self.topic(name)

@@ -20,23 +20,32 @@ def resumed(
     `old` is the topic before the correction, or its ID, and `row` is the topic after it. `reached` has the
     subscription's positions in `old`.
     """
-    places = {at.partition: (at.start, at.lineage) for at in offsets}
+    places = {bounds.partition: (bounds.start, bounds.lineage) for bounds in offsets}
     for partition in reached.keys() & places.keys():
         start, lineage = places[partition]
-        places[partition] = max(start, resume_at(row, old, partition, reached[partition][0])), lineage
+        old_offset, _ = reached[partition]
+        offset = resume_at(row, old, partition, old_offset)
+        places[partition] = max(start, offset), lineage
     return places
 
 
 def in_successor(
     topic: Topic, offsets: Mapping[int, int], *, new_partitions: bool = True
 ) -> tuple[Topic, dict[int, Place]] | None:
-    """The successor and the same positions in it.
+    """Returns the topic that a correction has put in place of `topic`, and the matching positions in it.
 
-    None if there is none, or if it has other offsets and a position is before a removed row.
+    Returns None if there is no such topic, or if its offsets differ and a position is before a removed row.
     """
-    while (row := topic.successor_row()) is not None and (found := row.swap.continuation) is not None:
+    while True:
+        row = topic.successor_row()
+        if row is None:
+            return None
+        continuation = row.swap.continuation
+        if continuation is None:
+            return None
+        partitions = range(len(continuation.floors)) if new_partitions else offsets
         moved = {}
-        for partition in range(len(found.floors)) if new_partitions else offsets:
+        for partition in partitions:
             offset = offsets.get(partition, 0)
             if not (row.keeps_offsets_of(topic.id) or translate(row, topic.row, partition, offset).is_past_removals):
                 return None
@@ -45,7 +54,6 @@ def in_successor(
         with contextlib.suppress(TopicDeleted):  # it was corrected again
             bounds = successor.offsets()
             return successor, {partition: (offset, bounds[partition].lineage) for partition, offset in moved.items()}
-    return None
 
 
 def across_corrections(
@@ -56,7 +64,10 @@ def across_corrections(
     new_partitions: bool,
 ) -> Iterator[list[Record]]:
     """Follows the topic, and then each successor. No push may move the handle `topic`."""
-    places = {p: (resume_at(topic.row, None, p, offset), lineage) for p, (offset, lineage) in places.items()}
+    places = {
+        partition: (resume_at(topic.row, None, partition, offset), lineage)
+        for partition, (offset, lineage) in places.items()
+    }
     while True:
         offsets = {partition: offset for partition, (offset, _) in places.items()}
         try:
@@ -65,6 +76,7 @@ def across_corrections(
                 yield records
             return
         except TopicDeleted:
-            if (found := in_successor(topic, offsets, new_partitions=new_partitions)) is None:
+            continued = in_successor(topic, offsets, new_partitions=new_partitions)
+            if continued is None:
                 raise
-            topic, places = found
+            topic, places = continued

@@ -26,21 +26,26 @@ Found = TypeVar("Found")
 Damaged = list[dict[str, Any]]
 
 
-def describe_existing(each: Iterable[Item], describe: Callable[[Item], Found], damaged: Damaged) -> list[Found]:
+def describe_existing(items: Iterable[Item], describe: Callable[[Item], Found], damaged: Damaged) -> list[Found]:
     """Describes each item. Skips deleted ones, and lists damaged ones in `damaged` so that they hide no others."""
-    found = []
-    for one in each:
-        topic = one if isinstance(one, Topic) else one.topic
+    descriptions = []
+    for item in items:
+        topic = item if isinstance(item, Topic) else item.topic
         try:
-            found.append(describe(one))
+            descriptions.append(describe(item))
         except (TopicDeleted, TopicNotFound, SubscriberNotFound, ChannelNotFound):
             continue
         except (DamagedSegment, StoreError) as error:
             if not _is_topic_damage(topic, error):
                 raise
-            what = "topic" if one is topic else "subscriber" if isinstance(one, Subscriber) else "channel"
-            damaged.append({"topic": topic.name, "what": what, "name": one.name, "error": _advised(error)})
-    return found
+            if item is topic:
+                kind = "topic"
+            elif isinstance(item, Subscriber):
+                kind = "subscriber"
+            else:
+                kind = "channel"
+            damaged.append({"topic": topic.name, "what": kind, "name": item.name, "error": _advised(error)})
+    return descriptions
 
 
 def _is_topic_damage(topic: Topic, error: JjqError) -> bool:
@@ -51,5 +56,7 @@ def _is_topic_damage(topic: Topic, error: JjqError) -> bool:
 
 
 def _advised(error: JjqError) -> str:
-    known = isinstance(error, StoreError) or "jjq repair" in error.message
-    return error.message if known else f"{error.message}; run `jjq repair`"
+    """Returns the error's message, with the advice to repair a damaged segment unless it already has that."""
+    if isinstance(error, StoreError) or "jjq repair" in error.message:
+        return error.message
+    return f"{error.message}; run `jjq repair`"

@@ -21,7 +21,15 @@ class DryRunTopic(Topic):
     """An empty topic with default settings. It checks pushes and start positions, and stores nothing."""
 
     def __init__(self, name: str, partitions: int = 1) -> None:
-        row = TopicRow("", name, partitions, TopicConfig().to_dict(), 1, now_us(), None)
+        row = TopicRow(
+            id="",
+            name=name,
+            partitions=partitions,
+            config=TopicConfig().to_dict(),
+            schema_version=1,
+            created_at=now_us(),
+            schema=None,
+        )
         super().__init__(cast(TopicLog, _EmptyLog()), row)
         self._plain_bytes = -1  # disables the fast path
 
@@ -50,7 +58,8 @@ class _EmptyLog:
     """The part of `TopicLog` that a first use reaches."""
 
     def append(self, partition: int, request: Append) -> None:
-        request.offset = request.timestamp = 0
+        request.offset = 0
+        request.timestamp = 0
 
     def append_all(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
         for partition, request in requests:
@@ -63,11 +72,13 @@ class _EmptyLog:
         return push(**record._asdict())
 
     def offsets(self, topic: TopicState) -> list[PartitionOffsets]:
-        return [PartitionOffsets(each, 0, 0, 0) for each in range(topic.partitions)]
+        return [PartitionOffsets(partition, start=0, end=0, lineage=0) for partition in range(topic.partitions)]
 
     def resolve(self, topic: TopicState, position: Any, end: bool, _: object, closed: bool) -> dict[int, int]:
-        parsed = parse_for(position, topic.partitions, "end" if end else "start")
-        return {
-            partition: offset_of(parsed.get(partition, Edge.EARLIEST), bounds, topic.name, lambda _: None, closed)
-            for partition, bounds in enumerate(self.offsets(topic))
-        }
+        argument_name = "end" if end else "start"
+        parsed = parse_for(position, topic.partitions, argument_name)
+        offsets = {}
+        for partition, bounds in enumerate(self.offsets(topic)):
+            wanted = parsed.get(partition, Edge.EARLIEST)
+            offsets[partition] = offset_of(wanted, bounds, topic.name, lambda _timestamp: None, closed)
+        return offsets

@@ -18,10 +18,11 @@ PREVIEW_RECORDS = 5
 
 def render(handle: object, tables: Callable[[], Iterable[str]]) -> str:
     """The handle's description above its tables. A failure, such as a deleted topic, is shown instead of raised."""
-    parts = [f"<p><strong>{_text(repr(handle).removeprefix('<').removesuffix('>'))}</strong></p>"]
+    title = repr(handle).removeprefix("<").removesuffix(">")
+    parts = [f"<p><strong>{_text(title)}</strong></p>"]
     try:
-        for each in tables():
-            parts.append(each)  # noqa: PERF402 - keeps the tables before a failure
+        for table in tables():
+            parts.append(table)  # noqa: PERF402 - keeps the tables before a failure
     except JjqError as error:
         parts.append(f"<p>{type(error).__name__}: {_text(str(error))}</p>")
     # The classes stop Jupyter from typesetting text between dollar signs.
@@ -29,36 +30,47 @@ def render(handle: object, tables: Callable[[], Iterable[str]]) -> str:
 
 
 def topics_table(topics: Iterable[TopicOffsets]) -> str:
-    rows = [(each.name, len(each.partitions), sum(p.end - p.start for p in each.partitions)) for each in topics]
+    rows = []
+    for topic in topics:
+        records = sum(bounds.end - bounds.start for bounds in topic.partitions)
+        rows.append((topic.name, len(topic.partitions), records))
     return _table("Topics", ("name", "partitions", "records"), sorted(rows))
 
 
 def columns_table(schema: Any, key: Sequence[str] | None) -> str:
-    rows = [(each.name, f"{each.type}{' (key)' if each.name in (key or ()) else ''}") for each in schema]
+    rows = []
+    for field in schema:
+        description = str(field.type)
+        if key and field.name in key:
+            description += " (key)"
+        rows.append((field.name, description))
     return _table("Columns", ("name", "type"), rows)
 
 
 def offsets_table(offsets: Iterable[PartitionOffsets]) -> str:
-    return _table(
-        "Offsets", ("partition", "start", "end"), [(each.partition, each.start, each.end) for each in offsets]
-    )
+    rows = [(bounds.partition, bounds.start, bounds.end) for bounds in offsets]
+    return _table("Offsets", ("partition", "start", "end"), rows)
 
 
 def records_table(partition: int, columns: Sequence[str] | None, records: Iterable[Record]) -> str:
     rows = []
-    for each in records:
-        values = (each.key, each.value) if columns is None else [each.value[name] for name in columns]
-        rows.append((each.offset, _time(each.timestamp), *values))
-    head = ("_offset", "_timestamp", *(("_key", "value") if columns is None else columns))
+    for record in records:
+        if columns is None:
+            values = [record.key, record.value]
+        else:
+            values = [record.value[name] for name in columns]
+        rows.append((record.offset, _time(record.timestamp), *values))
+    value_names = ("_key", "value") if columns is None else columns
+    head = ("_offset", "_timestamp", *value_names)
     return _table(f"Last records of partition {partition}", head, rows)
 
 
-def lag_table(lag: Sequence[PartitionLag]) -> str:
-    rows = [
-        (each.partition, each.position, each.end, each.records, each.seconds and round(each.seconds, 1), each.lost)
-        for each in lag
-    ]
-    caption = f"Unread records: {sum(each.records for each in lag):,}"
+def lag_table(lags: Sequence[PartitionLag]) -> str:
+    rows = []
+    for lag in lags:
+        seconds = None if lag.seconds is None else round(lag.seconds, 1)
+        rows.append((lag.partition, lag.position, lag.end, lag.records, seconds, lag.lost))
+    caption = f"Unread records: {sum(lag.records for lag in lags):,}"
     return _table(caption, ("partition", "position", "end", "unread", "seconds behind", "lost"), rows)
 
 
@@ -72,19 +84,24 @@ def _time(microseconds: int) -> datetime | int:
 def _table(caption: str, head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     if len(rows) > _MAX_ROWS:
         caption += f" (showing {_MAX_ROWS} of {len(rows):,} rows)"
-    body = "".join(_row("td", each) for each in rows[:_MAX_ROWS])
+    body = "".join(_row("td", row) for row in rows[:_MAX_ROWS])
     return f"<table><caption>{caption}</caption><thead>{_row('th', head)}</thead><tbody>{body}</tbody></table>"
 
 
 def _row(tag: str, cells: Iterable[object]) -> str:
-    return f"<tr>{''.join(f'<{tag}>{_cell(each)}</{tag}>' for each in cells)}</tr>"
+    content = "".join(f"<{tag}>{_cell(value)}</{tag}>" for value in cells)
+    return f"<tr>{content}</tr>"
 
 
 def _cell(value: object) -> str:
     if value is None:
         return "<i>null</i>"  # italics tell it from the text "null"
-    text = str(value[: _MAX_CHARACTERS + 1] if isinstance(value, (str, bytes)) else value)
-    return _text(text if len(text) <= _MAX_CHARACTERS else f"{text[:_MAX_CHARACTERS]}…")
+    if isinstance(value, (str, bytes)):
+        value = value[: _MAX_CHARACTERS + 1]  # avoids converting all of a large value
+    text = str(value)
+    if len(text) > _MAX_CHARACTERS:
+        text = f"{text[:_MAX_CHARACTERS]}…"
+    return _text(text)
 
 
 def _text(text: str) -> str:

@@ -30,12 +30,16 @@ class Pipes(Protocol):
 
 def not_found(name: str, known: Sequence[str]) -> PipeNotFound:
     hint = which(name, known)
-    return PipeNotFound(f"there is no pipe {name!r}{hint and f'; {hint}'}")
+    message = f"there is no pipe {name!r}"
+    if hint:
+        message += f"; {hint}"
+    return PipeNotFound(message)
 
 
 def settings_as_text(settings: dict[str, Any]) -> dict[str, Any]:
     """Gives `history`, `schema` and `proto` the form in which they are sent and stored."""
-    if isinstance(history := settings.get("history"), timedelta):
+    history = settings.get("history")
+    if isinstance(history, timedelta):
         settings["history"] = format_duration(parse_duration(history, "history") or 0)
     if settings.get("schema") is not None:
         settings["schema"] = schema_to_text(to_schema(settings["schema"]))

@@ -31,35 +31,51 @@ def scan(name: str, read: Callable[..., pa.RecordBatchReader], arguments: Mappin
     types = pl.DataFrame(schema.empty_table()).schema
 
     def read_matching(predicate: Any, **selection: Any) -> pa.RecordBatchReader:
-        if predicate is not None and (pushed := to_sql(predicate, types)):
-            given = arguments.get("where")  # it may end in a comment
+        """Reads with as much of Polars' predicate as the store can apply."""
+        where = None if predicate is None else to_sql(predicate, types)
+        if where:
+            given = arguments.get("where")
+            if given:
+                where = f"({given}\n) AND {where}"  # the newline ends any comment in `given`
             with contextlib.suppress(InvalidArgument):  # the store cannot apply this filter, so only Polars does
-                return read(**selection, where=f"({given}\n) AND {pushed}" if given else pushed)
+                return read(**selection, where=where)
         return read(**selection)
 
     def frames(columns: list[str] | None, predicate: Any, limit: int | None, _batch_size: int | None) -> Iterator[Any]:
-        # Polars loses the row count of a frame without columns.
-        wanted = schema.names if columns is None else columns or schema.names[:1]
-        own = [each for each in wanted if each not in METADATA_TYPES]
-        metadata = [each for each in wanted if each in METADATA_TYPES]
+        if columns is None:
+            wanted = schema.names
+        else:
+            wanted = columns or schema.names[:1]  # Polars loses the row count of a frame without columns
+        topic_columns = [column for column in wanted if column not in METADATA_TYPES]
+        metadata = [column for column in wanted if column in METADATA_TYPES]
         # A limit counts the rows before the filter.
-        with read_matching(predicate if limit is None else None, columns=own, metadata=metadata) as reader:
-            for each in wanted:
-                if (now := reader.schema.field(each).type) != schema.field(each).type:
+        store_predicate = predicate if limit is None else None
+        with read_matching(store_predicate, columns=topic_columns, metadata=metadata) as reader:
+            for column in wanted:
+                current_type = reader.schema.field(column).type
+                if current_type != schema.field(column).type:
                     raise SchemaMismatch(
-                        f"column {each!r} of topic {name!r} has been widened to {now}; call scan_polars again"
+                        f"column {column!r} of topic {name!r} has been widened to {current_type}; call scan_polars again"
                     )
             for batch in reader:
-                frame = pl.DataFrame(pa.Table.from_batches([batch.select(wanted)[:limit]]))
-                yield frame if predicate is None else frame.filter(predicate)
-                if limit is not None and (limit := limit - frame.height) == 0:
-                    return
+                rows = batch.select(wanted)[:limit]
+                frame = pl.DataFrame(pa.Table.from_batches([rows]))
+                if predicate is None:
+                    yield frame
+                else:
+                    yield frame.filter(predicate)
+                if limit is not None:
+                    limit -= frame.height
+                    if limit == 0:
+                        return
 
     return register_io_source(frames, schema=types)
 
 
 def _copy(argument: Any) -> Any:
-    """An argument is used again later, when the caller may have changed it or an iterator is exhausted."""
+    """Copies a collection or iterator, so that every later read sees the same argument."""
     if isinstance(argument, Mapping):
         return dict(argument)
-    return list(argument) if isinstance(argument, Iterable) and not isinstance(argument, (str, bytes)) else argument
+    if isinstance(argument, Iterable) and not isinstance(argument, (str, bytes)):
+        return list(argument)
+    return argument

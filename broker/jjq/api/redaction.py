@@ -35,10 +35,14 @@ def run_steps(steps: Iterable[RedactionStep], progress: Progress | None) -> Reda
 
 
 def describe_copies(copies: Sequence[dict[str, Any]]) -> str:
+    """Says where copies of the erased values may remain, and which other effects the redaction has."""
+    clauses = []
+    # An entry with "records" describes an effect, not a copy.
     places = ", ".join(_describe_copy(copy) for copy in copies if "records" not in copy)
-    return "; ".join(
-        filter(None, [places and f"copies of the values may remain in {places}", *describe_effects(copies)])
-    )
+    if places:
+        clauses.append(f"copies of the values may remain in {places}")
+    clauses.extend(describe_effects(copies))
+    return "; ".join(clauses)
 
 
 def _describe_copy(copy: dict[str, Any]) -> str:

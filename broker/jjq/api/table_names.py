@@ -17,14 +17,15 @@ def is_changes(namespace: Sequence[str]) -> bool:
 
 def prefix_of(namespace: Sequence[str]) -> str:
     """The start of the names of a namespace's topics."""
-    built_in = bool(namespace) and namespace[0].lower() in (CHANGES, DEFAULT)
-    return "".join(f"{each}." for each in namespace[built_in:])
+    if namespace and namespace[0].lower() in (CHANGES, DEFAULT):
+        namespace = namespace[1:]  # a built-in namespace is no part of a topic's name
+    return "".join(f"{level}." for level in namespace)
 
 
 def in_other_case(offsets: Callable[..., Iterable[str]], name: str) -> str | None:
     """The only topic whose name differs from a missing one in case, as SQL's names may. `offsets` is `Store.offsets`."""
     try:
-        similar = list(offsets(matching=lambda each: each.lower() == name.lower()))
+        similar = list(offsets(matching=lambda other: other.lower() == name.lower()))
     except Forbidden:  # a token may allow writes but not reads
         return None
     if len(similar) > 1:

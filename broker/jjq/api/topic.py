@@ -8,7 +8,7 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -63,7 +63,14 @@ from jjq.scans.scan import Scan, check_selection
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import check_order
 
-_warned_ids: set[str] = set()
+_warned_ids: set[str] = set()  # the topics for which `_warn_of_changes` has logged its warning
+
+
+class _ReadPlan(NamedTuple):
+    columns: pa.Schema
+    metadata: tuple[str, ...]
+    slices: list[Slice]
+    starts: dict[int, int]  # the first offset to read, by partition
 
 
 @suggest_keywords("change_feed", "get", "get_many", "push_file", "push_many", "push_table", "read")
@@ -89,7 +96,8 @@ class Topic(HidesInternals, TableSource):
 
     def __repr__(self) -> str:
         columns = "no schema" if self.schema is None else f"{len(self.schema)} columns"
-        return f"<Topic {self.name!r} {self.partitions} partition{'s' * (self.partitions > 1)}, {columns}>"
+        noun = "partitions" if self.partitions > 1 else "partition"
+        return f"<Topic {self.name!r} {self.partitions} {noun}, {columns}>"
 
     def _repr_html_(self) -> str:
         return notebook.render(self, self._html_tables)
@@ -100,10 +108,13 @@ class Topic(HidesInternals, TableSource):
             yield notebook.columns_table(self.schema, self.key)
         offsets = self.offsets()
         yield notebook.offsets_table(offsets)
-        if (shown := next((each for each in offsets if each.end > each.start), None)) is not None:
-            slices = self._plan(shown.partition, max(shown.start, shown.end - notebook.PREVIEW_RECORDS), shown.end)
+        shown = next((bounds for bounds in offsets if bounds.end > bounds.start), None)
+        if shown is not None:
+            start = max(shown.start, shown.end - notebook.PREVIEW_RECORDS)
+            slices = self._plan(shown.partition, start, shown.end)
             records = list(self.records(slices))
-            yield notebook.records_table(shown.partition, None if self.schema is None else self.schema.names, records)
+            columns = None if self.schema is None else self.schema.names
+            yield notebook.records_table(shown.partition, columns, records)
 
     def directory(self, partition: int) -> Path:
         return self._log.directory(partition)
@@ -130,11 +141,11 @@ class Topic(HidesInternals, TableSource):
         Raises InvalidArgument, SchemaMismatch, RecordTooLarge, TopicDeleted or StoreError. Nothing was appended unless
         the error's `outcome` says otherwise.
         """
-        size = 0
+        key_size = 0
         key_bytes = None
         if key is not None:
             key_bytes = key_to_bytes(key)
-            size = len(key_bytes)
+            key_size = len(key_bytes)
         if type(value) is str and self._plain_bytes >= 0:
             value = self.plain(value)
         if (
@@ -142,15 +153,17 @@ class Topic(HidesInternals, TableSource):
             and timestamp is None
             and delay is None
             and type(value) is bytes
-            and len(value) + size <= self._plain_bytes
+            and len(value) + key_size <= self._plain_bytes
         ):
             # Fast path: a plain value needs none of the checks in `append.request`.
             row = self._row
-            chosen, partition_count = (
-                (0, 1) if partition is None and row.partitions == 1 else self.choose(partition, key_bytes)
-            )
+            if partition is None and row.partitions == 1:
+                chosen = 0
+                partition_count = 1
+            else:
+                chosen, partition_count = self.choose(partition, key_bytes)
             try:
-                offset, ts = self._log.appender(chosen).append_value(
+                offset, timestamp_us = self._log.appender(chosen).append_value(
                     row.schema_version, value, partition_count, key_bytes
                 )
             except MorePartitions:
@@ -159,7 +172,7 @@ class Topic(HidesInternals, TableSource):
                 if error.outcome is not None:
                     raise
             else:
-                return make_position((chosen, offset, ts))
+                return make_position((chosen, offset, timestamp_us))
         if partition is not None:
             self.check_partition(partition, for_write=True)
         pairs = None if headers is None else [check_headers(headers)]
@@ -167,7 +180,8 @@ class Topic(HidesInternals, TableSource):
             pairs = defer_all(pairs, 1, self._log.now_us() + delay_us(delay))
         while True:
             request = append.single_request(self, value, key_bytes, pairs, timestamp)
-            chosen, partition_count = self.choose(partition, append.key_in(request) if self.config.key else key_bytes)
+            routing_key = append.key_in(request) if self.config.key else key_bytes
+            chosen, partition_count = self.choose(partition, routing_key)
             if append.try_append(self, self._log, chosen, partition_count, request):
                 return make_position((chosen, request.offset, request.timestamp))
 
@@ -184,7 +198,9 @@ class Topic(HidesInternals, TableSource):
     def delete_many(self, keys: Iterable[Any], *, atomic: bool = False) -> Positions:
         """`delete` for several keys, or for the rows of a table or frame, with the guarantees of `push_many`."""
         pairs = [self.deletion(key) for key in row_keys.listed(self, keys, "delete")]
-        return self.push_many([value for value, _ in pairs], keys=[key for _, key in pairs], atomic=atomic)
+        values = [value for value, _ in pairs]
+        record_keys = [key for _, key in pairs]
+        return self.push_many(values, keys=record_keys, atomic=atomic)
 
     def deletion(self, key: Any) -> tuple[Any, bytes | None]:
         """The value and record key of a delete."""
@@ -227,11 +243,9 @@ class Topic(HidesInternals, TableSource):
         """
         self.refresh_for_write(if_stale=True)
         value, pairs = record_of(self, source, value, headers)
-        return self._log.push_file(
-            source,
-            ObjectRecord(value, None if key is None else key_to_bytes(key), pairs, timestamp, partition),
-            self.push,
-        )
+        key_bytes = None if key is None else key_to_bytes(key)
+        record = ObjectRecord(value, key_bytes, pairs, timestamp, partition)
+        return self._log.push_file(source, record, self.push)
 
     def push_many(
         self,
@@ -314,7 +328,7 @@ class Topic(HidesInternals, TableSource):
 
     def offset_for_timestamp(self, ts_us: int) -> dict[int, int | None]:
         """For each partition, the first offset with a timestamp of at least `ts_us` microseconds, or None."""
-        seek_time_us(ts_us)
+        seek_time_us(ts_us)  # only checks the argument
         return self._log.offset_for_timestamp(self, ts_us)
 
     def resolve(
@@ -333,8 +347,10 @@ class Topic(HidesInternals, TableSource):
         self, partition: int, start: int, end: int, lineage: int | None = None, *, skip_lost: bool = False
     ) -> list[Slice]:
         """Slices that cover the offsets `[start, end)` of a partition; see `TopicReader.plan`."""
-        for name, value in (("start", start), ("end", end), ("lineage", 0 if lineage is None else lineage)):
-            check_int(value, name)
+        check_int(start, "start")
+        check_int(end, "end")
+        if lineage is not None:
+            check_int(lineage, "lineage")
         self._check_offsets(start, end, partitions=[partition])
         return self._plan(partition, start, end, lineage, skip_lost=flag(skip_lost, "skip_lost"))
 
@@ -375,40 +391,48 @@ class Topic(HidesInternals, TableSource):
         columns, metadata, partitions, where = check_selection(columns, metadata, partitions, where)
         current = flag(latest_by_key, "latest_by_key")
         skip = skips_loss(on_data_loss)
-        scan = Scan(self, start, end, columns, metadata, partitions, where, current, skip=skip, version=version)
+        scan = Scan(self, start, end, columns, metadata, partitions, where, current=current, skip=skip, version=version)
         is_whole = isinstance(start, str) and isinstance(end, str) and (start, end) == ("earliest", "latest")
         return self._on_one_topic(lambda: self._read(scan, on_data_loss), may_switch=is_whole, or_with_offsets=True)
 
     def _read(self, scan: Scan, on_data_loss: str) -> pa.RecordBatchReader:
-        start = scan.start
-        end = scan.end
-        columns = scan.columns
-        metadata = scan.metadata
-        partitions = scan.partitions
-        current = scan.current
-        skip = scan.skip
-        self._check_offsets(end, partitions=partitions)
-        self._check_start(start, partitions)
-        self._check_ranges(start, end, partitions)
-        if current or scan.where is not None or scan.version is not None:
+        """Checks a scan's range and opens its rows. Warns if they leave out the rows of a base."""
+        self._check_offsets(scan.end, partitions=scan.partitions)
+        self._check_start(scan.start, scan.partitions)
+        self._check_ranges(scan.start, scan.end, scan.partitions)
+        if scan.current or scan.where is not None or scan.version is not None:
             parts, rows = open_scan(scan)
             if scan.version is not None:
                 return rows
-            starts = {each.rows.partition: each.rows.start for each in parts}
-        # Skipping is always done here, so that the caller's process logs it.
-        elif not (skip or self._is_pinned) and (
-            found := self._log.read_range(start, end, columns=columns, metadata=metadata, partitions=partitions)
-        ):
-            starts, rows = found
+            starts = {part.rows.partition: part.rows.start for part in parts}
         else:
-            user, added, slices, starts = self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
-            read = functools.partial(self.reader.read, user=user, metadata=added, target_bytes=BATCH_BYTES)
-            batches = read_skipping_loss(self._fixed(), slices, read) if skip else read(slices)
-            rows = pa.RecordBatchReader.from_batches(output_schema(user, added), batches)
-        # A partition that is read from offset 0 has no base.
-        if not current and any(starts.get(each) != 0 for each in partitions or range(self.partitions)):
-            warn_of_omitted_base(self.pinned(), start, partitions)
+            starts, rows = self._read_unfiltered(scan, on_data_loss)
+        if not scan.current:
+            partitions = scan.partitions or range(self.partitions)
+            # A partition that is read from offset 0 has no base.
+            if any(starts.get(partition) != 0 for partition in partitions):
+                warn_of_omitted_base(self.pinned(), scan.start, scan.partitions)
         return rows
+
+    def _read_unfiltered(self, scan: Scan, on_data_loss: str) -> tuple[dict[int, int], pa.RecordBatchReader]:
+        """Opens all records in a scan's range. Returns each partition's first offset, and the rows."""
+        # A read that skips losses is always planned here, so that the caller's process logs them.
+        if not scan.skip and not self._is_pinned:
+            opened = self._log.read_range(
+                scan.start, scan.end, columns=scan.columns, metadata=scan.metadata, partitions=scan.partitions
+            )
+            if opened:
+                return opened
+        planned = self._plan_read(scan.start, scan.end, scan.columns, scan.metadata, scan.partitions, on_data_loss)
+        read = functools.partial(
+            self.reader.read, user=planned.columns, metadata=planned.metadata, target_bytes=BATCH_BYTES
+        )
+        if scan.skip:
+            batches = read_skipping_loss(self._fixed(), planned.slices, read)
+        else:
+            batches = read(planned.slices)
+        schema = output_schema(planned.columns, planned.metadata)
+        return planned.starts, pa.RecordBatchReader.from_batches(schema, batches)
 
     def versions(self, limit: int | None = None, *, up_to: int | None = None) -> list[Version]:
         """The table's last `limit` versions `up_to` a number, newest first. They reach past replacements and renames.
@@ -460,10 +484,10 @@ class Topic(HidesInternals, TableSource):
         by when they became visible. A start at a version, point or time raises DataLoss if the topic has been emptied
         or replaced since. Correcting a topic without a key replaces it.
         """
-        chosen = check_selection(columns, metadata, partitions, where)
+        columns, metadata, partitions, where = check_selection(columns, metadata, partitions, where)
         skip = skips_loss(on_data_loss)
-        self._check_offsets(start, end, partitions=chosen[2])
-        scan = Scan(self, start, end, *chosen, with_base=True, skip=skip, changes=True)
+        self._check_offsets(start, end, partitions=partitions)
+        scan = Scan(self, start, end, columns, metadata, partitions, where, with_base=True, skip=skip, changes=True)
         return self._with_all_partitions(lambda: open_feed(scan, starting_version, ending_version))
 
     def table(self, end: Any = "latest", **options: Any) -> pa.Table:
@@ -480,7 +504,10 @@ class Topic(HidesInternals, TableSource):
         schema, the result is the value. Raises SchemaMismatch if a key column cannot hold the given value.
         """
         _, _, batches = lookup(self, [key], columns, (), skips_loss(on_data_loss))
-        return next((value for batch in batches for value in to_values(batch, self.schema is None)), None)
+        for batch in batches:
+            for value in to_values(batch, self.schema is None):
+                return value
+        return None
 
     def get_many(
         self,
@@ -495,14 +522,14 @@ class Topic(HidesInternals, TableSource):
         `keys` is a list or Arrow array of keys as in `get`, or a table or frame with the key columns. The other
         arguments are as in `read`.
         """
-        added = self._metadata_of(metadata)
-        with_key = tuple(dict.fromkeys((*added, "_key")))
-        wanted, user, batches = lookup(
-            self, row_keys.listed(self, keys, "get"), columns, with_key, skips_loss(on_data_loss)
-        )
-        rows = pa.Table.from_batches(batches, output_schema(user, with_key))
-        rows = rows.take(pc.index_in(pa.array(wanted, pa.binary()), rows["_key"]).drop_null())
-        return rows.select([*user.names, *added])
+        metadata_names = self._metadata_of(metadata)
+        with_key = tuple(dict.fromkeys((*metadata_names, "_key")))
+        listed_keys = row_keys.listed(self, keys, "get")
+        record_keys, schema, batches = lookup(self, listed_keys, columns, with_key, skips_loss(on_data_loss))
+        rows = pa.Table.from_batches(batches, output_schema(schema, with_key))
+        row_of_each_key = pc.index_in(pa.array(record_keys, pa.binary()), rows["_key"])
+        rows = rows.take(row_of_each_key.drop_null())
+        return rows.select([*schema.names, *metadata_names])
 
     def plan_read(
         self,
@@ -514,39 +541,44 @@ class Topic(HidesInternals, TableSource):
         on_data_loss: str = "error",
     ) -> tuple[pa.Schema, tuple[str, ...], list[Slice]]:
         """The columns, metadata and slices that `read` would use."""
-        return self._plan_read(start, end, columns, metadata, partitions, on_data_loss)[:3]
+        planned = self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
+        return planned.columns, planned.metadata, planned.slices
 
     def _plan_read(
         self, start: Any, end: Any, columns: Any, metadata: Any, partitions: Any, on_data_loss: str
-    ) -> tuple[pa.Schema, tuple[str, ...], list[Slice], dict[int, int]]:
-        """Also returns where each partition's range starts."""
-        fails = check_on_data_loss(on_data_loss) == "error"
-        plan = plan_or_raise if fails else plan_skipping_loss
-        resolve = self.resolve if fails else functools.partial(resolve_skipping_loss, self)
-        # Without names or numbers to check first, one check after taking the ends finds any new partition.
+    ) -> _ReadPlan:
+        """Resolves a read's range and plans its slices. Starts again if partitions were added meanwhile."""
+        raises_on_loss = check_on_data_loss(on_data_loss) == "error"
+        plan_partition = plan_or_raise if raises_on_loss else plan_skipping_loss
+        resolve = self.resolve if raises_on_loss else functools.partial(resolve_skipping_loss, self)
+        # A read of everything has no columns, partitions or offsets to check, so it catches up only once, below.
         is_whole = columns is None and partitions is None and (start, end) == ("earliest", "latest")
         if not is_whole:
             self.catch_up()
             columns = self._with_deleted(columns)
             self.select(columns)  # reports unknown columns before any planning error
-        added = self._metadata_of(metadata)
+        metadata_names = self._metadata_of(metadata)
         chosen: Sequence[int] = range(self.partitions)
         if partitions is not None:
             chosen = self.check_partitions(partitions)
         check_order(start, end, self.partitions, chosen)
-        first = resolve(start, partitions=chosen)
-        last = resolve(end, end=True, partitions=chosen)
+        starts = resolve(start, partitions=chosen)
+        ends = resolve(end, end=True, partitions=chosen)
         if is_whole or (partitions is None and not self.key and end == "latest"):
-            # After its first check, a read finishes despite a swap.
-            with contextlib.nullcontext() if is_whole else contextlib.suppress(TopicDeleted):
+            if is_whole:
                 self.catch_up()
-            if self.partitions != len(chosen):  # the ends may have a part of a commit to the new ones
+            else:
+                with contextlib.suppress(TopicDeleted):  # a read that has caught up once finishes despite a swap
+                    self.catch_up()
+            if self.partitions != len(chosen):  # a commit may span old and new partitions, and must be read whole
                 return self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
-        ranges = {p: (first[p], max(first[p], last[p])) for p in chosen}
+        ranges = {partition: (starts[partition], max(starts[partition], ends[partition])) for partition in chosen}
         intact = self._log.plan_intact(ranges)
-        slices = [each for p in chosen for each in intact.get(p) or plan(self, p, *ranges[p])]
+        slices: list[Slice] = []
+        for partition in chosen:
+            slices.extend(intact.get(partition) or plan_partition(self, partition, *ranges[partition]))
         self.catch_up_with(slices, new_columns=False)
-        return self.select(columns), added, slices, first
+        return _ReadPlan(self.select(columns), metadata_names, slices, starts)
 
     def to_pandas(self, start: Any = "earliest", end: Any = "latest", **options: Any) -> Any:
         """`read` as a pandas DataFrame. For a keyed topic, set `latest_by_key` to choose its rows or its changes."""
@@ -586,13 +618,15 @@ class Topic(HidesInternals, TableSource):
             yield from self.pinned(slices[0].topic_id).records(slices)
             return
         self.catch_up_with(slices, new_columns=False)
-        user = RAW if self.schema is None else self.schema
-        for batch in self.reader.read(slices, user, METADATA, BATCH_BYTES):
+        schema = RAW if self.schema is None else self.schema
+        for batch in self.reader.read(slices, schema, METADATA, BATCH_BYTES):
             yield from to_records(self.name, batch, self.schema is None)
 
     def segments(self, partition: int | None = None) -> list[SegmentInfo]:
         """The segments, sorted by partition and offset. Through a broker, paths are relative to its store."""
-        return self._log.segments(self, None if partition is None else self.check_partition(partition))
+        if partition is not None:
+            partition = self.check_partition(partition)
+        return self._log.segments(self, partition)
 
     def describe(self) -> dict[str, Any]:
         """The ID, settings and schema, with each partition's offsets, record counts and segment counts."""
@@ -642,17 +676,22 @@ class Topic(HidesInternals, TableSource):
         times: Mapping[int, int] | None = None,
     ) -> pa.RecordBatchReader:
         scan = Scan(self, start, end, columns, metadata, partitions, current=True, skip=skips_loss(on_data_loss))
-        return open_scan(self._ending_at(scan, end, times) if times else scan)[1]
+        if times:
+            scan = self._ending_at(scan, end, times)
+        _, rows = open_scan(scan)
+        return rows
 
     def table_parts(
         self, start: Any, end: Any, last: Any, chosen: Sequence[int], skip: bool, times: Mapping[int, int]
     ) -> dict[int, TablePart]:
-        scan = self._ending_at(Scan(self, start, end, partitions=chosen, current=True, skip=skip), last, times)
-        return {each.rows.partition: each.rows for each in plan(scan, LogAccess(self, skip))}
+        scan = Scan(self, start, end, partitions=chosen, current=True, skip=skip)
+        scan = self._ending_at(scan, last, times)
+        return {part.rows.partition: part.rows for part in plan(scan, LogAccess(self, skip))}
 
     def _ending_at(self, scan: Scan, last: Any, times: Mapping[int, int]) -> Scan:
         """Ends a scan at the offsets `last`, and at any producer times."""
         offsets = self.offsets()
-        lasts = self.resolve(last, end=True)
-        ends = {each.partition: (lasts[each.partition], each.lineage) for each in offsets}
-        return replace(scan, end={p: iso(us) for p, us in times.items()} or scan.end, ends=ends)
+        end_offsets = self.resolve(last, end=True)
+        ends = {bounds.partition: (end_offsets[bounds.partition], bounds.lineage) for bounds in offsets}
+        end_times = {partition: iso(time_us) for partition, time_us in times.items()}
+        return replace(scan, end=end_times or scan.end, ends=ends)

@@ -15,10 +15,10 @@ class Views(Protocol):
     def names(self) -> list[str]: ...
     def get(self, name: str) -> dict[str, Any] | None: ...
     def put(self, name: str, definition: dict[str, Any], mode: ViewMode) -> bool:
-        """Returns False if a topic has the name, or if the view's presence or absence does not fit the mode."""
+        """Stores a view. Returns False if a topic has the name, or if the mode forbids creating or replacing it."""
 
     def rename(self, name: str, new_name: str) -> bool:
-        """Returns False if the new name is taken. Raises TopicNotFound if there is no such view."""
+        """Renames a view. Returns False if the new name is taken. Raises TopicNotFound if there is no such view."""
 
     def delete(self, name: str) -> bool: ...
 
@@ -26,6 +26,8 @@ class Views(Protocol):
 def find_view(views: Views, name: str) -> str | None:
     """The view with this name, or else the only one whose name differs in case."""
     similar = [other for other in views.names() if other.lower() == name.lower()]
-    if name not in similar and len(similar) > 1:
+    if name in similar:
+        return name
+    if len(similar) > 1:
         raise InvalidArgument(f"{name!r} could be any of the views {', '.join(similar)}; write its exact name")
-    return name if name in similar else next(iter(similar), None)
+    return similar[0] if similar else None

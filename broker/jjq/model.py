@@ -26,10 +26,10 @@ from jjq.base.pickling import loads_older_pickles
 from jjq.classes.instances import to_instance
 from jjq.errors import InvalidArgument
 from jjq.history.queries import QueryInfo
-from jjq.history.swap_record import SwapRecord
+from jjq.history.topic_row import SWAP as SWAP
+from jjq.history.topic_row import TopicRow as TopicRow
 
 EPHEMERAL = "#ephemeral"
-SWAP = "swap"  # an entry beside the stored settings of a topic that is hidden or has changed its name
 Place = tuple[int, int]  # next offset, lineage
 TAKE_BYTES = 64 << 20  # default limit of one poll or receive; equals the default record size limit
 _ID = re.compile(r"[0-9a-f]{32}")
@@ -91,7 +91,8 @@ class Positions(Sequence[Position]):
                 self._each = []
                 for partition in self._partitions:
                     self._each.append(Position(partition, following[partition], stamps[partition]))
-                    following[partition] += following[partition] >= 0
+                    if following[partition] >= 0:  # dropped records all have the offset -1
+                        following[partition] += 1
         return self._each
 
 
@@ -382,16 +383,21 @@ class StagedFile:
             values = json.loads(text, object_pairs_hook=unique)
             if "data" in values:
                 values["data"] = base64.b64decode(values["data"], validate=True)
-            made = (MergingFile if "schema" in values else StagedRows if "data" in values else cls)(**values)
+            kind: type[StagedFile] = cls
+            if "schema" in values:
+                kind = MergingFile
+            elif "data" in values:
+                kind = StagedRows
+            staged = kind(**values)
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidArgument(f"invalid staged file: {error}; pass the text from to_json unchanged") from error
-        numbers = (values[each.name] for each in fields(cls) if each.type == "int")
-        names = (made.topic_id, made.topic, made.uuid, values.get("schema", ""))
-        if not all(type(each) is int for each in numbers) or not all(isinstance(each, str) for each in names):
+        numbers = (values[declared.name] for declared in fields(cls) if declared.type == "int")
+        names = (staged.topic_id, staged.topic, staged.uuid, values.get("schema", ""))
+        if not all(type(number) is int for number in numbers) or not all(isinstance(name, str) for name in names):
             raise InvalidArgument("invalid staged file: a value has the wrong type")
-        if not all(_ID.fullmatch(each) for each in (made.topic_id, made.uuid)):
+        if not is_id(staged.topic_id) or not is_id(staged.uuid):
             raise InvalidArgument("invalid staged file: malformed IDs")
-        return made
+        return staged
 
 
 @dataclass(frozen=True, slots=True)
@@ -479,67 +485,6 @@ class ObjectInfo:
     bytes: int
     created_at: int
     references: int
-
-
-@dataclass(frozen=True, slots=True)
-class TopicRow:
-    id: str
-    name: str
-    partitions: int
-    config: dict[str, Any]
-    schema_version: int
-    created_at: int
-    schema: pa.Schema | None
-
-    @property
-    def swap(self) -> SwapRecord:
-        return SwapRecord.load(self.config.get(SWAP, {}))
-
-    @property
-    def named_at(self) -> int:
-        """When the topic got its current name."""
-        return self.swap.at or self.created_at
-
-    @property
-    def origin(self) -> str:
-        """The ID of the first topic in a series of replacements. It identifies a table across corrections."""
-        return self.swap.origin or self.id
-
-    @property
-    def earlier_ids(self) -> Sequence[str]:
-        """The IDs of the latest corrected topics that this one continues. To test an ID, use `continues`."""
-        return found.earlier if (found := self.swap.continuation) else ()
-
-    @property
-    def numbered_by(self) -> str:
-        """The ID of the first topic in a series of corrections that have kept the offsets."""
-        return found.numbered_by if (found := self.swap.continuation) else self.id
-
-    def continues(self, old: TopicRow | str) -> bool:
-        """Whether only corrections lie between an earlier topic, or the one with that ID, and this one."""
-        old_id = old if isinstance(old, str) else old.id
-        found = self.swap.continuation
-        if found is None or old_id == self.id:
-            return False
-        if found.distance(old_id) is not None:
-            return True
-        # Release 0.10.0 keeps only the latest IDs of a series.
-        if isinstance(old, str) or (old.name, old.origin) != (self.name, self.origin):
-            return False
-        return found.since <= old.named_at < self.named_at
-
-    def stands_for(self, topic_id: str) -> bool:
-        """Whether this is the topic with that ID, or continues it."""
-        return topic_id == self.id or self.continues(topic_id)
-
-    def keeps_offsets_of(self, topic_id: str) -> bool:
-        """Whether this is the topic with that ID, or continues it with its offsets."""
-        return topic_id == self.id or bool((found := self.swap.continuation) and found.keeps_offsets_of(topic_id))
-
-    @property
-    def last_visible_as(self) -> str | None:
-        """The name that a replaced topic had when it was replaced. None if version 0.5.0 renamed it, or repair lost that."""
-        return visible_name(self.name) if self.swap.swapped_at == self.named_at else self.swap.last_visible_as
 
 
 @dataclass(frozen=True, slots=True)

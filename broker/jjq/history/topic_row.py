@@ -1,0 +1,85 @@
+"""A topic's catalog row, and how it relates to the topics that it replaced. Import it from `jjq.model`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.base.names import visible_name
+from jjq.history.swap_record import SwapRecord
+
+SWAP = "swap"  # an entry beside the stored settings of a topic that is hidden or has changed its name
+
+
+@dataclass(frozen=True, slots=True)
+class TopicRow:
+    """A topic as the catalog stores it. `config` has its settings and the record of its last swap."""
+
+    id: str
+    name: str
+    partitions: int
+    config: dict[str, Any]
+    schema_version: int
+    created_at: int
+    schema: pa.Schema | None
+
+    @property
+    def swap(self) -> SwapRecord:
+        return SwapRecord.load(self.config.get(SWAP, {}))
+
+    @property
+    def named_at(self) -> int:
+        """When the topic got its current name."""
+        return self.swap.at or self.created_at
+
+    @property
+    def origin(self) -> str:
+        """The ID of the first topic in a series of replacements. It identifies a table across corrections."""
+        return self.swap.origin or self.id
+
+    @property
+    def earlier_ids(self) -> Sequence[str]:
+        """The IDs of the latest corrected topics that this one continues. To test an ID, use `continues`."""
+        found = self.swap.continuation
+        return found.earlier if found else ()
+
+    @property
+    def numbered_by(self) -> str:
+        """The ID of the first topic in a series of corrections that have kept the offsets."""
+        found = self.swap.continuation
+        return found.numbered_by if found else self.id
+
+    def continues(self, old: TopicRow | str) -> bool:
+        """Whether only corrections lie between an earlier topic, or the one with that ID, and this one."""
+        old_id = old if isinstance(old, str) else old.id
+        found = self.swap.continuation
+        if found is None or old_id == self.id:
+            return False
+        if found.distance(old_id) is not None:
+            return True
+        # Release 0.10.0 keeps only the latest IDs of a series.
+        if isinstance(old, str) or (old.name, old.origin) != (self.name, self.origin):
+            return False
+        return found.since <= old.named_at < self.named_at
+
+    def stands_for(self, topic_id: str) -> bool:
+        """Whether this is the topic with that ID, or continues it."""
+        return topic_id == self.id or self.continues(topic_id)
+
+    def keeps_offsets_of(self, topic_id: str) -> bool:
+        """Whether this is the topic with that ID, or continues it with its offsets."""
+        if topic_id == self.id:
+            return True
+        found = self.swap.continuation
+        return bool(found and found.keeps_offsets_of(topic_id))
+
+    @property
+    def last_visible_as(self) -> str | None:
+        """The name that a replaced topic had when it was replaced. None if version 0.5.0 renamed it, or repair lost that."""
+        return visible_name(self.name) if self.swap.swapped_at == self.named_at else self.swap.last_visible_as
+
+
+TopicRow.__module__ = "jjq.model"  # the name in pickles

@@ -328,6 +328,8 @@ def snapshot(path: str, selection: Selection, *, must_exist: bool = False) -> di
 
 
 def _offsets(path: str, selection: Selection) -> tuple[Store, dict[str, TopicOffsets]]:
+    """Return the current store at a path, and the offsets of its selected topics by name."""
+
     def read(store: Store) -> dict[str, TopicOffsets]:
         return store.offsets(selection.names) if selection.pattern is None else store.offsets(matching=selection.wants)
 
@@ -337,18 +339,23 @@ def _offsets(path: str, selection: Selection) -> tuple[Store, dict[str, TopicOff
     # A shared store that still has the topics of the last poll cannot have been replaced.
     polled = polled_store(path)
     key = (selection.names, selection.pattern)
-    polled_ids = known.polled_ids if (known := store_cache.find(path.full)) else {}
+    known = store_cache.find(path.full)
+    polled_ids = known.polled_ids if known else {}
     try:
         offsets = read(polled)
-        if polled_ids.get(key, set()) >= (ids := {each.id for each in offsets.values()}):
+        ids = {topic.id for topic in offsets.values()}
+        if ids <= polled_ids.get(key, set()):
             return polled, offsets
     except JjqError:
-        if (store := open_store(path)) is polled:
+        store = open_store(path)
+        if store is polled:
             raise
         return store, read(store)
     store = open_store(path)
     polled_ids[key] = ids
-    return store, offsets if store is polled else read(store)
+    if store is not polled:
+        offsets = read(store)
+    return store, offsets
 
 
 def snapshot_named(path: str, names: Sequence[str]) -> dict[str, TopicView]:

@@ -53,11 +53,17 @@ _MIN_SIMILARITY = 0.7  # difflib ratio: `prot` matches `port` (0.75), but `since
 
 def meant(given: str, names: Iterable[str]) -> list[str]:
     """Return the likely intended names, found by normalised spelling, synonym or similarity."""
-    available = {_normalise(each): [each] for each in names}
-    words = {word: found for word, choices in _SYNONYMS.items() if (found := _first(choices, available))} | available
+    available = {_normalise(name): [name] for name in names}
+    names_by_word = {}
+    for synonym, choices in _SYNONYMS.items():
+        if found := _first(choices, available):
+            names_by_word[synonym] = found
+    names_by_word.update(available)
     word = _normalise(given)
-    near = [word] if word in words else difflib.get_close_matches(word, words, 1, _MIN_SIMILARITY)
-    return words[near[0]] if near else []
+    if word in names_by_word:
+        return names_by_word[word]
+    similar = difflib.get_close_matches(word, names_by_word, n=1, cutoff=_MIN_SIMILARITY)
+    return names_by_word[similar[0]] if similar else []
 
 
 def did_you_mean(given: str, names: Iterable[str], quote: str = "") -> str:

@@ -25,9 +25,14 @@ REVIVAL_GUARD = 1 << 62
 def successor(reads: Statements | Driver, topic_id: str, name: str | None = None) -> TopicRow | None:
     """The current topic that continues the one with this ID. Without its name, that topic must still be kept."""
     if name is None and (old := reads.row("topic_by_id", id=topic_id)):
-        name = old[1]
-    found = reads.row("topic_by_name", name=visible_name(name)) if name and not name.startswith(DRAFT) else None
-    return row if found and (row := topic_row(found)).continues(topic_id) else None
+        _, name, *_ = old
+    if not name or name.startswith(DRAFT):
+        return None
+    found = reads.row("topic_by_name", name=visible_name(name))
+    if not found:
+        return None
+    current = topic_row(found)
+    return current if current.continues(topic_id) else None
 
 
 def mark_key(topic: TopicRow) -> Key:

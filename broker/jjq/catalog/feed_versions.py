@@ -72,14 +72,17 @@ def maintain(driver: Driver) -> None:
     """Drops the versions before the last one whose records are all gone, and thins out those of topics without a key."""
     for topic_id, removed, second, last_old in driver.rows("feed_version_work", recent=commit_times.RECENT_COMMITS):
         may_have_expired = second is not None and removed > 0 and sum(json.loads(second)) <= removed
-        if not (may_have_expired or last_old) or (row := driver.row("topic_by_id", id=topic_id)) is None:
+        if not may_have_expired and not last_old:
             continue
-        topic = topic_row((*row[:6], None))
+        row = driver.row("topic_by_id", id=topic_id)
+        if row is None:
+            continue
+        topic = topic_row((*row[:6], None))  # the schema is not needed, so it is not parsed
         if may_have_expired and (last := _last_expired(driver, topic)) is not None:
             driver.run("drop_feed_versions_before", durable=False, topic_id=topic_id, number=last.number)
         if last_old and not topic.config.get("key"):
-            span = {"after": last_old - _THINNED_AT_ONCE, "number": last_old}
-            driver.run("thin_feed_versions", durable=False, topic_id=topic_id, **span)
+            after = last_old - _THINNED_AT_ONCE
+            driver.run("thin_feed_versions", durable=False, topic_id=topic_id, after=after, number=last_old)
 
 
 def _last_expired(reads: Driver, topic: TopicRow) -> Row | None:

@@ -39,20 +39,26 @@ def awaited_groups(reads: Statements | Driver, waits: Mapping[str, Waits]) -> li
 
 
 def floors(reads: Statements | Driver, waits: Mapping[str, Waits], pipes: bool = False) -> dict[tuple[str, int], Floor]:
-    """By topic ID and partition, given each topic's `waits`. With `pipes`, those count too, whatever the `waits`.
+    """Returns the position of the slowest consumer that retention waits for, by topic ID and partition.
 
-    Names of consumers that do not exist are ignored.
+    With `pipes`, those count too, whatever a topic's `waits`. Names of consumers that do not exist are ignored.
     """
     waiting = [topic_id for topic_id, names in waits.items() if names]
-    rows = reads.rows("first_unread", topic_id=waiting[0] if len(waiting) == 1 else "") if waiting else []
-    rows += [(*each[:2], "group", each.name, each.offset, None) for each in awaited_groups(reads, waits)]
+    rows = []
+    if waiting:
+        only_topic = waiting[0] if len(waiting) == 1 else ""  # an empty ID selects all topics
+        rows = reads.rows("first_unread", topic_id=only_topic)
+    for group in awaited_groups(reads, waits):
+        rows.append((group.topic_id, group.partition, "group", group.name, group.offset, None))
     if pipes and waits:
-        rows += reads.rows("first_unpiped", topic_id=next(iter(waits)) if len(waits) == 1 else "")
+        only_topic = next(iter(waits)) if len(waits) == 1 else ""
+        rows += reads.rows("first_unpiped", topic_id=only_topic)
     found: dict[tuple[str, int], Floor] = {}
     for topic_id, partition, kind, name, position, leased in rows:
         names = waits.get(topic_id)
         offset = position if leased is None else min(position, leased)
-        if names is True or (names and name in names) or (kind == "pipe" and topic_id in waits):
+        is_awaited = names is True or (names and name in names)
+        if is_awaited or (kind == "pipe" and topic_id in waits):
             slowest = found.get((topic_id, partition))
             if slowest is None or offset < slowest.offset:
                 found[topic_id, partition] = Floor(offset, f"{kind} {name}")

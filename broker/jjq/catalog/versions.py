@@ -203,11 +203,16 @@ def _add(
 
 def _found_row(topic: TopicRow, last: VersionRow | None, found: State, now: int) -> VersionRow:
     """The version of whatever has happened since `last` without recording one."""
-    number, earliest = (last.number + 1, last.recorded_at) if last else (0, 0)
-    same = last.state if last and last.state.topic_id == found.topic_id else None
-    if may_have_lost_versions(same.lineages[0] if same else 0, found.lineages[0]):
+    number = last.number + 1 if last else 0
+    earliest = last.recorded_at if last else 0
+    earlier_state = last.state if last and last.state.topic_id == found.topic_id else None
+    earlier_lineage = earlier_state.lineages[0] if earlier_state else 0
+    if may_have_lost_versions(earlier_lineage, found.lineages[0]):
         number = max(number, now // 1000)  # the clock is ahead of every number that was given out
-    summary = Summary(UNKNOWN, found.records, None) if last and not same else _unrecorded(topic, same, found)
+    if last and not earlier_state:  # the last version is that of another topic
+        summary = Summary(UNKNOWN, found.records, None)
+    else:
+        summary = _unrecorded(topic, earlier_state, found)
     return VersionRow(number, max(earliest, now), summary, found)
 
 
@@ -226,12 +231,21 @@ def may_have_lost_versions(last: int, lineage: int) -> bool:
 
 
 def _unrecorded(topic: TopicRow, last: State | None, found: State) -> Summary:
+    """Infers the operation that led from the state `last` to `found`."""
     added = max(0, sum(found.ends) - sum(last.ends)) if last else found.records
     trimmed = max(0, found.starts - max(last.starts, 0)) if last else 0
-    operation = "push" if added else "create" if last is None else "trim" if trimmed else "alter"
-    if last and operation == "alter" and sum(last.lineages) != sum(found.lineages):
+    if added:
+        operation = "push"
+    elif last is None:
+        operation = "create"
+    elif trimmed:
+        operation = "trim"
+    elif sum(last.lineages) != sum(found.lineages):
         operation = "recover"
-    return Summary(operation, added, None if topic.config.get("key") else trimmed)
+    else:
+        operation = "alter"
+    removed = None if topic.config.get("key") else trimmed
+    return Summary(operation, added, removed)
 
 
 def _values(topic: TopicRow, row: VersionRow) -> dict[str, Any]:

@@ -151,7 +151,8 @@ def snapshot(value: Any) -> Any:
     if isinstance(value, list | tuple):
         items = list(map(snapshot, value))
         return items if isinstance(value, list) else (*items, kind)
-    if (names := getattr(kind, "__dataclass_fields__", None) or getattr(kind, "model_fields", None)) is not None:
+    names = getattr(kind, "__dataclass_fields__", None) or getattr(kind, "model_fields", None)
+    if names is not None:
         return {"__class__": kind} | {name: _field(value, name) for name in names}
     if isinstance(value, float) and math.isnan(value):
         return math.nan

@@ -114,11 +114,16 @@ def _discriminator(metadata: Any) -> Any:
 
 
 def _convert(kind: Any, value: Any, exact: bool = False) -> Any:
-    """With `exact`, which tells the members of a union apart, also refuses values that `kind` could not have stored."""
+    """Converts a stored value to the annotated type `kind`.
+
+    With `exact`, which tells the members of a union apart, also refuses values that `kind` could not have stored.
+    """
     if value is None:
         if exact and not _allows_none(kind):
             raise ValueError(f"null is not {short_repr(kind)}")
-        return kind(None) if isinstance(kind, enum.EnumType) and _allows_none(kind) else None
+        if isinstance(kind, enum.EnumType) and _allows_none(kind):
+            return kind(None)  # the member whose value is None
+        return None
     if type(value) is kind and kind in _SCALARS:
         return value
     if kind is Any or kind is object or kind is getattr(sys.modules.get("pydantic.types"), "JsonValue", Any):
@@ -138,12 +143,16 @@ def _convert(kind: Any, value: Any, exact: bool = False) -> Any:
         raise _Unparsed(f"{short_repr(value)} is not one of {short_repr(list(arguments))}")
     if origin in _UNIONS:
         members = [member for member in arguments if member is not NoneType]
-        return _union(members, value, exact) if len(members) > 1 else _convert(members[0], value, exact)
+        if len(members) > 1:
+            return _union(members, value, exact)
+        return _convert(members[0], value, exact)
     if not isinstance(origin, type):
         return value
     if (fields := _fields(origin)) is not None:
         values = functools.partial(_field_values, origin, fields, dict(value), exact)
-        return origin(**values()) if issubclass(origin, dict | tuple) else construct(origin, values)
+        if issubclass(origin, dict | tuple):
+            return origin(**values())
+        return construct(origin, values)
     if issubclass(origin, UUID) and isinstance(value, bytes):
         return origin(bytes=value)
     is_text = is_path_or_url(origin) or issubclass(origin, UUID)
@@ -154,7 +163,8 @@ def _convert(kind: Any, value: Any, exact: bool = False) -> Any:
             raise _Unparsed(error) from None
     if isinstance(value, list | dict) and origin not in _SCALARS:
         return _collection(origin, arguments, value, exact)
-    if exact and (is_text or arguments or origin in _SCALARS) and family(origin) is not family(type(value)):
+    checks_family = exact and (is_text or arguments or origin in _SCALARS)
+    if checks_family and family(origin) is not family(type(value)):
         raise ValueError(f"{short_repr(value)} is not {origin.__name__}")
     return value
 

@@ -113,28 +113,32 @@ def pipe_blocks(pipes: Sequence[Stats], empty: str = "") -> list[output.Block]:
 
 
 def _head(stats: Stats) -> list[str]:
-    size = output.size(sum(each["bytes"] for each in stats["topics"]))
+    """Return the overview's opening lines: the store's size, its warnings and the last maintenance."""
+    size = output.size(sum(topic["bytes"] for topic in stats["topics"]))
     store = stats["store"]
-    result = [f"{store['path']}: {output.count(len(stats['topics']), 'topic')}, {size}, {_free_space(store)}"]
-    result += [_used_space(store, medium) for medium in ("disk", "bucket") if store.get(medium)]
-    if (cold := stats.get("cold")) and cold["url"]:
+    lines = [f"{store['path']}: {output.count(len(stats['topics']), 'topic')}, {size}, {_free_space(store)}"]
+    lines += [_used_space(store, medium) for medium in ("disk", "bucket") if store.get(medium)]
+    cold = stats.get("cold")
+    if cold and cold["url"]:
         sizes = ", ".join(f"{output.size(cold[f'{name}_bytes'])} {name}" for name in ("local", "cold", "backlog"))
-        result.append(f"cold store {cold['url'].partition('?')[0]}: {sizes}")
-        result += [f"warning: {cold['warning']}"] if cold["warning"] else []
-    if small := ", ".join(topic["name"] for topic in stats["topics"] if topic.get("small_batches_per_s")):
-        result.append(f"warning: small batches keep a broker busy; raise linger.ms in the Kafka producers of {small}")
+        lines.append(f"cold store {cold['url'].partition('?')[0]}: {sizes}")
+        if cold["warning"]:
+            lines.append(f"warning: {cold['warning']}")
+    small = ", ".join(topic["name"] for topic in stats["topics"] if topic.get("small_batches_per_s"))
+    if small:
+        lines.append(f"warning: small batches keep a broker busy; raise linger.ms in the Kafka producers of {small}")
     last = stats["maintenance"]
     if last is None:
-        result.append("background maintenance has not run yet")
+        lines.append("background maintenance has not run yet")
     else:
         did = ", ".join(f"{name.replace('_', ' ')} {_short(value)}" for name, value in last["did"].items())
-        result.append(
+        lines.append(
             f"maintenance {output.ago(last['at'])} by {last['host']}:{last['pid']}, "
             f"{output.span(last['took_us'] / 1_000_000)}: {did or 'nothing was due'}"
         )
         waiting = last["did"].get("waiting", [])
-        result += [f"retention of {each}" for each in waiting]
-    return [output.plain(line) for line in result]
+        lines += [f"retention of {reason}" for reason in waiting]
+    return [output.plain(line) for line in lines]
 
 
 def _free_space(store: Stats) -> str:

@@ -75,19 +75,19 @@ def tail(cli: Invocation, topic: str, layout: str | None, **options: Any) -> Non
     seen = 0
     with warnings_to(notifier(as_json=cli.json)), cli.open(maintenance=query.follow) as store:
         for records in _chunks(query, store, store.topic(topic)):
-            print_records(records if limit is None else records[: limit - seen])
+            shown = records if limit is None else records[: limit - seen]
+            print_records(shown)
             seen += len(records)
             if limit is not None and seen >= limit:
                 break
-    if not (seen or query.follow or cli.json or layout == "json"):
-        scope = "" if query.partition is None else f" in partition {query.partition}"
-        ranged = query.start is not None or query.end is not None
-        advice = (
-            f" in that range; {command_line('topic describe', topic)} shows its offsets"
-            if ranged
-            else "; --follow waits for new ones"
-        )
-        output.warn(f"topic {topic} has no records to show{scope}{advice}")
+    if seen or query.follow or cli.json or layout == "json":
+        return
+    scope = "" if query.partition is None else f" in partition {query.partition}"
+    if query.start is not None or query.end is not None:
+        advice = f" in that range; {command_line('topic describe', topic)} shows its offsets"
+    else:
+        advice = "; --follow waits for new ones"
+    output.warn(f"topic {topic} has no records to show{scope}{advice}")
 
 
 @dataclass(frozen=True)
@@ -107,18 +107,18 @@ def _chunks(query: _Query, store: jjq.Store, topic: jjq.Topic) -> Iterator[list[
     chosen = range(topic.partitions) if query.partition is None else [topic.check_partition(query.partition)]
     if query.start is not None and query.end is not None:
         check_order(query.start, query.end, topic.partitions, chosen)
-    fails = query.on_data_loss == "error"
-    resolve = functools.partial(
-        topic.resolve if fails else functools.partial(resolve_skipping_loss, topic), partitions=chosen
-    )
+    resolver = topic.resolve if query.on_data_loss == "error" else functools.partial(resolve_skipping_loss, topic)
+    resolve = functools.partial(resolver, partitions=chosen)
     # offsets() fails on a damaged active segment, so call it only when following requires it.
-    lineages = {each.partition: each.lineage for each in topic.offsets()} if query.follow else {}
+    lineages = {bounds.partition: bounds.lineage for bounds in topic.offsets()} if query.follow else {}
     ends = resolve("latest" if query.end is None else query.end, end=True)
     count = _DEFAULT_COUNT if query.count is None else query.count
     earliest = resolve("earliest")
     starts = resolve(query.start) if query.start is not None else None
-    if starts is not None or sum(ends[each] - earliest[each] for each in chosen) < count:
-        warn_of_omitted_base(topic, "earliest" if starts is None else query.start, chosen)
+    if starts is not None:
+        warn_of_omitted_base(topic, query.start, chosen)
+    elif sum(ends[partition] - earliest[partition] for partition in chosen) < count:
+        warn_of_omitted_base(topic, "earliest", chosen)
     streams = []
     for partition in chosen:
         end = ends[partition]
@@ -126,7 +126,11 @@ def _chunks(query: _Query, store: jjq.Store, topic: jjq.Topic) -> Iterator[list[
         streams.append(_read(store, topic, query.columns, partition, first, max(first, end), query.on_data_loss))
     # Each partition keeps its order; partitions are interleaved by timestamp.
     merged = heapq.merge(*streams, key=lambda record: (record.timestamp, record.partition, record.offset))
-    yield from _in_chunks(merged if starts is not None else deque(merged, maxlen=count))
+    if starts is None:
+        last_records = deque(merged, maxlen=count)
+        yield from _in_chunks(last_records)
+    else:
+        yield from _in_chunks(merged)
     if query.follow:
         positions = {partition: (ends[partition], lineages[partition]) for partition in chosen}
         yield from store.follow(topic, positions, query.columns, new_partitions=query.partition is None)

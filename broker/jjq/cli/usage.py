@@ -50,9 +50,13 @@ def _option_hint(context: click.Context, given: str) -> str:
 def command_hint(group: click.Group, given: str) -> str:
     """Suggest a command of this group or of a nested one, such as `topic list` for `list`."""
     hint = did_you_mean(given, group.commands)
-    nested = [(name, verb) for name, each in group.commands.items() for verb in getattr(each, "commands", ())]
+    nested = []
+    for name, command in group.commands.items():
+        nested += [(name, verb) for verb in getattr(command, "commands", ())]
+    # A similar command in this group gives way only to an exact match in a nested one.
     verbs = [given] if hint else meant(given, [verb for _, verb in nested])
-    if matches := [f"{name} {verb}" for name, verb in nested if verb in verbs]:
+    matches = [f"{name} {verb}" for name, verb in nested if verb in verbs]
+    if matches:
         return f"did you mean {either(matches)}?"
     return hint or f"choose from {', '.join(group.commands)}"
 

@@ -117,18 +117,18 @@ def _converter(kind: pa.DataType) -> Convert | None:
     """The function that turns a checked value back into one that a push takes, wrapped as by `wire.outgoing`."""
     if pa.types.is_struct(kind):
         names = kind.names
-        fields = [_converter(field.type) for field in kind]
-        return lambda row: {"$m": list(zip(names, map(_converted, fields, row), strict=True))}
+        field_converters = [_converter(field.type) for field in kind]
+        return lambda row: {"$m": list(zip(names, map(_converted, field_converters, row), strict=True))}
     if pa.types.is_map(kind):
-        both = (_converter(kind.key_type), _converter(kind.item_type))
+        entry_converters = (_converter(kind.key_type), _converter(kind.item_type))
         has_plain_keys = not kind.key_type.num_fields
 
         def convert_map(entries: list[Any]) -> Any:
-            pairs = [list(map(_converted, both, entry)) for entry in entries]
+            pairs = [list(map(_converted, entry_converters, entry)) for entry in entries]
             is_dict = has_plain_keys and len(dict(entries)) == len(entries) and not pa.types.is_floating(kind.key_type)
             return {"$m": pairs} if is_dict else [{"$u": pair} for pair in pairs]
 
         return convert_map
-    if pa.types.is_list(kind) and (item := _converter(kind.value_type)):
-        return lambda values: [_converted(item, value) for value in values]
+    if pa.types.is_list(kind) and (item_converter := _converter(kind.value_type)):
+        return lambda values: [_converted(item_converter, value) for value in values]
     return python_converter(kind) if pa.types.is_temporal(kind) else None

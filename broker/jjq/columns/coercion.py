@@ -97,35 +97,37 @@ def _is_misread(kind: type) -> bool:
 
 def _to_builtin(value: Any, kind: pa.DataType) -> Any:
     """Replace the records, enums, UUIDs, paths and URLs in a value, and match the names of struct fields."""
-    is_ = pa.types
     if isinstance(value, Enum):
         value = value.value
     if _is_misread(type(value)):
         value = value.tolist()
-    if is_.is_temporal(kind) and type(value).__name__ in _NUMPY_TIMES:
+    if pa.types.is_temporal(kind) and type(value).__name__ in _NUMPY_TIMES:
         return _numpy_time(value, kind)
-    if isinstance(value, UUID) and (is_.is_string(kind) or is_.is_binary(kind)):
-        return str(value) if is_.is_string(kind) else value.bytes
-    if is_.is_string(kind) and is_path_or_url(type(value)):
+    if isinstance(value, UUID) and (pa.types.is_string(kind) or pa.types.is_binary(kind)):
+        return str(value) if pa.types.is_string(kind) else value.bytes
+    if pa.types.is_string(kind) and is_path_or_url(type(value)):
         return str(value)
-    if is_.is_struct(kind) and type(value) is tuple and len(value) == kind.num_fields:
+    if pa.types.is_struct(kind) and type(value) is tuple and len(value) == kind.num_fields:
         value = dict(zip(kind.names, value, strict=True))  # pyarrow cannot mix tuples and dicts
-    if is_.is_struct(kind) and (row := as_mapping(value)) is not None and all(isinstance(name, str) for name in row):
+    row = as_mapping(value) if pa.types.is_struct(kind) else None
+    if row is not None and all(isinstance(name, str) for name in row):
         types = {field.name: field.type for field in kind}
         try:
             pairs = zip(match_names(list(row), list(types)), row.values(), strict=True)
         except SchemaMismatch as error:
             raise ValueError(error.message) from None
-        return {name: _to_builtin(each, types.get(name, pa.null())) for name, each in pairs}
-    is_time_array = getattr(getattr(value, "dtype", None), "kind", None) in ("m", "M") and value.ndim == 1
-    if is_.is_list(kind) and (is_time_array or isinstance(value, (list, tuple, set, frozenset))):
-        return [_to_builtin(each, kind.value_type) for each in value]
-    if is_.is_map(kind) and isinstance(value, Mapping):
-        return [(_to_builtin(key, kind.key_type), _to_builtin(each, kind.item_type)) for key, each in value.items()]
-    if is_.is_float64(kind) and isinstance(value, Decimal) and Decimal(repr(float(value))) == value:
+        return {name: _to_builtin(item, types.get(name, pa.null())) for name, item in pairs}
+    numpy_kind = getattr(getattr(value, "dtype", None), "kind", None)
+    is_time_array = numpy_kind in ("m", "M") and value.ndim == 1  # timedelta64 or datetime64
+    if pa.types.is_list(kind) and (is_time_array or isinstance(value, (list, tuple, set, frozenset))):
+        return [_to_builtin(item, kind.value_type) for item in value]
+    if pa.types.is_map(kind) and isinstance(value, Mapping):
+        return [(_to_builtin(key, kind.key_type), _to_builtin(item, kind.item_type)) for key, item in value.items()]
+    if pa.types.is_float64(kind) and isinstance(value, Decimal) and Decimal(repr(float(value))) == value:
         return float(value)
-    if is_.is_decimal(kind) and isinstance(value, (Decimal, Integral, int)) and type(value) is not bool:
-        return exact_decimal(kind)(value if isinstance(value, Decimal) else int(value))
+    if pa.types.is_decimal(kind) and isinstance(value, (Decimal, Integral, int)) and type(value) is not bool:
+        number = value if isinstance(value, Decimal) else int(value)
+        return exact_decimal(kind)(number)
     return value
 
 

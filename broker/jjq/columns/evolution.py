@@ -89,27 +89,30 @@ def _is_opaque(field: pa.Field) -> bool:
 
 
 def _merge_field(field: pa.Field, other: pa.Field) -> pa.Field:
-    is_ = pa.types
+    """Widen a field's type to hold the values of `other` too. A type that cannot be widened stays as it is."""
     old = field.type
     given = unwrapped(other.type)
-    if _is_opaque(field) or (is_.is_struct(given) and _is_opaque(other)):
+    if _is_opaque(field) or (pa.types.is_struct(given) and _is_opaque(other)):
         return field
-    if is_.is_struct(old) and is_.is_struct(given):
+    if pa.types.is_struct(old) and pa.types.is_struct(given):
         return field.with_type(pa.struct(_merge_fields(old, given)))
-    if is_.is_map(old) and is_.is_map(given):
+    if pa.types.is_map(old) and pa.types.is_map(given):
         key = _merge_field(old.key_field, given.key_field)
         item = _merge_field(old.item_field, given.item_field)
         return field.with_type(pa.map_(key, item))
-    if is_.is_list(old) and is_list(given):
+    if pa.types.is_list(old) and is_list(given):
         return field.with_type(pa.list_(_merge_field(old.value_field, given.value_field)))
-    if not (is_.is_integer(given) or is_.is_floating(given) or is_.is_decimal(given)):
+    if not (pa.types.is_integer(given) or pa.types.is_floating(given) or pa.types.is_decimal(given)):
         return field
     given = plain_type(given, field.name)
     candidates = [old, given, pa.float64()]
-    if (first := _digits(old)) and (second := _digits(given)):
-        whole, scale = map(max, first, second)
+    if (old_digits := _digits(old)) and (given_digits := _digits(given)):
+        whole, scale = map(max, old_digits, given_digits)
         candidates.append(pa.decimal128(min(whole + scale, MAX_DIGITS), scale))
-    return field.with_type(next((each for each in candidates if holds(each, old) and holds(each, given)), old))
+    for candidate in candidates:
+        if holds(candidate, old) and holds(candidate, given):
+            return field.with_type(candidate)
+    return field.with_type(old)
 
 
 def _digits(kind: pa.DataType) -> tuple[int, int] | None:

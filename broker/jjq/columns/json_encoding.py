@@ -81,9 +81,12 @@ def _with_objects(value: Any, kind: pa.DataType) -> Any:
     if not isinstance(value, (dict, list)) or not pa.types.is_nested(kind):
         return value
     if pa.types.is_struct(kind):
-        return {each.name: _with_objects(value[each.name], each.type) for each in kind}
+        return {field.name: _with_objects(value[field.name], field.type) for field in kind}
     if not pa.types.is_map(kind):
-        return [_with_objects(each, kind.value_type) for each in value]
-    pairs = [(key, _with_objects(each, kind.item_type)) for key, each in value]
-    plain_keys = pa.types.is_string(kind.key_type) or pa.types.is_integer(kind.key_type)
-    return found if plain_keys and len(found := dict(pairs)) == len(pairs) else pairs
+        return [_with_objects(item, kind.value_type) for item in value]
+    pairs = [(key, _with_objects(item, kind.item_type)) for key, item in value]
+    if pa.types.is_string(kind.key_type) or pa.types.is_integer(kind.key_type):
+        as_object = dict(pairs)
+        if len(as_object) == len(pairs):
+            return as_object
+    return pairs

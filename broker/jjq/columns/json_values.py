@@ -47,9 +47,13 @@ def as_number(value: Any) -> int | Decimal | None:
     if type(value) is int or isinstance(value, Decimal):
         return value
     text = repr(value) if type(value) is float else value
-    if type(text) is str and len(text) < 400 and (match := _PLAIN_NUMBER.fullmatch(text)):
-        return Decimal(text) if match[2] or match[3] else int(text)
-    return None
+    if type(text) is not str or len(text) >= 400:
+        return None
+    match = _PLAIN_NUMBER.fullmatch(text)
+    if match is None:
+        return None
+    has_fraction_or_exponent = match[2] or match[3]
+    return Decimal(text) if has_fraction_or_exponent else int(text)
 
 
 def json_text(value: Any, *, strict: bool = True) -> str:

@@ -240,16 +240,19 @@ class Decoder:
         )
 
     def _fill(self, event: Event, key: tuple[Any, Any], value: tuple[Any, Any]) -> None:
-        (key_schema, key_fields) = key
-        (schema, payload) = value
+        """Set an event's fields from a record's key and value, which are pairs of schema and payload."""
+        key_schema, key_fields = key
+        schema, payload = value
         if payload is not None:
-            event.op, source = payload["op"], payload.get("source") or {}
+            event.op = payload["op"]
+            source = payload.get("source") or {}
             if event.op not in (SNAPSHOT, CREATE, UPDATE, DELETE, TRUNCATE):
                 raise _Unreadable(f"the operation {short_repr(event.op)} is not a change to a table")
             event.table = ".".join(source[part] for part in ("db", "schema", "table") if source.get(part))
             event.lsn = source["lsn"] if type(source.get("lsn")) is int else None
             event.sent_ms = payload["ts_ms"] if type(payload.get("ts_ms")) is int else None
-            event.source, event.transaction = source, "" if event.lsn is None else str(source.get("txId") or 0)
+            event.source = source
+            event.transaction = "" if event.lsn is None else str(source.get("txId") or 0)
             if event.op == TRUNCATE:
                 return
         if not key_fields:
@@ -260,12 +263,14 @@ class Decoder:
         elif payload is None:
             event.layout = self._layout(event, key_schema and key_schema["fields"])
         else:
-            structs = {each["field"]: each for each in schema["fields"]} if schema else None
+            structs = {struct["field"]: struct for struct in schema["fields"]} if schema else None
             fields = structs and structs["after"]["fields"]
             if ROUTED_TABLE in key_fields:
-                fields = fields and [*fields, {"field": ROUTED_TABLE, "type": "string"}]
-                for row in filter(None, map(payload.get, ("before", "after"))):
-                    row[ROUTED_TABLE] = key_fields[ROUTED_TABLE]
+                if fields:
+                    fields = [*fields, {"field": ROUTED_TABLE, "type": "string"}]
+                for side in ("before", "after"):
+                    if row := payload.get(side):
+                        row[ROUTED_TABLE] = key_fields[ROUTED_TABLE]
             event.layout = self._last = self._layout(event, fields)
         layout = event.layout
         if payload is not None:
@@ -276,7 +281,7 @@ class Decoder:
         else:
             after = payload["after"]
             event.row = self._row(event, layout, after)
-            event.unchanged = [name for name, each in after.items() if self._is_placeholder(each, event.row.get(name))]
+            event.unchanged = [name for name, sent in after.items() if self._is_placeholder(sent, event.row.get(name))]
             for name in event.unchanged:
                 event.row.pop(name, None)
             if layout is self._bare and event.lsn is not None and len(after) < len(layout.names):
@@ -285,7 +290,8 @@ class Decoder:
                     event.skipped.append((name, None, f"column {name!r} is not in the event, so null is stored"))
         # Debezium turns a changed primary key into a delete and a create, but other producers send one update.
         before = payload.get("before") if event.op == UPDATE else None
-        if absent := [name for name in event.key_names if event.row.get(name) is None]:
+        absent = [name for name in event.key_names if event.row.get(name) is None]
+        if absent:
             advice = "" if absent[0] in layout.columns else _OTHER_KEY_FIELD
             raise _Unreadable(f"the key field {absent[0]!r} is null, or is not a column of the table{advice}")
         if before and any(before.get(name) not in (None, payload["after"][name]) for name in event.key_names):

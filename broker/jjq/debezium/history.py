@@ -191,18 +191,21 @@ class History:
 
     def _scan(self, topic: Topic, names: Sequence[str], keyed: list[Row]) -> None:
         """Load all records of the events' keys, and of the keys that their rows had before."""
-        starts = {each.partition: each.start for each in topic.offsets()}
-        for batch in topic.read(starts, columns=names, metadata=["_headers"]) if self._moves else ():
-            deletes = batch.filter(batch[DELETED]).to_pylist()
-            keyed += [row for row in deletes if Origin.of(row).lsn in self._moves]
+        starts = {bounds.partition: bounds.start for bounds in topic.offsets()}
+        if self._moves:
+            for batch in topic.read(starts, columns=names, metadata=["_headers"]):
+                deletes = batch.filter(batch[DELETED]).to_pylist()
+                keyed += [row for row in deletes if Origin.of(row).lsn in self._moves]
         wanted = {key_of(row, names) for row in keyed}
         candidates = pa.array([row[names[0]] for row in keyed])
         has_base = topic.config.history_us is not None and any(starts.values())
         base = topic.read(end=starts, metadata=["_headers"], latest_by_key=True) if has_base else ()
         for batch in itertools.chain(base, topic.read(starts, metadata=["_headers"])):
             for row in batch.filter(compute.is_in(batch[names[0]], candidates)).to_pylist():
-                if (key := key_of(row, names)) in wanted:
-                    self._add(key, Origin.of(row), None if row.get(DELETED) else row)
+                key = key_of(row, names)
+                if key in wanted:
+                    live_row = None if row.get(DELETED) else row
+                    self._add(key, Origin.of(row), live_row)
 
     def _add(self, key: Key, origin: Origin, row: Row | None) -> None:
         (op, lsn, transaction, is_stale) = origin
@@ -242,7 +245,10 @@ class History:
 
     def apply(self, event: Event) -> Event | None:
         """Return what to write for an event, if anything. Raises SchemaMismatch if that is uncertain."""
-        if not self._keys or (key := event.key) not in self._keys:
+        if not self._keys:
+            return event
+        key = event.key
+        if key not in self._keys:
             return event
         state = self._states.get(key, _State())
         repeated = self._repeated(event)
@@ -250,15 +256,21 @@ class History:
         if event.op == TOMBSTONE and state.has_survived:
             return None
         if self._is_incomplete(event):
-            updated = self._states.get(old_key or key, _State()).row if event.op == UPDATE else None
-            earlier = self._moved.get(event.lsn) if event.op == CREATE else updated
+            earlier = None
+            if event.op == UPDATE:
+                earlier = self._states.get(old_key or key, _State()).row
+            elif event.op == CREATE:
+                earlier = self._moved.get(event.lsn)
             if event.is_flattened and (event.lsn is None or (event.moved_from and event.lsn not in self._moved)):
                 earlier = self._earlier_without_position(event, state.row)
             if event.is_stale:
                 earlier = None
-            self._complete(event, repeated.row if repeated else earlier)
+            if repeated:
+                earlier = repeated.row
+            self._complete(event, earlier)
         if repeated:
-            event = _survivor(event, repeated.row) if repeated.has_survived else event
+            if repeated.has_survived:
+                event = _survivor(event, repeated.row)
         elif state.hidden and state.transaction == event.transaction:
             event = _one_of_two(event, state)
         elif values := event.identity_values():
@@ -266,7 +278,8 @@ class History:
         if old_key:
             self._states[old_key] = _State()
         origin = Origin(event.op, event.lsn, event.transaction, event.is_stale)
-        self._add(key, origin, None if event.is_delete else event.row)
+        live_row = None if event.is_delete else event.row
+        self._add(key, origin, live_row)
         return event
 
     def _earlier_without_position(self, event: Event, current: Row | None) -> Row | None:

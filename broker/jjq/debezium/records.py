@@ -81,17 +81,29 @@ class RecordDecoder(Decoder):
         raise event.error(problem)
 
     def _fill(self, event: Event, key: tuple[Any, Any], value: tuple[Any, Any]) -> None:
-        if len(self._key) == 1 and key[1] is not None and type(key[1]) is not dict:  # from Connect's ExtractField
-            key = key[0] and {"fields": [key[0] | {"field": self._key[0]}]}, {self._key[0]: key[1]}
+        """Fill an event, after restoring the envelope of a flattened record and renaming its columns."""
+        key_schema, key_payload = key
+        # Connect's ExtractField replaces a key by the value of its only field.
+        if len(self._key) == 1 and key_payload is not None and type(key_payload) is not dict:
+            key_name = self._key[0]
+            if key_schema:
+                key_schema = {"fields": [key_schema | {"field": key_name}]}
+            key_payload = {key_name: key_payload}
+            key = (key_schema, key_payload)
         schema, payload = value
-        event.is_flattened = payload is not None and not _is_envelope(payload, key[1])
-        schema, payload = _envelope(schema, payload) if event.is_flattened else value
-        if type(key[1]) is dict and self._renaming(key[1]):
-            key = key[0] and self._renamed_struct(key[0]), self._renamed(key[1])
+        event.is_flattened = payload is not None and not _is_envelope(payload, key_payload)
+        if event.is_flattened:
+            schema, payload = _envelope(schema, payload)
+        if type(key_payload) is dict and self._renaming(key_payload):
+            if key_schema:
+                key_schema = self._renamed_struct(key_schema)
+            key = (key_schema, self._renamed(key_payload))
         if payload and any(self._renaming(payload.get(side) or ()) for side in _SIDES):
             payload |= {side: self._renamed(payload[side]) for side in _SIDES if payload.get(side)}
-        if after := schema and next((each for each in schema["fields"] if each["field"] == "after"), None):
-            schema = {"fields": [self._renamed_struct(after)]}
+        if schema:
+            after = next((struct for struct in schema["fields"] if struct["field"] == "after"), None)
+            if after:
+                schema = {"fields": [self._renamed_struct(after)]}
         super()._fill(event, key, (schema, payload))
         if event.is_flattened:
             event.transaction = ""

@@ -61,6 +61,7 @@ def unknown_files(root: Path, catalog: Catalog) -> list[str]:
 
 
 def _is_known(root: Path, catalog: Catalog, key: str) -> bool:
+    """Whether the catalog, the store's layout or an unfinished write accounts for a file."""
     if match := layout.TOPIC_METADATA_PATH.fullmatch(key):
         # Maintenance removes a topic whose creator died. A creator that is running may add its row at any moment.
         return (
@@ -74,7 +75,8 @@ def _is_known(root: Path, catalog: Catalog, key: str) -> bool:
     if in_use(catalog, key) or catalog.is_garbage(key) or catalog.is_garbage(layout.topic_key(match["topic"])):
         return True
     path = root / key
-    note = layout.read_json(note_path := path.with_name(match["uuid"] + layout.NOTE))
+    note_path = path.with_name(match["uuid"] + layout.NOTE)
+    note = layout.read_json(note_path)
     return (
         sidecars.is_torn_note(path, note)
         or (note is None and layout.is_blank(note_path))

@@ -228,19 +228,24 @@ class DirectoryWatch:
             self._release_ended(partitions)
 
     def _load(self, follower: Follower, active: Segment, start: int) -> RecentBatch | None:
+        """Reads the active segment's records from `start` on. Returns None if they are unavailable or too large."""
         partition = self._partitions.get(follower)
         version = active.schema_version
         count = active.end - start
-        if partition is None or (row := partition.row) is None or row.active != active.uuid:
+        if partition is None:
+            return None
+        row = partition.row
+        if row is None or row.active != active.uuid:
             return None
         with contextlib.suppress(FileNotFoundError, JjqError), partition.files.reader(row) as reader:
-            if len(rows := reader.singles(start)[0][:count]) < count:
+            rows = reader.singles(start)[0][:count]
+            if len(rows) < count:
                 return from_scan(reader.scan(start, active.end), start, active.end, partition.metadata, version)
-            if (size := sum(len(key or b"") + len(value or b"") for _, key, value in rows)) <= MAX_BYTES:
+            size = sum(len(key or b"") + len(value or b"") for _, key, value in rows)
+            if size <= MAX_BYTES:
                 stamps, keys, values = zip(*rows, strict=True)
-                return RecentBatch(
-                    start, count, [stamps, keys, [None] * count, values], size, partition.metadata, version
-                )
+                headers = [None] * count
+                return RecentBatch(start, count, [stamps, keys, headers, values], size, partition.metadata, version)
         return None
 
     def forget(self, follower: Follower) -> None:

@@ -123,16 +123,21 @@ class FeedCommits:
         topic = self._topic
         before = feed_versions.last_where(driver, topic, lambda row: row.recorded_at < ts)
         lows = self._ends(before) if before else [0] * topic.partitions
-        if ts <= (before.current_until if before else min(topic.created_at, topic.named_at)):
+        unchanged_until = before.current_until if before else min(topic.created_at, topic.named_at)
+        if ts <= unchanged_until:
             return lows, lows, True
         number = before.number if before else -1
         later = feed_versions.after(driver, topic, number, 1)
-        if is_open := not later:
+        is_open = not later
+        if is_open:
             # The catalog must show that all later records came after this time, whatever their timestamps.
             is_recorded = record_current(self._context, topic, for_feed=True)
-            if not (later := feed_versions.after(driver, topic, number, 1)):
-                is_noted = is_recorded and self._set_current_until(number, ts)
-                return lows, lows if is_recorded else [MAX_OFFSET] * len(lows), is_noted
+            later = feed_versions.after(driver, topic, number, 1)
+            if not later:
+                if not is_recorded:
+                    return lows, [MAX_OFFSET] * len(lows), False
+                is_noted = self._set_current_until(number, ts)
+                return lows, lows, is_noted
         if later[0].recorded_at < ts:  # a concurrent listing had read the clock already
             return self._bounds(ts)
         is_known = self._follows(before, later[0])

@@ -169,26 +169,32 @@ class EngineTopicLog(TopicLog):
         parsed = parse_for(position, topic.partitions, "end" if end else "start", self.now_us())
         by_time: dict[int, list[int]] = {}
         for partition in chosen:
-            if isinstance(one := parsed.get(partition), At):
-                by_time.setdefault(one.us, []).append(partition)
+            asked = parsed.get(partition)
+            if isinstance(asked, At):
+                by_time.setdefault(asked.us, []).append(partition)
         if end and by_time and not closed:
             past.check_end(self._context, topic, min(by_time))
         by_commit = seeks_by_commit(topic.row.config)
-        for ts, group in by_time.items() if by_commit and end and not closed else ():
-            reader.await_time(group, ts)
-        offsets = (reader.closed_offsets if closed else reader.source.offsets)(chosen)
+        if by_commit and end and not closed:
+            for ts, group in by_time.items():
+                reader.await_time(group, ts)
+        offsets = reader.closed_offsets(chosen) if closed else reader.source.offsets(chosen)
         sought: dict[int, int | None] = {}
         for ts, group in by_time.items():
-            sought.update(zip(group, reader.seek_times(group, ts, closed=closed, by_commit=by_commit), strict=True))
+            found = reader.seek_times(group, ts, closed=closed, by_commit=by_commit)
+            sought.update(zip(group, found, strict=True))
 
         if end:  # the search may have seen a part of a later commit
-            sought |= {at.partition: at.end for at in offsets if (sought.get(at.partition) or 0) > at.end}
+            for bounds in offsets:
+                if (sought.get(bounds.partition) or 0) > bounds.end:
+                    sought[bounds.partition] = bounds.end
+        default = Edge.LATEST if end else Edge.EARLIEST
 
         def offset_in(bounds: PartitionOffsets) -> int:
-            one = parsed.get(bounds.partition, Edge.LATEST if end else Edge.EARLIEST)
-            if isinstance(one, int) and one < bounds.start and not end:
-                one = translate(topic.row, None, bounds.partition, one).offset
-            return offset_of(one, bounds, topic.name, lambda _: sought[bounds.partition], closed)
+            asked = parsed.get(bounds.partition, default)
+            if isinstance(asked, int) and asked < bounds.start and not end:
+                asked = translate(topic.row, None, bounds.partition, asked).offset
+            return offset_of(asked, bounds, topic.name, lambda _: sought[bounds.partition], closed)
 
         return {bounds.partition: offset_in(bounds) for bounds in offsets}
 

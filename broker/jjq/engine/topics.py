@@ -130,6 +130,7 @@ def _check_same(topic: TopicRow, partitions: int | None, schema: pa.Schema | Non
     """Checks that an existing topic has the requested definition. Its schema may have further columns."""
 
     def mismatch(kind: type[JjqError], what: str, wanted: object, actual: object, flags: str | None) -> JjqError:
+        """Builds the error. `flags` are those for `jjq topic alter`, or None if the topic cannot be altered to match."""
         omit = "omit it to use the topic as it is"
         ways = "alter_topic", f"`jjq topic alter{flags}`", f"PATCH /api/topics/{quote(topic.name)}"
         hint = Hint(omit) if flags is None else Hint(*(f"{omit}, or change the topic with {way}" for way in ways))
@@ -137,16 +138,18 @@ def _check_same(topic: TopicRow, partitions: int | None, schema: pa.Schema | Non
 
     config = TopicConfig.from_dict(topic.config)
     if partitions is not None and partitions != topic.partitions:
-        flags = f" --partitions {partitions}" if partitions > topic.partitions and not config.key else None
+        can_grow = partitions > topic.partitions and not config.key
+        flags = f" --partitions {partitions}" if can_grow else None
         raise mismatch(InvalidArgument, "partitions", partitions, topic.partitions, flags)
     if schema is not None and (topic.schema is None or not has_fields(topic.schema, schema)):
         actual = "none" if topic.schema is None else _columns(topic.schema)
         raise mismatch(SchemaMismatch, "schema", _columns(schema), actual, " --add-column NAME:TYPE")
     for name, wanted in settings.items():
-        if (value := getattr(config, name)) != wanted:
-            shown = written(name, wanted), written(name, value)
+        value = getattr(config, name)
+        if value != wanted:
+            flags = None if name in ("key", "sequence_by") else ""
             raise mismatch(
-                InvalidArgument, name.removesuffix("_us"), *shown, None if name in ("key", "sequence_by") else ""
+                InvalidArgument, name.removesuffix("_us"), written(name, wanted), written(name, value), flags
             )
 
 

@@ -79,7 +79,8 @@ def _unescape(match: re.Match[str]) -> str:
 
 def literal(node: Any) -> Any:
     """Return a literal's value. Exact numbers are Decimal, and approximate ones are float."""
-    node = node.unnest() if isinstance(node, exp.Paren) else node
+    if isinstance(node, exp.Paren):
+        node = node.unnest()
     if isinstance(node, exp.Null | exp.Boolean | exp.RawString) or node.is_string:
         return node.this
     if isinstance(node, exp.Literal):
@@ -87,10 +88,14 @@ def literal(node: Any) -> Any:
     if isinstance(node, exp.HexString):
         return bytes.fromhex(node.this)
     if node.key in ("neg", "pos") and isinstance(number := literal(node.this), Decimal | float):
-        computed = node.key == "neg" and not isinstance(node.this, exp.Literal)
-        if computed and isinstance(number, Decimal) and len(number.as_tuple().digits) > _NEGATED_DIGITS:
+        if node.key == "pos":
+            return number
+        if not isinstance(number, Decimal):
+            return -number
+        is_computed = not isinstance(node.this, exp.Literal)
+        if is_computed and len(number.as_tuple().digits) > _NEGATED_DIGITS:
             raise ValueError(f"Spark would round {node.sql('spark')}; write the sign directly before the digits")
-        return number if node.key == "pos" else number.copy_negate() if isinstance(number, Decimal) else -number
+        return number.copy_negate()
     if isinstance(node, exp.Cast) and isinstance(node.this, exp.Literal) and not node.to.expressions:
         kind = _TYPED.get(node.to.this.name)
         if kind is not None:

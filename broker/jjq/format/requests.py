@@ -183,36 +183,39 @@ def _encode(group: list[Request], metadata: TopicMetadataSource, version: int) -
 
 
 def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version: int) -> fmt.Encoded:
+    """Encodes the rows of the requests as one message, using a template or the row codec where possible."""
     first = requests[0]
     template = metadata.template(version)
     if isinstance(first.values, pa.Array):
         assert template is not None
         return template.encode_columns(first.stamps, first.keys, first.values)
     schema = metadata.physical(version)
-    rows = sum(each.rows for each in requests)
+    rows = sum(request.rows for request in requests)
     # Broker timestamps are filled in later, so one placeholder is enough.
-    broker = first.stamps is None
-    stamps = [0] if broker else [ts for request in requests for ts in (request.stamps or ())]
-    if template is None and all(each.is_small and each.row_format and each.version == version for each in requests):
+    broker_stamps = first.stamps is None
+    stamps = [0] if broker_stamps else [ts for request in requests for ts in (request.stamps or ())]
+    if template is None and all(
+        request.is_small and request.row_format and request.version == version for request in requests
+    ):
         if rows == len(requests) == 1 and (single := metadata.row_template(version)):
             pairs = first.headers[0] if first.headers else None
             key = first.keys[0] if first.keys else None
             return single.encode(stamps[0], (pairs, first.values[0]), key)
-        system = (
-            stamps * rows if broker else stamps,
-            [key for each in requests for key in each.keys or [None] * each.rows],
-            [pairs for each in requests for pairs in each.headers or [None] * each.rows],
+        system_columns = (
+            stamps * rows if broker_stamps else stamps,
+            [key for request in requests for key in request.keys or [None] * request.rows],
+            [pairs for request in requests for pairs in request.headers or [None] * request.rows],
         )
-        own = zip(*[row for each in requests for row in each.values], strict=True)
-        return metadata.row_codec(version).encode([*system, *own])
+        user_columns = zip(*[row for request in requests for row in request.values], strict=True)
+        return metadata.row_codec(version).encode([*system_columns, *user_columns])
     if first.batch is not None or first.row_format is not None:
-        batches = [batch_for(each, schema, version) for each in requests]
+        batches = [batch_for(request, schema, version) for request in requests]
         batch = batches[0] if len(batches) == 1 else pa.concat_batches(batches)
-        if template is not None and broker:
+        if template is not None and broker_stamps:
             encoded = template.encode_batch(batch)
             if encoded is not None:
                 return encoded
-        whole = batch.add_column(0, schema.field(0), stamp_array(stamps, rows, broker))
+        whole = batch.add_column(0, schema.field(0), stamp_array(stamps, rows, broker_stamps))
     else:
         if len(requests) == 1:
             assert first.keys is not None  # None occurs only with array values
@@ -224,11 +227,15 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
             values = [value for request in requests for value in request.values]
             headers = None
             if any(request.headers is not None for request in requests):
-                headers = [h for r in requests for h in (r.headers if r.headers is not None else [None] * r.rows)]
+                headers = [
+                    pairs
+                    for request in requests
+                    for pairs in ([None] * request.rows if request.headers is None else request.headers)
+                ]
         if template is not None and rows <= TEMPLATE_ROWS:
-            return template.encode(stamps * rows if broker else stamps, keys, values, headers)
+            return template.encode(stamps * rows if broker_stamps else stamps, keys, values, headers)
         columns = [
-            stamp_array(stamps, rows, broker),
+            stamp_array(stamps, rows, broker_stamps),
             pa.nulls(rows, pa.binary()) if keys.count(None) == rows else pa.array(keys, pa.binary()),
             null_headers(rows) if headers is None else headers_array(headers),
             pa.array(values, pa.binary()),

@@ -431,8 +431,10 @@ class StreamReader:
         count = self.count()
         at = self._find(start + 1, count, lambda entry: entry.end)
         found = self.entries(at, count) if at < count else []
-        end = found[-1].base if found and found[-1].kind == CLOSE else None
-        return [each for each in found if each.kind == BATCH and (end is None or each.base < end)]
+        if found and found[-1].kind == CLOSE:
+            closed_at = found[-1].base
+            return [entry for entry in found if entry.kind == BATCH and entry.base < closed_at]
+        return [entry for entry in found if entry.kind == BATCH]
 
     def _region(self, position: int, length: int) -> pa.Buffer:
         if length < _MMAP_FROM:

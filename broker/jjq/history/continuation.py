@@ -193,9 +193,12 @@ class Continuation(NamedTuple):
 
     def after(self, last: Continuation | None) -> Continuation:
         """Adds the fields that cover the whole series."""
-        totals = zip_longest(self.shifts, last.total_shifts if last else (), fillvalue=0)
-        floors = zip_longest(self.floors, last.series_floors if last else (), self.shifts, fillvalue=0)
-        inserted = zip_longest(self.inserted, last.inserted if last else (), fillvalue=0)
+        earlier_shifts = last.total_shifts if last else ()
+        earlier_floors = last.series_floors if last else ()
+        earlier_inserted = last.inserted if last else ()
+        totals = zip_longest(self.shifts, earlier_shifts, fillvalue=0)
+        floors = zip_longest(self.floors, earlier_floors, self.shifts, fillvalue=0)
+        inserted = zip_longest(self.inserted, earlier_inserted, fillvalue=0)
         return self._replace(
             originals=last.originals if last else (),
             before_rename=last.before_rename if last and self.kept else (),

@@ -49,26 +49,32 @@ def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, kept: Sequenc
 
 
 def _matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.Table:
-    """A delete carries its row's sequence value, and wins the tie."""
+    """Returns the key and sequence columns of the rows that match `where` at a read point.
+
+    A delete carries its row's sequence value, and wins the tie.
+    """
     names = list(filter(None, (*(topic.key or ()), topic.config.sequence_by)))
     used = dict.fromkeys((*names, "_key", *sorted(path[0] for path in paths(where))))
     columns = [name for name in used if name not in METADATA_TYPES]
     metadata = [name for name in used if name in METADATA_TYPES]
     offsets = topic.offsets()
-    if any(each.start > point.places[each.partition][0] for each in offsets):
+    if any(bounds.start > point.places[bounds.partition][0] for bounds in offsets):
         was_emptied = last_emptied(topic.row) != point.emptied_at
         raise (Precondition.NOT_EMPTIED if was_emptied else Precondition.HISTORY_KEPT).failed(topic.name)
-    snapshots = topic.table_snapshots() if any(each.start for each in offsets) else []
-    bases = {each.partition for each in snapshots if each.is_base}
-    starts = {each.partition: _first_current(point, each, each.partition in bases) for each in offsets}
+    snapshots = topic.table_snapshots() if any(bounds.start for bounds in offsets) else []
+    bases = {snapshot.partition for snapshot in snapshots if snapshot.is_base}
+    starts = {bounds.partition: _first_current(point, bounds, bounds.partition in bases) for bounds in offsets}
     scan = Scan(topic, starts, point.ends, columns, metadata, current=True)
     log = LogAccess(topic, False)
     parts = planning.retry_for_new_bases(topic, lambda: planning.plan(scan, log))
-    if stored := {path[0]: path[0] for path in paths(where)}:  # look up keys, and skip batches without a match
+    stored = {path[0]: path[0] for path in paths(where)}
+    if stored:  # look up keys, and skip batches without a match
         parts = [part.only(part.pieces) for part in divide(topic, parts, Filter(where, stored), math.inf)]
-    schema = pa.schema(map(output_schema(*scan.selection()).field, (*names, "_key")))
+    scanned = output_schema(*scan.selection())
+    schema = pa.schema([scanned.field(name) for name in (*names, "_key")])
     rows = read_parts(log, parts, *scan.selection(), BATCH_BYTES)
-    return pa.Table.from_batches([batch.select(schema.names).filter(where.mask(batch)) for batch in rows], schema)
+    matching = [batch.select(schema.names).filter(where.mask(batch)) for batch in rows]
+    return pa.Table.from_batches(matching, schema)
 
 
 def _first_current(point: ReadPoint, now: PartitionOffsets, has_base: bool) -> int | str:

@@ -26,8 +26,10 @@ def check_offsets_unmoved(topic: TopicRow, where: Filter) -> None:
 
 def check_selected_unmoved(topic: TopicRow, columns: Collection[str], partition: int, offset: int) -> None:
     """Like `check_offsets_unmoved`, for a record that another engine has selected by testing these columns."""
-    floors = found.piped_floors if (found := topic.swap.continuation) else ()
-    if "_offset" in columns and set(columns) <= _POSITION and partition < len(floors) and offset < floors[partition]:
+    continuation = topic.swap.continuation
+    floors = continuation.piped_floors if continuation else ()
+    is_by_position = "_offset" in columns and set(columns) <= _POSITION
+    if is_by_position and partition < len(floors) and offset < floors[partition]:
         raise _moved(topic, partition, floors[partition])
 
 
@@ -58,7 +60,12 @@ def _columns(predicate: Predicate, where: Filter) -> set[str]:
 def _selects(predicate: Predicate, where: Filter, moved: dict[str, Bounds]) -> bool:
     """Whether a position within these bounds may be enough to make a predicate true."""
     if isinstance(predicate, Junction):
-        return (all if predicate.every else any)(_selects(part, where, moved) for part in predicate.parts)
-    if not (columns := _columns(predicate, where)) <= _POSITION:
+        combine = all if predicate.every else any
+        return combine(_selects(part, where, moved) for part in predicate.parts)
+    columns = _columns(predicate, where)
+    if not columns <= _POSITION:
         return False
-    return len(columns) > 1 or (bounds := moved.get(columns.pop())) is None or predicate.may_hold(bounds)
+    if len(columns) > 1:
+        return True
+    bounds = moved.get(columns.pop())
+    return bounds is None or predicate.may_hold(bounds)

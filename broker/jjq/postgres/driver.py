@@ -233,12 +233,17 @@ class PostgresDriver:
 
     def rows(self, name: str, /, **values: Any) -> list[Row]:
         """Runs a read, or an idempotent write that needs no lock."""
-        if (tx := self._enclosing.transaction) is not None:
-            return self.urgent_rows(name, **values) if name in _OUTLASTING else tx.rows(name, **values)
+        tx = self._enclosing.transaction
+        if tx is not None:
+            if name in _OUTLASTING:
+                return self.urgent_rows(name, **values)
+            return tx.rows(name, **values)
         if self._lacks_table_of(name) and self.open() and self._lacks_table_of(name):
             return []  # a reader cannot upgrade the store
         found = self._fetch(name, values)
-        return self._fetch(name, values, confirm=True) if found and name in replication.PROOFS else found
+        if found and name in replication.PROOFS:
+            return self._fetch(name, values, confirm=True)
+        return found
 
     def _lacks_table_of(self, query: str) -> bool:
         return any(sql.reads_addition(query, each) for each in tuple(self._additions))

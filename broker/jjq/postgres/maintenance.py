@@ -130,10 +130,15 @@ class PostgresHousekeeping:
         self._cold.set_warning(self._cold.problem(renew=True) or failover_warning(self._driver))
 
     def _collect(self) -> None:
+        """Deletes the objects whose grace period is over. With an explicit period, it goes on until none is left."""
         grace_us = self._cold.grace_us() if self._grace_us is None else self._grace_us
         before = self._now() - grace_us
-        for _ in range(_COLLECT_PASSES) if self._grace_us is None else itertools.count():
-            if (self._stop and self._stop.is_set()) or not (count := self._cold.collect(before)):
+        passes = range(_COLLECT_PASSES) if self._grace_us is None else itertools.count()
+        for _ in passes:
+            if self._stop and self._stop.is_set():
+                return
+            count = self._cold.collect(before)
+            if not count:
                 return
             self._report.removed += count
 

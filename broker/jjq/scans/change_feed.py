@@ -107,14 +107,15 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
     if scan.metadata is not None:
         scan = replace(scan, metadata=[name for name in asked if name not in COMMIT_TYPES])
     schema = feed_schema(*scan.selection())  # reports unknown columns before any planning error
-    own = topic.select(None).names
-    commits = {name: pa.field(name, kind) for name, kind in COMMIT_TYPES.items() if name not in map(str.lower, own)}
+    user_names = {name.lower() for name in topic.select(None).names}
+    commits = {name: pa.field(name, kind) for name, kind in COMMIT_TYPES.items() if name not in user_names}
     fields = commits | {field.name: field for field in feed_schema(topic.select(None), tuple(METADATA_TYPES))}
     predicate = None if scan.where is None else parse_where(scan.where, fields)
     filtered = [] if predicate is None else [path[0] for path in paths(predicate)]
     has_commits = not commits.keys().isdisjoint([*asked, *filtered])
     if scan.end == "latest" and (has_commits or first is not None):  # the next read may start at the next version
-        scan = replace(scan, end=whole_version_ends(topic, {at.partition: at.end for at in topic.offsets()}))
+        current_ends = {bounds.partition: bounds.end for bounds in topic.offsets()}
+        scan = replace(scan, end=whole_version_ends(topic, current_ends))
     elif has_commits and last is None:
         scan = with_closed_end(
             scan, is_point=is_point, shows_versions=COMMIT_VERSION in asked, by_version=first is not None
@@ -124,20 +125,26 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
     if predicate is None and not has_commits:
         return pa.RecordBatchReader.from_batches(schema, read_feed(log, parts, *scan.selection(), BATCH_BYTES))
     fields |= {field.name: field for field in schema}  # planning may have found newer columns
-    used = [*schema.names, *filtered, *(COMMIT_SOURCES if has_commits else ())]
+    used = [*schema.names, *filtered]
+    if has_commits:
+        used.extend(COMMIT_SOURCES)
     stored = {name: name for name in used if name != CHANGE_TYPE and name not in commits}
     if predicate is not None:
         parts = [part.only(part.pieces) for part in divide(topic, parts, Filter(predicate, stored), math.inf)]
     user = pa.schema([fields[name] for name in stored if name not in METADATA_TYPES])
-    rows = read_feed(log, parts, user, [name for name in stored if name in METADATA_TYPES], BATCH_BYTES)
+    metadata = [name for name in stored if name in METADATA_TYPES]
+    rows = read_feed(log, parts, user, metadata, BATCH_BYTES)
     if has_commits:
         spans = {part.rows.partition: (part.first, part.rows.spans[-1][1]) for part in parts if part.rows.spans}
         rows = map(CommitColumns(log, spans).add_to, rows)
-    names = list(dict.fromkeys([*(name for name in schema.names if name not in asked), *asked]))
-    matching = (
-        batch.select(names).filter(predicate.mask(batch)) if predicate else batch.select(names) for batch in rows
-    )
-    return pa.RecordBatchReader.from_batches(pa.schema([fields[name] for name in names]), filter(len, matching))
+    leading = [name for name in schema.names if name not in asked]
+    names = list(dict.fromkeys([*leading, *asked]))
+    if predicate:
+        matching = (batch.select(names).filter(predicate.mask(batch)) for batch in rows)
+    else:
+        matching = (batch.select(names) for batch in rows)
+    schema = pa.schema([fields[name] for name in names])
+    return pa.RecordBatchReader.from_batches(schema, filter(len, matching))
 
 
 def read_feed(

@@ -65,40 +65,47 @@ def plan_pieces(scan: Scan, log: LogAccess, where: Filter | None, split_bytes: f
 
 
 def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, split_bytes: float) -> list[Divided]:
-    """Snapshots are divided into their batches if they are larger than `split_bytes`, or to apply the filter."""
-    parts = [each for each in parts if each.rows.spans]
-    if (
-        all(each.log is None and not each.deletes for each in parts)
-        and (keys := _wanted_keys(topic, where)) is not None
-    ):
-        return _lookups(topic, parts, keys)
-    if where is not None and any(each.changes for each in parts):  # an earlier image has other values than its record
+    """Divides each part into pieces, and leaves out those that cannot match the filter.
+
+    Snapshots are divided into their batches if they are larger than `split_bytes`, or to apply the filter.
+    """
+    parts = [part for part in parts if part.rows.spans]
+    if all(part.log is None and not part.deletes for part in parts):
+        keys = _wanted_keys(topic, where)
+        if keys is not None:
+            return _lookups(topic, parts, keys)
+    if where is not None and any(part.changes for part in parts):  # an earlier image has other values than its record
         shared = (*(topic.key or ()), *METADATA_TYPES)
         where = where._replace(stored={name: own for name, own in where.stored.items() if own in shared})
-    snapshots = _guiding_snapshots(topic, [each for each in parts if each.needs_store])
+    snapshots = _guiding_snapshots(topic, [part for part in parts if part.needs_store])
     filtered = () if where is None else {(where.stored.get(path[0]), *path[1:]) for path in paths(where.predicate)}
     columns = [name_of(path) for path in leaf_paths(topic.select(None)) if path in filtered]
-    outlined = [each.uuid for each in snapshots.values() if columns or each.length > split_bytes]
+    outlined = [snapshot.uuid for snapshot in snapshots.values() if columns or snapshot.length > split_bytes]
     outlines = topic.snapshot_outlines(outlined, columns) if outlined else {}
-    tails = _tails(topic, [each for each in parts if each.log is None], snapshots)
+    tails = _tails(topic, [part for part in parts if part.log is None], snapshots)
     found = []
-    logs = kept = [
-        tails[part.rows.partition] if part.log is None else intersect(part.log, part.rows.spans) for part in parts
-    ]
+    logs = [tails[part.rows.partition] if part.log is None else intersect(part.log, part.rows.spans) for part in parts]
+    kept = logs
     if where is not None:
         with contextlib.suppress(DamagedSegment, DataLoss):  # the later read reports or skips the loss
             kept = where.prune_all(logs, topic.reader)
     for part, log, tail in zip(parts, logs, kept, strict=True):
-        edge = (log[0].start if log else part.rows.end) if part.log is None else part.base_end or 0
+        if part.log is not None:
+            log_start = part.base_end or 0
+        elif log:
+            log_start = log[0].start
+        else:
+            log_start = part.rows.end
         batches = _Batches()
-        head = _stand_in(topic, part.rows, part.first, edge)
+        head = _stand_in(topic, part.rows, part.first, log_start)
         if head.start < head.end:
             snapshot = snapshots.get(head.partition)
-            batches.add(head, snapshot, outlines.get(snapshot.uuid) if snapshot else None, columns)
+            outline = outlines.get(snapshot.uuid) if snapshot else None
+            batches.add(head, snapshot, outline, columns)
         pieces = list(batches.bounds)
         if where is not None:
             pieces = where.prune(pieces, batches)
-        found.append(Divided(part, [*pieces, *tail], topic.config.sequence_by is not None, batches.counts, edge))
+        found.append(Divided(part, [*pieces, *tail], topic.config.sequence_by is not None, batches.counts, log_start))
     return found
 
 

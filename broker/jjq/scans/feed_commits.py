@@ -7,7 +7,6 @@ never gains changes afterwards.
 from __future__ import annotations
 
 import bisect
-import contextlib
 import functools
 import logging
 from collections.abc import Iterator, Mapping, Sequence
@@ -83,24 +82,36 @@ def with_closed_end(scan: Scan, *, is_point: bool, shows_versions: bool, by_vers
     If the end is inside a recorded version, it refuses a read that started at a version, and warns of any other.
     """
     topic = scan.topic
-    asked = set(parse_for(scan.end, topic.partitions, "end", now := topic._source.now_us()).values())
+    now = topic._source.now_us()
+    asked = set(parse_for(scan.end, topic.partitions, "end", now).values())
     position = scan.end
     resolve = functools.partial(resolve_skipping_loss, topic) if scan.skip else topic.resolve
-    with contextlib.suppress(*[DamagedSegment] * scan.skip):
+    try:
         position = resolve_times(topic, position, end=True)
+    except DamagedSegment:
+        if not scan.skip:
+            raise
     ends = resolve(position, end=True, partitions=range(topic.partitions))
-    ends = {p: min(end, scan.ends[p][0]) if p in scan.ends else end for p, end in ends.items()}
-    time = next((at.us for at in asked if isinstance(at, At) and not isinstance(scan.end, Mapping)), None)
+    limits = {partition: end for partition, (end, _) in scan.ends.items()}
+    ends = {partition: min(end, limits.get(partition, end)) for partition, end in ends.items()}
+    time = None
+    if not isinstance(scan.end, Mapping):
+        time = next((at.us for at in asked if isinstance(at, At)), None)
     if time is not None and time > now and time > topic._source.now_us():  # resolving waits for a near time
         ends = whole_version_ends(topic, ends)
     elif is_point or time is not None:  # other offsets need not be a state that the table has had
         end_version_at(topic, ends)
     offsets = [at for at in topic.offsets() if at.partition in (scan.partitions or ends)]
-    own = {at.partition: ends[at.partition] for at in offsets if not 0 < at.start >= ends[at.partition]}
-    if shows_versions and any(own.values()):
-        _check_undivided(topic, own, by_version)
-    lineages = {at.partition: at.lineage for at in offsets} | {p: lineage for p, (_, lineage) in scan.ends.items()}
-    return replace(scan, ends={p: (ends[p], lineage) for p, lineage in lineages.items()})
+    retained_ends = {}
+    for bounds in offsets:
+        has_expired = bounds.start > 0 and ends[bounds.partition] <= bounds.start
+        if not has_expired:
+            retained_ends[bounds.partition] = ends[bounds.partition]
+    if shows_versions and any(retained_ends.values()):
+        _check_undivided(topic, retained_ends, by_version)
+    lineages = {bounds.partition: bounds.lineage for bounds in offsets}
+    lineages |= {partition: lineage for partition, (_, lineage) in scan.ends.items()}
+    return replace(scan, ends={partition: (ends[partition], lineage) for partition, lineage in lineages.items()})
 
 
 def _check_undivided(topic: TableSource, ends: Mapping[int, int], by_version: bool) -> None:
@@ -130,14 +141,16 @@ def _without_version(topic: TableSource) -> InvalidArgument:
 def resolve_times(topic: TableSource, position: Any, *, end: bool) -> Any:
     """Replaces each time in a feed's start or end by the offset up to which changes had become visible before it."""
     parsed = parse_for(position, topic.partitions, "end" if end else "start", topic._source.now_us())
-    if not (times := {at.us for at in parsed.values() if isinstance(at, At)}):
+    times = {at.us for at in parsed.values() if isinstance(at, At)}
+    if not times:
         return position
     if not topic._log.has_feed_versions():
         if topic.config.timestamps == "producer" or not topic.key:
             history.warn_of_late_changes(topic, "is on a broker that selects changes by their records' timestamps")
         return position
     found = {time: topic._log.visible_ends(time) for time in times}
-    if not end and (inexact := [time for time, (_, is_exact) in found.items() if not is_exact]):
+    inexact = [time for time, (_, is_exact) in found.items() if not is_exact]
+    if inexact and not end:
         history.warn_of_late_changes(
             topic, f"has only its records' timestamps for the changes around {iso(inexact[0])}"
         )
@@ -145,7 +158,11 @@ def resolve_times(topic: TableSource, position: Any, *, end: bool) -> Any:
     starts = {
         at.partition: history.emptied_at(topic.row, at.partition) if topic.key else at.start for at in topic.offsets()
     }
-    offsets = {p: max(found[at.us][0][p], starts[p]) for p, at in parsed.items() if isinstance(at, At)}
+    offsets = {}
+    for partition, asked in parsed.items():
+        if isinstance(asked, At):
+            visible_ends, _ = found[asked.us]
+            offsets[partition] = max(visible_ends[partition], starts[partition])
     return {**position, **offsets} if isinstance(position, Mapping) else offsets
 
 

@@ -186,14 +186,20 @@ def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) 
     early = [at.us for at in starts.values() if isinstance(at, At) and at.us <= since]
     if since and early and not is_first_load(topic, min(early)):
         raise feed_gap(topic, f"was corrected or replaced at {iso(since)}")
-    emptied = {p: at for p in partitions if EMPTIED in topic.row.config and (at := emptied_at(topic.row, p))}
-    for p, offset in emptied.items():
-        if isinstance(asked := starts.get(p), At) and asked.us < (time := topic.row.config[EMPTIED]["at"]):
+    if EMPTIED not in topic.row.config:
+        return
+    for partition in partitions:
+        offset = emptied_at(topic.row, partition)
+        asked = starts.get(partition)
+        if not offset or not isinstance(asked, At):
+            continue
+        time = topic.row.config[EMPTIED]["at"]
+        if asked.us < time:
             raise DataLoss(
                 f"topic {topic.name!r} was emptied at {iso(time)}, and its change feed lacks the removed rows; start "
                 "at a later time, or at 'earliest'",
                 topic=topic.name,
-                partition=p,
+                partition=partition,
                 asked=0,
                 earliest=offset,
                 lost=offset,

@@ -52,18 +52,28 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
     check_order(scan.start, scan.end, topic.partitions, chosen)
     ranges, bases = _ranges(scan, log, chosen)
     if scan.where is not None and not scan.current:
-        return [Part(topic.id, each, False) for each in ranges.values()]
+        return [Part(topic.id, rows, current=False) for rows in ranges.values()]
     if not scan.current:
-        records = _of_records(log, list(ranges.values()), bases if scan.with_base else None)
-        return [replace(each, changes=True) for each in records] if scan.changes and topic.key else records
+        included_bases = bases if scan.with_base else None
+        records = _of_records(log, list(ranges.values()), included_bases)
+        if scan.changes and topic.key:
+            return [replace(part, changes=True) for part in records]
+        return records
     latest.warn_of_ordinary_marker(topic)
     is_useful = has_bases(topic.row.config) or (use_caches and not scan.deletes)
     in_store = is_useful and topic.uses_snapshots(skip=scan.skip) and (not scan.deletes or topic._log.extends_tables())
-    in_store |= scan.where is not None
-    logs = [None] * len(ranges) if in_store else log.slices([(each, each.start, each.end) for each in ranges.values()])
-    parts = {p: Part(topic.id, ranges[p], True, scan.deletes, own) for p, own in zip(ranges, logs, strict=True)}
+    if in_store or scan.where is not None:
+        parts = {
+            partition: Part(topic.id, rows, current=True, deletes=scan.deletes) for partition, rows in ranges.items()
+        }
+    else:
+        logs = log.slices([(rows, rows.start, rows.end) for rows in ranges.values()])
+        parts = {
+            partition: Part(topic.id, ranges[partition], current=True, deletes=scan.deletes, log=slices)
+            for partition, slices in zip(ranges, logs, strict=True)
+        }
     check_keys_stay(log, list(parts.values()))
-    return [parts[each] for each in chosen]
+    return [parts[partition] for partition in chosen]
 
 
 def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int, TablePart], dict[int, TableSnapshot]]:

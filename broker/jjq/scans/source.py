@@ -96,14 +96,20 @@ class TableSource(TopicState):
 
     def _check_offsets(self, *positions: Any, partitions: Sequence[int] | None = None) -> None:
         """Raises TopicDeleted for an offset that meant another record before this handle switched to a successor."""
-        if (first := self._first_row) is None or (found := self._row.swap.continuation) is None:
+        first = self._first_row
+        if first is None:
+            return
+        continuation = self._row.swap.continuation
+        if continuation is None:
             return
         for position in positions:
-            for partition in range(len(found.floors)):
+            for partition in range(len(continuation.floors)):
                 offset = position.get(partition, 0) if isinstance(position, Mapping) else position
                 is_used = isinstance(offset, int) and offset > 0 and (partitions is None or partition in partitions)
-                moved = translate(self._row, first, partition, offset) if is_used else None
-                if moved and not (moved.is_past_removals and moved.offset == offset):
+                if not is_used:
+                    continue
+                moved = translate(self._row, first, partition, offset)
+                if not moved.is_past_removals or moved.offset != offset:
                     raise TopicDeleted(
                         f"topic {self.name!r} was corrected after this handle was opened, which changed the record at "
                         f"offset {offset}; to use the new offsets, get a handle with store.topic({self.name!r})",
@@ -115,8 +121,12 @@ class TableSource(TopicState):
         """Like `_check_offsets`, but a topic that has kept its offsets only warns that records may repeat."""
         if self._first_row is not None and not self._row.keeps_offsets_of(self._first_row.id):
             self._check_offsets(start, partitions=partitions)
-        elif (found := self._row.swap.continuation) and (found.kept or found.lowest):
-            for partition in range(len(found.floors)) if partitions is None else partitions:
+            return
+        continuation = self._row.swap.continuation
+        if continuation and (continuation.kept or continuation.lowest):
+            if partitions is None:
+                partitions = range(len(continuation.floors))
+            for partition in partitions:
                 offset = start.get(partition) if isinstance(start, Mapping) else start
                 if isinstance(offset, int) and offset > 0:
                     resume_at(self._row, None, partition, offset)

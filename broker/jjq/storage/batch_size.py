@@ -20,7 +20,9 @@ class BatchSize:
 
     def __init__(self, topic: TopicRow, config: TopicConfig) -> None:
         is_scanned = topic.schema is not None and not (has_snapshots(topic.config) or type_index.covers(topic.schema))
-        self._share = min(_LARGEST_BYTES, TOPIC_BYTES // topic.partitions) if config.compression and is_scanned else 0
+        self._share = 0  # a partition's part of `TOPIC_BYTES`, if the topic has large batches
+        if config.compression and is_scanned:
+            self._share = min(_LARGEST_BYTES, TOPIC_BYTES // topic.partitions)
         self._rows = COMPRESSED_ROWS if config.compression and not self._share else 1 << 20
         self.bytes = min(max(SEALED_BATCH_BYTES, self._share), config.segment_bytes)
 

@@ -210,8 +210,13 @@ class HotStore:
         return fetched < self.budget_bytes // 4
 
     def open_path(self, uuid: str) -> Path | None:
-        file = None if (entry := self._entries.get(uuid)) is None else entry.file
-        return None if file is None or isinstance(file, ColdReader) else file.path
+        entry = self._entries.get(uuid)
+        if entry is None:
+            return None
+        file = entry.file
+        if file is None or isinstance(file, ColdReader):
+            return None
+        return file.path
 
     def release_removed(self) -> None:
         """Drops the files that have been removed, pinned or not, because a mapping keeps their disk space in use."""

@@ -454,13 +454,14 @@ class LogReader:
 
     def _fetched(self, slices: Sequence[Slice]) -> Iterator[Batches | None]:
         """The batches of each slice that is in a remote stream. They are fetched with those of the following slices."""
-        if (bulk := self.source.bulk) is None:
+        bulk = self.source.bulk
+        if bulk is None:
             yield from (None for _ in slices)
             return
         fetched = {} if self._pinned is None else self._pinned.streams
         ranges = [
-            StreamRange(each.segment, each.start, each.end) if each.segment and each.segment.kind == "arrows" else None
-            for each in slices
+            StreamRange(part.segment, part.start, part.end) if part.segment and part.segment.kind == "arrows" else None
+            for part in slices
         ]
         for index, wanted in enumerate(ranges):
             if wanted is not None and wanted not in fetched:
@@ -468,10 +469,12 @@ class LogReader:
                 room = _FETCH_BYTES
                 for later in ranges[index : index + _FETCH_RANGES]:
                     if later is not None and later not in fetched:
-                        if (room := room - estimate_bytes(*later)) < 0 and group:
+                        room -= estimate_bytes(*later)
+                        if room < 0 and group:
                             break
                         group.append(later)
-                fetched.update(zip(group, bulk.scan([(self.topic_id, each) for each in group]), strict=True))
+                requests = [(self.topic_id, stream_range) for stream_range in group]
+                fetched.update(zip(group, bulk.scan(requests), strict=True))
             yield None if wanted is None else fetched.pop(wanted)
 
     def _opener(self, slices: Sequence[Slice], cache: SegmentCache) -> OpenFile:

@@ -64,14 +64,19 @@ class SpilledBatches:
 
     def piece(self, batch: BatchId, offset: int) -> tuple[int, pa.RecordBatch] | None:
         """The piece that has an offset, with its first offset."""
-        if (found := self._batches.get(batch)) is None:
+        found = self._batches.get(batch)
+        if found is None:
             return None
         index = (offset - found.first) // found.piece_rows
-        found.used_at, found.is_passed = time.monotonic(), index + 2 == len(found.edges)
-        if (data := DISK.get(found.key, *found.edges[index : index + 2], is_last=found.is_passed)) is None:
+        is_last_piece = index + 2 == len(found.edges)  # a piece lies between two edges
+        found.used_at = time.monotonic()
+        found.is_passed = is_last_piece
+        data = DISK.get(found.key, *found.edges[index : index + 2], is_last=found.is_passed)
+        if data is None:
             self._drop(lambda _, other: other is found)
             return None
-        if 2 * index >= len(found.edges):  # until then, a repeated fetch or a redelivery may need the previous batch
+        is_past_middle = 2 * index >= len(found.edges)
+        if is_past_middle:  # until then, a repeated fetch or a redelivery may need the previous batch
             self._drop(lambda _, other: other.is_passed and other.log == found.log and other.end <= found.first)
         return found.first + index * found.piece_rows, pa.ipc.read_record_batch(data, found.schema)
 

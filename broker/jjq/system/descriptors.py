@@ -87,9 +87,14 @@ class FilePool:
     def release_removed(self) -> None:
         """Close the files that have been removed, because they take disk space for as long as they are open."""
         for entry in list(self._owners):
-            owner = reference() if (reference := self._owners.get(entry)) else None
-            if owner is not None and (path := owner.open_path(entry[1])) and not os.path.exists(path):
-                owner.release_files(entry[1])
+            reference = self._owners.get(entry)
+            owner = reference() if reference else None
+            if owner is None:
+                continue
+            _, key = entry
+            path = owner.open_path(key)
+            if path and not os.path.exists(path):
+                owner.release_files(key)
 
 
 WRITERS = FilePool(16)  # up to four descriptors each: lock, data, index and `waiting`

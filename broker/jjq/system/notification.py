@@ -240,7 +240,8 @@ class FileWatch:
 
     def move(self, path: Path | None) -> bool:
         """Watches this file instead, or none. Returns False if it cannot."""
-        if (name := "" if path is None else str(path)) != self.path and (watcher := _get_watcher()) is not None:
+        name = "" if path is None else str(path)
+        if name != self.path and (watcher := _get_watcher()) is not None:
             self.path = ""
             watcher.remove(self._number, self)
             self._number = -1 if path is None else watcher.add(path, self)

@@ -38,11 +38,15 @@ def can_delete(request: WriteRequest) -> bool:
 
 
 def _condition(request: WriteRequest) -> Filter | None:
-    """Return None if only Spark can evaluate the condition exactly."""
+    """Return a delete's condition as a filter, or None if only Spark can evaluate it exactly."""
     table = Table.from_json(request["table"])
     predicate = translate_exactly(request["where"], {field.name: field for field in (*table.schema, *table.metadata)})
-    stored = {name: name for name in (table.schema.names if table.typed else ["value"])}
+    columns = table.schema.names if table.typed else ["value"]
+    stored = {name: name for name in columns}
     stored |= {table.metadata_name(name): name for name in METADATA_TYPES}
-    if predicate is None or not (used := {path[0] for path in paths(predicate)}) <= stored.keys():
+    if predicate is None:
+        return None
+    used = {path[0] for path in paths(predicate)}
+    if not used <= stored.keys():
         return None
     return Filter(predicate, {name: stored[name] for name in used})

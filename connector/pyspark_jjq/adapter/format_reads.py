@@ -111,7 +111,8 @@ class FormatReader(_FixedReader, QueryReader):
             warn_about_read(read.given, read.schema)
             whole = Rows.of(topics, read.schema, options)
             self.first_use = with_retries(lambda: _fix(options, topics, whole))
-        starting, ending = (Instant(at) if at else None for at in (self.first_use.starting, self.first_use.ending))
+        starting = Instant(self.first_use.starting) if self.first_use.starting else None
+        ending = Instant(self.first_use.ending) if self.first_use.ending else None
         options = replace(options, starting=starting or options.starting, ending=ending or options.ending)
         rows = _pruned_rows(request, read, topics, options)
         pushed = translate(request.get("filters", ()), {field.name: field for field in rows.schema})
@@ -167,6 +168,7 @@ def _pruned_rows(request: ReadRequest, read: FormatRead, topics: Sequence[Topic]
 
 
 def _fix(options: SourceOptions, topics: Sequence[Topic], whole: Rows) -> FirstUse:
+    """Fix a read's topics, times and offsets at its first use, so that later uses get the same rows."""
     origins = [topic.row.origin for topic in topics]
     if options.live_read:
         return FirstUse(without_point=origins)
@@ -177,17 +179,31 @@ def _fix(options: SourceOptions, topics: Sequence[Topic], whole: Rows) -> FirstU
         options = replace(options, selection=replace(options.selection, ending_time=ending.text))
     scans.await_ending(options)
     rows = {topic.id: topic.row for topic in topics}
-    at_time = rows if options.selection.ending_time else ()
-    replaced = {key for key in at_time if is_hidden(open_store(options.path).topic_by_id(key).row.name)}
+    replaced: set[str] = set()
+    if options.selection.ending_time:
+        replaced = {topic_id for topic_id in rows if is_hidden(open_store(options.path).topic_by_id(topic_id).row.name)}
     fixed = []
     for view, start, end in ranges.batch_ranges(options, snapshot(options.path, options.selection, must_exist=True)):
         row = rows.get(view.id) or pinned_topic(options.path, view.id).row
-        first, last = ([side.partitions[p].offset for p in view.offsets] for side in (start, end))
-        is_past = view.id in replaced or options.selection.version is not None
-        state = last_emptied(row), last_redacted(row), list(view.offsets.values())
-        fixed.append(FixedTopic(view.id, view.name, row.origin, *state, first, last, is_past))
-    times = starting.text if starting else None, ending.text if ending else None
-    return _with_layout(FirstUse(fixed, origins if options.selection.assigned else (), *times), options, whole)
+        fixed_topic = FixedTopic(
+            id=view.id,
+            name=view.name,
+            origin=row.origin,
+            emptied_at=last_emptied(row),
+            redacted_at=last_redacted(row),
+            offsets=list(view.offsets.values()),
+            start=[start.partitions[partition].offset for partition in view.offsets],
+            end=[end.partitions[partition].offset for partition in view.offsets],
+            is_past=view.id in replaced or options.selection.version is not None,
+        )
+        fixed.append(fixed_topic)
+    first_use = FirstUse(
+        topics=fixed,
+        without_point=origins if options.selection.assigned else (),
+        starting=starting.text if starting else None,
+        ending=ending.text if ending else None,
+    )
+    return _with_layout(first_use, options, whole)
 
 
 def _with_layout(use: FirstUse, options: SourceOptions, whole: Rows) -> FirstUse:

@@ -89,8 +89,13 @@ def write_jar(target: Path, gateway: Any = None) -> None:
 def _jar_with(resource: str, jvm: Any) -> Path | None:
     """Find the jar on the driver's class path that has a resource."""
     url = jvm.java.lang.Thread.currentThread().getContextClassLoader().getResource(resource)
-    found = re.fullmatch(r"jar:file:(.*)!/.*", url.toString()) if url else None
-    return path if found and zipfile.is_zipfile(path := Path(unquote(found[1]))) else None
+    if not url:
+        return None
+    found = re.fullmatch(r"jar:file:(?P<path>.*)!/.*", url.toString())
+    if not found:
+        return None
+    path = Path(unquote(found["path"]))
+    return path if zipfile.is_zipfile(path) else None
 
 
 def outdated_jar(jvm: Any) -> Path | None:

@@ -34,7 +34,10 @@ def by_offsets(options: SourceOptions, ranges: Sequence[Slice], divided: Sequenc
     is_split = options.min_partitions or options.max_records_per_partition
     if not is_split and any(own.part.changes or own.part.base_end is not None for own in divided):
         return layout_of([whole] for whole in ranges)  # see `table_tasks._stays_whole`
+    # Count a record as one byte, because sizes on disk change with compaction.
     sized = [[replace(whole, bytes=whole.end - whole.start)] for whole in ranges if whole.start < whole.end]
     divisor = TABLE_DIVISOR if options.latest_by_key else _RECORDS_DIVISOR
-    count = max(options.min_partitions or 1, math.ceil(math.sqrt(sum(whole.bytes for (whole,) in sized)) / divisor))
-    return in_order(layout_of(tasks(sized, lambda _: 0, count, options.max_records_per_partition)))
+    records = sum(whole.bytes for (whole,) in sized)
+    task_count = max(options.min_partitions or 1, math.ceil(math.sqrt(records) / divisor))
+    planned = tasks(sized, lambda _: 0, task_count, options.max_records_per_partition)
+    return in_order(layout_of(planned))

@@ -129,8 +129,10 @@ class QueryReader(BatchReader):
         if may_pack and self.cores and len(tasks) > self.cores:
             # A task that spans several partitions fetches them concurrently, and pays Spark's overhead once.
             options = replace(self.options, min_partitions=max(self.cores, self.options.min_partitions or 1))
-            packed = input_partitions(options, [[piece for task in tasks for piece in task.value]], self._read_share)
-            tasks = min(tasks, cast(list[SlicePartition], packed), key=len)
+            slices = [piece for task in tasks for piece in task.value]
+            packed = cast(list[SlicePartition], input_partitions(options, [slices], self._read_share))
+            if len(packed) < len(tasks):
+                tasks = packed
         return [_FilteredTask(task, self._planned_where) for task in tasks]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:

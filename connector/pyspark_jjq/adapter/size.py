@@ -63,15 +63,19 @@ def estimate(topic: Topic, rows: Rows, planned: Sequence[Sequence[Slice]], divid
         images = 2 if topic.key else 1
         return images * estimate(topic, replace(rows, change_feed=False, where=None), planned, divided)
     pieces = [_Piece(piece, piece.end - piece.start) for piece in itertools.chain(*planned)]
-    pieces += [piece for own in divided for piece in _pieces(own) if piece.rows]
+    pieces += [piece for division in divided for piece in _pieces(division) if piece.rows]
     count = sum(piece.rows for piece in pieces)
     fixed_bytes = count * _WORD_BYTES * (1 + len(rows.schema))
-    if not count or (rows.where is None and all(map(_fits_in_word, rows.arrow_schema.types))):
+    if not count:
+        return 0
+    if rows.where is None and all(map(_fits_in_word, rows.arrow_schema.types)):
         return fixed_bytes
     try:
-        if lookups := [own.part for own in divided if own.part.rows.keys is not None]:
+        lookups = [division.part for division in divided if division.part.rows.keys is not None]
+        if lookups:
             return _measure(topic, rows, lookups).passing_bytes
-        if (row_bytes := _mean_row_bytes(topic, rows, pieces)) is not None:
+        row_bytes = _mean_row_bytes(topic, rows, pieces)
+        if row_bytes is not None:
             return math.ceil(count * row_bytes)
     except JjqError:  # the scan reports it, or skips the lost records
         pass

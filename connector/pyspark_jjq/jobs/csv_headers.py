@@ -38,14 +38,20 @@ def require_header(files: Path, separator: str, checkpoint: str, columns: Sequen
 
 def _difference(names: Sequence[str], columns: Sequence[str]) -> str:
     """Describe how a header differs from the columns. Like Spark, this ignores case."""
-    have, want = ({each.lower() for each in some} for some in (names, columns))
-    missing = [each for each in columns if each.lower() not in have]
-    extra = [each for each in names if each.lower() not in want]
-    problems = [f"lacks {_listed(missing)}"] if missing else []
-    problems += [f"has the extra columns {_listed(extra)}"] if extra else []
-    return " and ".join(problems) or (
-        "names a column twice" if len(names) > len(columns) else "has the columns in another order"
-    )
+    present = {name.lower() for name in names}
+    expected = {column.lower() for column in columns}
+    missing = [column for column in columns if column.lower() not in present]
+    extra = [name for name in names if name.lower() not in expected]
+    problems = []
+    if missing:
+        problems.append(f"lacks {_listed(missing)}")
+    if extra:
+        problems.append(f"has the extra columns {_listed(extra)}")
+    if problems:
+        return " and ".join(problems)
+    if len(names) > len(columns):
+        return "names a column twice"
+    return "has the columns in another order"
 
 
 def _listed(names: Sequence[str]) -> str:

@@ -151,17 +151,21 @@ class FileStream:
         return chosen
 
     def _read_options(self, spark: SparkSession | None = None) -> loader.options.ReadOptions:
+        """Translate the job's flags into the loader's options. The time zone defaults to the session's."""
         options = self._options
         parsing = loader.options
         if min(options.skip_rows or 0, options.skip_footer or 0) < 0:
             raise Refused("--skip-rows and --skip-footer cannot be negative")
-        zone = options.timezone or (spark.conf.get("spark.sql.session.timeZone") if spark else None) or "UTC"
-        given = {name: value for name in _LOADER_FLAGS if (value := getattr(options, name)) is not None}
+        zone = options.timezone
+        if not zone and spark:
+            zone = spark.conf.get("spark.sql.session.timeZone")
+        flags = {name: getattr(options, name) for name in _LOADER_FLAGS}
+        given = {name: value for name, value in flags.items() if value is not None}
         given |= {
             "delimiter": options.separator and parsing.parse_delimiter(options.separator),
             "encoding": options.encoding and parsing.parse_encoding(options.encoding),
-            "date_format": [parsing.parse_date_format(each) for each in options.date_format or ()],
-            "timezone": parsing.parse_timezone(zone),
+            "date_format": [parsing.parse_date_format(pattern) for pattern in options.date_format or ()],
+            "timezone": parsing.parse_timezone(zone or "UTC"),
             "rename": dict(map(parsing.parse_rename, options.rename or ())),
         }
         return parsing.ReadOptions(

@@ -158,17 +158,24 @@ class Archiver:
             for segment in self._uploads.local_segments(topic.id, partition)
             if segment.key is None and (segment.kind == "arrow" or segment.appended_at <= topic.named_at)
         ]
-        jobs = [self._object_job(each) for each in {each.digest: each for each in objects}.values()]
+        by_digest = {stored.digest: stored for stored in objects}
+        jobs = [self._object_job(stored) for stored in by_digest.values()]
         self._run_phase("archive", [jobs], self._archive)
         for topic in topics:  # one at a time, so that a file which they share is uploaded once
-            own = [(p, segment) for owner, p, segment in segments if owner is topic and segment.kind == "arrow"]
-            self._run_phase("archive", [self._segment_jobs(topic, own, may_copy=True)], self._archive)
-        return (
-            all(self._uploads.live(segment.uuid) for _, _, segment in segments)
-            and all(self._uploads.live(each.digest) and each.topic_id in self._noted_topics(each) for each in objects)
-            and not any(base.key is None and base.topic_id in ids for base in self._catalog.snapshots.bases())
-            and ids <= self._topics().keys()  # a topic that was deleted meanwhile only seems complete
-        )
+            sealed = [
+                (partition, segment)
+                for owner, partition, segment in segments
+                if owner is topic and segment.kind == "arrow"
+            ]
+            self._run_phase("archive", [self._segment_jobs(topic, sealed, may_copy=True)], self._archive)
+        if not all(self._uploads.live(segment.uuid) for _, _, segment in segments):
+            return False
+        for stored in objects:
+            if not self._uploads.live(stored.digest) or stored.topic_id not in self._noted_topics(stored):
+                return False
+        if any(base.key is None and base.topic_id in ids for base in self._catalog.snapshots.bases()):
+            return False
+        return ids <= self._topics().keys()  # a topic that was deleted meanwhile only seems complete
 
     def _may_continue(self, started: float) -> bool:
         return self._stop is None or not (self._stop.is_set() or time.monotonic() - started > _PHASE_S)

@@ -24,8 +24,14 @@ def archived_duplicates(
     for key, *contents in rows:
         found.setdefault(tuple(contents), []).append(key)
     lengths = {segment.length for segment in segments if fingerprint(segment) not in found}
-    dead = [key + cold.SIDECAR for key, length, crc, *_ in rows if crc is None and length in lengths]
-    for key, data in objects.get_many(dead).items():
-        if described := (layout.from_json(data or b"", require_checksum=True) or {}).get("segment"):
-            found.setdefault(fingerprint(segment_from_json(described)), []).append(key.removesuffix(cold.SIDECAR))
-    return {segment.uuid: keys for segment in segments if (keys := found.get(fingerprint(segment)))}
+    dead_sidecars = [key + cold.SIDECAR for key, length, crc, *_ in rows if crc is None and length in lengths]
+    for key, data in objects.get_many(dead_sidecars).items():
+        sidecar = layout.from_json(data or b"", require_checksum=True) or {}
+        if described := sidecar.get("segment"):
+            archived = segment_from_json(described)
+            found.setdefault(fingerprint(archived), []).append(key.removesuffix(cold.SIDECAR))
+    duplicates = {}
+    for segment in segments:
+        if keys := found.get(fingerprint(segment)):
+            duplicates[segment.uuid] = keys
+    return duplicates

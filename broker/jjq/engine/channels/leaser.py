@@ -168,12 +168,15 @@ class ChannelLeaser:
         """Arms the listener and applies the process's latest survey. Returns whether that is recent enough."""
         self.listener.arm()
         began, channels = self._shared.survey(self._id, CHECK_S)
-        self._check_at, summary = began + CHECK_S, channels.get(self._id)
-        if (known := self._known) is not None and began > known.at:
+        summary = channels.get(self._id)
+        self._check_at = began + CHECK_S
+        known = self._known
+        if known is not None and began > known.at:
             if summary is None or (summary.paused, summary.partitions) != (known.state.paused, len(known.state.places)):
                 self._known = None
             else:
-                known.state.next_due, self._known = summary.next_due, known._replace(at=began)
+                known.state.next_due = summary.next_due
+                self._known = known._replace(at=began)
         if summary is not None and summary.holders:
             if dead := self._dead(summary.holders):
                 _before_blocking(deal)

@@ -20,17 +20,23 @@ from jjq.storage.context import Context
 def find_all(context: Context, topics: Collection[str] | None) -> list[GroupInfo]:
     """All groups, or the parts of them that concern some topics."""
     catalog = context.catalog.groups
-    if not (names := catalog.protocol_types()):
+    names = catalog.protocol_types()
+    if not names:
         return []
     states = catalog.states()
     offsets = catalog.all_offsets()
     groups = {name: (states.get(name, GroupState()), offsets.get(name, [])) for name in names}
-    used = {topic for each in groups.values() for topic in _topics(*each)}
-    current = _offsets(context, used if topics is None else used.intersection(topics))
-    found = [_describe(context, name, *each, current) for name, each in groups.items()]
+    used = {topic for state, committed in groups.values() for topic in _topics(state, committed)}
+    if topics is not None:
+        used = used.intersection(topics)
+    current = _offsets(context, used)
+    found = [_describe(context, name, state, committed, current) for name, (state, committed) in groups.items()]
     _add_bases(context, found, current)
     _discount_moved(context, found)
-    return found if topics is None else [part for each in found if (part := each.limited_to(topics)).topics]
+    if topics is None:
+        return found
+    limited = [group.limited_to(topics) for group in found]
+    return [group for group in limited if group.topics]
 
 
 def find(context: Context, name: str) -> GroupInfo:
@@ -84,23 +90,31 @@ def _offsets(context: Context, topics: set[str]) -> dict[str, TopicOffsets | Non
 
 
 def _add_bases(context: Context, groups: list[GroupInfo], current: dict[str, TopicOffsets | None]) -> None:
-    """A group that is behind the start of a log still gets the rows of its base, so those are lag and not loss."""
-    behind = [
-        (group.partitions, index, topic)
-        for group in groups
-        for index, each in enumerate(group.partitions)
-        if (topic := current[each.topic]) and (each.position or 0) < topic.partitions[each.partition].start
-    ]
-    if not (ids := {topic.id for _, _, topic in behind}):
+    """Corrects the counts of groups that are behind the start of a log: the rows of its base are lag, not loss."""
+    behind = []
+    for group in groups:
+        for index, lag in enumerate(group.partitions):
+            topic = current[lag.topic]
+            if topic and (lag.position or 0) < topic.partitions[lag.partition].start:
+                behind.append((group, index, topic.id))
+    if not behind:
         return
-    listed = context.catalog.snapshots.bases(ids.pop() if len(ids) == 1 else None)
-    bases = {(each.topic_id, each.partition): each for each in listed}
-    found = [(own, at, base) for own, at, topic in behind if (base := bases.get((topic.id, own[at].partition)))]
-    counts = unread_rows(context, [(own[at].topic, base, own[at].position or 0) for own, at, base in found])
-    for (own, at, base), rows in zip(found, counts, strict=True):
-        each = own[at]
-        lost = 0 if each.position is None else max(base.start - each.position, 0)
-        own[at] = replace(each, records=rows + max(each.end - base.end, 0), lost=lost)
+    topic_ids = {topic_id for _, _, topic_id in behind}
+    only_topic = topic_ids.pop() if len(topic_ids) == 1 else None
+    bases = {(base.topic_id, base.partition): base for base in context.catalog.snapshots.bases(only_topic)}
+    with_base = []
+    positions = []
+    for group, index, topic_id in behind:
+        lag = group.partitions[index]
+        if base := bases.get((topic_id, lag.partition)):
+            with_base.append((group, index, base))
+            positions.append((lag.topic, base, lag.position or 0))
+    counts = unread_rows(context, positions)
+    for (group, index, base), base_rows in zip(with_base, counts, strict=True):
+        lag = group.partitions[index]
+        lost = 0 if lag.position is None else max(base.start - lag.position, 0)
+        log_records = max(lag.end - base.end, 0)
+        group.partitions[index] = replace(lag, records=base_rows + log_records, lost=lost)
 
 
 def _discount_moved(context: Context, groups: list[GroupInfo]) -> None:
@@ -118,39 +132,46 @@ def _discount_moved(context: Context, groups: list[GroupInfo]) -> None:
 def _describe(
     context: Context, name: str, state: GroupState, offsets: list[GroupOffset], current: dict[str, TopicOffsets | None]
 ) -> GroupInfo:
+    """Describes a group's members and its lag. `current` has None for a damaged topic."""
     topics = sorted(_topics(state, offsets))
     membership = state.membership
     stable = membership is not None and membership.state == "Stable"
     protocol = None if membership is None else membership.kind
     reading = stable or protocol == "consumer"
-    members = [
-        GroupMember(
-            each.id, each.instance_id, each.client_id, each.host, each.topics, each.partitions if reading else {}
+    members = []
+    owners = {}
+    for member in state.members:
+        assigned = member.partitions if reading else {}
+        members.append(
+            GroupMember(member.id, member.instance_id, member.client_id, member.host, member.topics, assigned)
         )
-        for each in state.members
-    ]
-    owners = {(t, p): each.id for each in members for t, numbers in each.partitions.items() for p in numbers}
-    committed = {(each.topic_id, each.partition): each for each in offsets if each.offset >= 0}
+        for topic_name, numbers in assigned.items():
+            for number in numbers:
+                owners[topic_name, number] = member.id
+    committed = {(stored.topic_id, stored.partition): stored for stored in offsets if stored.offset >= 0}
 
     def partition(topic: TopicOffsets, bounds: PartitionOffsets) -> GroupPartition:
         stored = committed.get((topic.id, bounds.partition))
         position = None if stored is None else stored.offset
         if stored is not None and stored.lineage != bounds.lineage:
             reused = context.reader(topic.id, topic.name).check_lineage(bounds.partition, stored.offset, stored.lineage)
-            position = position if reused is None else reused
+            if reused is not None:
+                position = reused
         first = bounds.start if position is None else position
         records = max(bounds.end - max(first, bounds.start), 0)
         lost = max(bounds.start - first, 0)
         owner = owners.get((topic.name, bounds.partition))
         return GroupPartition(topic.name, bounds.partition, position, bounds.end, records, lost, owner)
 
-    return GroupInfo(
-        name,
-        "empty" if membership is None else "stable" if stable else "rebalancing",
-        state.used_at,
-        topics,
-        members,
-        [partition(found, each) for found in map(current.get, topics) if found for each in found.partitions],
-        [each for each in topics if each in current and current[each] is None],
-        protocol,
-    )
+    if membership is None:
+        status = "empty"
+    elif stable:
+        status = "stable"
+    else:
+        status = "rebalancing"
+    partitions = []
+    for topic_name in topics:
+        if found := current.get(topic_name):
+            partitions += [partition(found, bounds) for bounds in found.partitions]
+    damaged = [topic_name for topic_name in topics if topic_name in current and current[topic_name] is None]
+    return GroupInfo(name, status, state.used_at, topics, members, partitions, damaged, protocol)

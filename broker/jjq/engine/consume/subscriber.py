@@ -177,9 +177,17 @@ class EngineSubscriber(Subscriber):
         """Takes decoded records without I/O, under the mutex."""
         self._check_open()
         found: list[Record] = []
-        while len(found) < most and (feed := self._polling) is not None and (partition := feed.ready()) is not None:
-            if most > 1 and (most_bytes := most_bytes - bytes_of(feed.head(partition))) < 0 and found:
+        while len(found) < most:
+            feed = self._polling
+            if feed is None:
                 break
+            partition = feed.ready()
+            if partition is None:
+                break
+            if most > 1:
+                most_bytes -= bytes_of(feed.head(partition))
+                if most_bytes < 0 and found:  # the first record is taken whatever its size
+                    break
             found.append(feed.take(partition))
         return found
 

@@ -59,20 +59,25 @@ class Locator(LogAccess):
         return [self._choose(part, by_partition.get(part.partition, ())) for part in parts]
 
     def _choose(self, part: TablePart, snapshots: Collection[TableSnapshot]) -> Plan:
+        """Plans a part with the last of the snapshots that fits its range, if any, and the log after it."""
+        if part.start >= part.end:
+            return Plan(part, None, part.start)
         chosen = None
-        for each in snapshots if part.start < part.end else ():
-            if each.end > part.end or (part.before is not None and each.max_ts >= part.before):
-                if each.is_base:
-                    raise history.before_base(self.topic, each, part.end)
-            elif part.start < each.end and (self.skip or each.start <= part.start):
-                chosen = each
+        for snapshot in snapshots:
+            is_too_new = snapshot.end > part.end or (part.before is not None and snapshot.max_ts >= part.before)
+            if is_too_new:
+                if snapshot.is_base:
+                    raise history.before_base(self.topic, snapshot, part.end)
+            elif part.start < snapshot.end and (self.skip or snapshot.start <= part.start):
+                chosen = snapshot
         if chosen is not None and chosen.intact_from > part.start and not self._with_gaps:
             loss = history.missing_keys(self.topic, part.partition, part.start, chosen.intact_from, exact=False)
             self.lost(loss)
         is_later = chosen is not None and part.lineage is not None and part.lineage < chosen.lineage
         if is_later and self.topic.reader.check_lineage(part.partition, part.end, part.lineage or 0) is not None:
             chosen = None  # planning the log reports that the offsets were reused
-        return Plan(part, chosen, part.start if chosen is None else chosen.end)
+        log_start = part.start if chosen is None else chosen.end
+        return Plan(part, chosen, log_start)
 
     def _plan_with_loss(self, partition: int, start: int, end: int) -> list[Slice]:
         if self._with_gaps:
@@ -115,9 +120,15 @@ class Locator(LogAccess):
 
 def with_ends(context: Context, topic: Topic, parts: Sequence[TablePart]) -> Sequence[TablePart]:
     """Gives the parts that ask for the current table their partitions' ends."""
-    if not (wanted := [each.partition for each in parts if each.end == NOW]):
+    wanted = [part.partition for part in parts if part.end == NOW]
+    if not wanted:
         return parts
-    ends = {each.partition: each for each in context.reader(topic.id, topic.name).source.offsets(wanted)}
-    return [
-        each._replace(end=now.end, lineage=now.lineage) if (now := ends.get(each.partition)) else each for each in parts
-    ]
+    offsets = context.reader(topic.id, topic.name).source.offsets(wanted)
+    current = {bounds.partition: bounds for bounds in offsets}
+    resolved = []
+    for part in parts:
+        if bounds := current.get(part.partition):
+            resolved.append(part._replace(end=bounds.end, lineage=bounds.lineage))
+        else:
+            resolved.append(part)
+    return resolved

@@ -244,41 +244,62 @@ class Handover:
         return new, offsets
 
     def _continuation(self, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> Continuation:
+        """Describes how the positions of `old`, and of the topics before it, map to those of the draft."""
         last = old.swap.continuation
         floors = [part.floor for part in self._copied]
-        kept, highest = (last.kept, dict(enumerate(last.highest_floors))) if last and last.kept else (0, {})
-        keeping = last if self._keeps_offsets and last and last.kept else None  # the topics before with these offsets
+        last_kept = last if last and last.kept else None  # the previous correction, if it kept the offsets
+        highest = dict(enumerate(last_kept.highest_floors)) if last_kept else {}
+        keeping = last_kept if self._keeps_offsets else None  # the same, if this correction keeps them too
         first_id = first_of_series(last, old.id, self.draft.id)
+        early_shifts: Sequence[int] = self._old_starts
+        lowest: Sequence[int] = ()
+        numbered_by = self.draft.id
+        kept = 0
+        without_rows = 0
+        if self._keeps_offsets:
+            early_shifts = [-part.removed for part in self._copied]
+            lowest_from = last if last and last.lowest else keeping
+            lowest = self._lowest(old, lowest_from)
+            numbered_by = old.numbered_by
+            kept = keeping.kept + 1 if keeping else 1
+            if not self._new_rows:
+                without_rows = keeping.without_rows + 1 if keeping else 1
         return Continuation(
             since=last.since if last else old.named_at,
             earlier=[*old.earlier_ids, old.id][-_EARLIER_IDS:],
-            numbered_by=old.numbered_by if self._keeps_offsets else self.draft.id,
-            kept=kept + 1 if self._keeps_offsets else 0,
+            numbered_by=numbered_by,
+            kept=kept,
             starts=[bounds.start for bounds in offsets],
             floors=floors,
             shifts=self._shifts,
             highest_floors=[max(floor, highest.get(partition, 0)) for partition, floor in enumerate(floors)],
             first_removed=[part.first_removed for part in self._copied],
-            early_shifts=[-part.removed for part in self._copied] if self._keeps_offsets else self._old_starts,
+            early_shifts=early_shifts,
             inserted=[
                 max(0, part.rows + part.removed - (part.end - start))
                 for part, start in zip(self._copied, self._old_starts, strict=True)
             ],
-            lowest=self._lowest(old, last if last and last.lowest else keeping) if self._keeps_offsets else (),
+            lowest=lowest,
             piped_floors=self._piped_floors(last, offsets),
             earlier_removals=keeping.recent_removals() if keeping else (),
-            without_rows=0
-            if self._new_rows or not self._keeps_offsets
-            else (keeping.without_rows if keeping else 0) + 1,
+            without_rows=without_rows,
             first_id=first_id,
             last_id=first_id and self.draft.id,
         ).after(last)
 
     def _lowest(self, old: TopicRow, last: Continuation | None) -> list[int]:
-        """Once records have expired, a position before the old start has lost some."""
-        starts = [emptied_at(old, p) if has_bases(old.config) else start for p, start in enumerate(self._old_starts)]
-        unchanged = {p for p, start in enumerate(last.starts if last else ()) if start == starts[p]}
-        return [last.lowest_of(p) if last and p in unchanged else start for p, start in enumerate(starts)]
+        """Returns each partition's lowest position that has lost no record.
+
+        Once records have expired, a position before the old start has lost some.
+        """
+        lowest = list(self._old_starts)
+        if has_bases(old.config):
+            lowest = [emptied_at(old, partition) for partition in range(len(lowest))]
+        if last:
+            for partition, start in enumerate(last.starts):
+                if start == lowest[partition]:  # nothing has expired since the previous correction
+                    lowest[partition] = last.lowest_of(partition)
+        return lowest
 
     def _piped_floors(self, last: Continuation | None, offsets: Sequence[PartitionOffsets]) -> list[int]:
         # A release without the field gives no `last_id` either.

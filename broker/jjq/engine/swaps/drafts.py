@@ -40,11 +40,15 @@ def staged_for(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -
     old = context.catalog.topic(name) if len(own) < len(files) else None
     for topic_id in dict.fromkeys(file.topic_id for file in files if file.topic_id != draft.id):
         others = [file for file in files if file.topic_id == topic_id]
-        is_repeat = bool(draft.swap.copied) and topic_id != (old and old.id)
-        is_for_draft = others[0].topic.startswith(DRAFT) and visible_name(others[0].topic) == name
-        if old is None or not (topic_id == old.id or (is_repeat and (is_for_draft or old.continues(topic_id)))):
+        if old is None:
             raise Precondition.SAME_TOPIC.failed(name)
-        own += staging.restage(context, draft, others, old if is_repeat and not is_for_draft else None)
+        is_repeat = bool(draft.swap.copied) and topic_id != old.id
+        is_for_draft = others[0].topic.startswith(DRAFT) and visible_name(others[0].topic) == name
+        is_from_earlier_attempt = is_repeat and (is_for_draft or old.continues(topic_id))
+        if topic_id != old.id and not is_from_earlier_attempt:
+            raise Precondition.SAME_TOPIC.failed(name)
+        successor = old if is_repeat and not is_for_draft else None
+        own += staging.restage(context, draft, others, successor)
     return own
 
 

@@ -457,13 +457,24 @@ def _take_name(
     given = label.change if label else None
     was_draft = source.name.startswith(DRAFT)
     original = found.get(replaced_name(new.name)) if was_draft and given == _COPY_OF_REPLACED else None
-    if (old := found.get(new.name)) is not None:
+    old = found.get(new.name)
+    if old is not None:
         new = inherited_retention.after_swap(tx, original or old, new, given, was_draft)
-        new = with_former_ends(tx, old, inherit_redaction_time(old, _noting_changed_settings(old, new)))
+        new = _noting_changed_settings(old, new)
+        new = inherit_redaction_time(old, new)
+        new = with_former_ends(tx, old, new)
         new = renames.inherit_names(old, new)
         is_undo = not was_draft or bool(given and given.operation in _UNDOING)
-        new = _counting_on(tx, old, new, handover.added if handover else (0, 0) if is_undo else None)
-    new, ends = handover.commit(tx, old, new) if handover and old else (new, offsets(new.id))
+        if handover:
+            new = _counting_on(tx, old, new, added=handover.added)
+        elif is_undo:
+            new = _counting_on(tx, old, new, added=(0, 0))
+        else:
+            new = _counting_on(tx, old, new, added=None)
+    if handover and old:
+        new, ends = handover.commit(tx, old, new)
+    else:
+        ends = offsets(new.id)
     if was_draft and source.swap.continues:
         record_removal(tx, new.id, 0)  # no earlier state of this topic had lower offsets
     if new.numbered_by == new.id:

@@ -63,7 +63,10 @@ def _parse(given: Mapping[str, Any]) -> _Entry:
 
 
 def _append(call: Call, producer: bytes, entries: list[_Entry], *, is_resent: bool) -> list[dict[str, Any]]:
-    """`is_resent` means that another broker, or this one before a restart, may have written any of the parts."""
+    """Append a message's entries to their topics, and return a reply for each.
+
+    `is_resent` means that another broker, or this one before a restart, may have written any of the parts.
+    """
     in_cluster = call.state.cluster is not None
     checked = dict[Topic, TopicAppend]()
     writes = [TopicAppend(entry.topic_id, entry.name, [], entry.among) for entry in entries]
@@ -72,9 +75,11 @@ def _append(call: Call, producer: bytes, entries: list[_Entry], *, is_resent: bo
         with write.keeping_error():
             if is_resent and not in_cluster:  # in a cluster, the append finds its own receipts
                 found.update(_search(call, producer, entry))
-            if parts := {partition: part for partition, part in entry.parts.items() if partition not in found}:
+            parts = {partition: part for partition, part in entry.parts.items() if partition not in found}
+            if parts:
                 write.partition_count = 0 if found else entry.among
-                checked[_check(call, producer, entry._replace(parts=parts), write)] = write
+                topic = _check(call, producer, entry._replace(parts=parts), write)
+                checked[topic] = write
     append_topics(checked)
     for entry, write, found in zip(entries, writes, written, strict=True):
         if is_resent and in_cluster and isinstance(write.error, JjqError):
@@ -82,11 +87,15 @@ def _append(call: Call, producer: bytes, entries: list[_Entry], *, is_resent: bo
                 if not isinstance(write.error, TopicDeleted):  # it says nothing about the attempt on the other broker
                     raise outcomes.unknown(write.error)
                 found.update(_search(call, producer, entry))  # a replaced topic takes no more, so a search decides
-            write.error = None if len(found) == len(entry.parts) else write.error
+            if len(found) == len(entry.parts):
+                write.error = None
             write.requests = [(partition, request) for partition, request in write.requests if partition not in found]
             write.blame_unwritten()
+        if not isinstance(write.error, JjqError):
+            continue
         is_outage = in_cluster and isinstance(write.error, StoreError) and write.error.outcome == "unknown"
-        if isinstance(write.error, JjqError) and (is_outage or not (writes[1:] or found or write.has_started)):
+        is_wholly_refused = len(writes) == 1 and not found and not write.has_started
+        if is_outage or is_wholly_refused:
             raise write.error  # after an outage, the client sends the message again
     return [_reply(call, *result) for result in zip(entries, writes, written, strict=True)]
 

@@ -62,30 +62,36 @@ def visible_ends(call: Call, topic_id: Any, ts_us: Any) -> Any:
 def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
     """Stream the rows of a `table` ticket, after an empty batch that confirms the plan."""
     topic = call.refreshed("read", ticket["table"])  # rows are compared in the newest types
-    if (user := wire.unpack_schema(ticket.get("user"))) is None:
+    user = wire.unpack_schema(ticket.get("user"))
+    if user is None:
         raise InvalidArgument("a table ticket needs the columns as `user`")
     check_columns(topic, user)
-    parts = [_part(topic, each) for each in listed(ticket.get("parts"), "parts")]
-    topic.check_partitions([each.partition for each in parts])
-    if any(each.end == NOW for each in parts):  # only a planned read may finish on a replaced topic
+    parts = [_part(topic, part) for part in listed(ticket.get("parts"), "parts")]
+    topic.check_partitions([part.partition for part in parts])
+    if any(part.end == NOW for part in parts):  # only a planned read may finish on a replaced topic
         check_named(topic.id, topic.name)
     metadata = topic.check_metadata(texts(ticket.get("metadata"), "metadata"))
-    skip, unfiltered, deletes, records, changes = (
-        flag(ticket.get(name, False), name) for name in ("skip", "unfiltered", "deletes", "records", "changes")
-    )
+    skip = flag(ticket.get("skip", False), "skip")
+    unfiltered = flag(ticket.get("unfiltered", False), "unfiltered")
+    deletes = flag(ticket.get("deletes", False), "deletes")
+    records = flag(ticket.get("records", False), "records")
+    changes = flag(ticket.get("changes", False), "changes")
     target = min(check_int(ticket.get("target_bytes", MAX_TARGET), "target_bytes", 1), MAX_TARGET)
-    is_range = all(each.keys is None and [end for _, end in each.spans] in ([], [each.end]) for each in parts)
-    if ((where := ticket.get("where")) is not None or records) and not (isinstance(where, str) and is_range):
+    is_range = all(part.keys is None and [end for _, end in part.spans] in ([], [part.end]) for part in parts)
+    where = ticket.get("where")
+    is_filtered = where is not None or records
+    if is_filtered and not (isinstance(where, str) and is_range):
         raise InvalidArgument("a filtered ticket needs `where` as text, and parts with one span up to their end")
     if changes:
         check_feed(topic)
-        if not (topic.key and is_range and where is None and all(each.before is None for each in parts)):
+        if not (topic.key and is_range and where is None and all(part.before is None for part in parts)):
             raise InvalidArgument("`changes` needs a keyed topic, no filter, and parts with one span up to their end")
     rows = topic.read_table(
         TableRead(parts, user, metadata, skip, unfiltered, target, deletes, where, records, changes)
     )
-    schema = (feed_schema if changes else output_schema)(user, metadata)
-    return schema, itertools.chain([pa.RecordBatch.from_pylist([], schema)], streamed(call, topic, rows))
+    schema = feed_schema(user, metadata) if changes else output_schema(user, metadata)
+    confirmation = pa.RecordBatch.from_pylist([], schema)
+    return schema, itertools.chain([confirmation], streamed(call, topic, rows))
 
 
 def _part(topic: Topic, given: Any) -> TablePart:

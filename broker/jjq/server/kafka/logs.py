@@ -20,22 +20,29 @@ _LOG_DIR = "/jjq"  # tools expect an absolute path, and the real location is not
 
 
 def describe_log_dirs(client: Client, request: Request) -> Reply:
-    """Each broker lists the partitions that it leads, so the sizes from all brokers add up to the store's."""
+    """Report the sizes of partitions.
+
+    Each broker lists the partitions that it leads, so the sizes from all brokers add up to the store's.
+    """
     nodes = client.state.nodes()
     asked = request.body.topics
     topics = []
-    wanted = None if asked is None else {(each.topic, number) for each in asked for number in each.partitions}
+    wanted = None if asked is None else {(entry.topic, number) for entry in asked for number in entry.partitions}
     names = None if wanted is None else {name for name, _ in wanted}
     for topic in client.state.store.topics():
-        if (names is None or topic.name in names) and client.caller.can(ANY, topic.name):
-            with contextlib.suppress(TopicDeleted, DamagedSegment):
-                sizes = [
-                    {"partition_index": each["partition"], "partition_size": each["bytes"]}
-                    for each in topic.describe()["partitions"]
-                    if (wanted is None or (topic.name, each["partition"]) in wanted)
-                    and replicas.leader(nodes, topic.name, each["partition"]) == nodes.own.id
-                ]
-                topics += [{"name": topic.name, "partitions": sizes}] if sizes else []
+        if names is not None and topic.name not in names:
+            continue
+        if not client.caller.can(ANY, topic.name):
+            continue
+        with contextlib.suppress(TopicDeleted, DamagedSegment):
+            sizes = []
+            for partition in topic.describe()["partitions"]:
+                number = partition["partition"]
+                is_wanted = wanted is None or (topic.name, number) in wanted
+                if is_wanted and replicas.leader(nodes, topic.name, number) == nodes.own.id:
+                    sizes.append({"partition_index": number, "partition_size": partition["bytes"]})
+            if sizes:
+                topics.append({"name": topic.name, "partitions": sizes})
     return {"results": [{"log_dir": _LOG_DIR, "topics": topics}]}
 
 

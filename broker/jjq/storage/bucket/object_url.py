@@ -54,19 +54,21 @@ def check_url(given: object) -> str:
     options = dict(parse_qsl(url.query, keep_blank_values=True))
     # A secret key may contain a slash, which moves the "@" into the path.
     user, at, _ = (url.netloc + url.path).rpartition("@")
-    if (at and (":" in user.partition("/")[0] or (url.scheme == "s3" and "@" in url.netloc))) or (
-        "@" in options.get("endpoint_override", "")
-    ):
+    has_password = bool(at) and ":" in user.partition("/")[0]
+    has_access_key = url.scheme == "s3" and "@" in url.netloc
+    if has_password or has_access_key or "@" in options.get("endpoint_override", ""):
         raise InvalidArgument(f"an object storage URL must not contain a key or password; {_CREDENTIALS}")
-    is_file = url.scheme == "file"
-    if url.scheme not in _OPTIONS or url.fragment or bool(url.netloc) == is_file or (is_file and url.path[:1] != "/"):
+    is_local_path = not url.netloc and url.path.startswith("/")
+    has_location = is_local_path if url.scheme == "file" else bool(url.netloc)
+    if url.scheme not in _OPTIONS or url.fragment or not has_location:
         raise invalid
     if unknown := sorted(options.keys() - _OPTIONS[url.scheme]):
         known = ", ".join(_OPTIONS[url.scheme]) or "none"
         raise InvalidArgument(f"{url.scheme} URLs have no option {unknown[0]!r} (available: {known}); {_CREDENTIALS}")
     if url.scheme == "s3":
         _s3_settings(options)
-    return f"{url.scheme}://{url.netloc}{url.path.rstrip('/')}" + (f"?{url.query}" if url.query else "")
+    query = f"?{url.query}" if url.query else ""
+    return f"{url.scheme}://{url.netloc}{url.path.rstrip('/')}{query}"
 
 
 def join(url: str, name: str) -> str:

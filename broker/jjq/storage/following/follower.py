@@ -107,9 +107,13 @@ class Follower:
         """Whether the records from an offset on could have been removed or changed before the read began."""
         checked_at = self.checked_at
         tail = self.tail
-        if tail is None or offset == tail.offsets.end or checked_at >= (since := max(wait.began, now - _VALID_S)):
+        if tail is None or offset == tail.offsets.end:
             return False
-        return not (batches := tail.after(offset)) or batches[0].valid_at < since
+        since = max(wait.began, now - _VALID_S)
+        if checked_at >= since:
+            return False
+        batches = tail.after(offset)
+        return not batches or batches[0].valid_at < since
 
 
 class LogWatch(Protocol):

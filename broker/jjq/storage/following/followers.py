@@ -179,7 +179,8 @@ class Followers:
         found = [(self.get(row.id, partition), offset) for row, partition, offset, _ in positions]
         reading = [(follower, offset) for follower, offset in found if follower and not _lags(follower.tail, offset)]
         # If any position lags in a remote store, the reader must query the store anyway, and that query covers all.
-        if not reading or (self.watch.is_remote and len(reading) < len(found)) or not self._update(reading, wait):
+        must_ask_store = not reading or (self.watch.is_remote and len(reading) < len(found))
+        if must_ask_store or not self._update(reading, wait):
             return [None] * len(found)
         current = {follower: follower.tail for follower, _ in reading}
         return [current.get(follower) if follower else None for follower, _ in found]
@@ -249,16 +250,22 @@ class Followers:
             raise
 
     def _load(self, reading: _Reading) -> None:
+        """Loads the records of active segments that the readers need and the tails lack."""
+        # Sorted by falling offset, so the dict keeps each follower's lowest one.
         lowest = dict(sorted(reading, key=lambda position: -position[1]))
-        wanted = [
-            (follower, tail.active, start)
-            for follower, offset in lowest.items()
-            if (tail := follower.tail) and tail.active and tail.after(offset) is None
-            if (start := tail.load_from(offset)) is not None
-        ]
-        for (follower, _, _), batch in zip(wanted, self.watch.load(wanted) if wanted else (), strict=True):
+        wanted = []
+        for follower, offset in lowest.items():
+            tail = follower.tail
+            if tail and tail.active and tail.after(offset) is None:
+                start = tail.load_from(offset)
+                if start is not None:
+                    wanted.append((follower, tail.active, start))
+        if not wanted:
+            return
+        for (follower, _, _), batch in zip(wanted, self.watch.load(wanted), strict=True):
             with self._mutex:
-                if batch is not None and (tail := follower.tail) is not None:
+                tail = follower.tail
+                if batch is not None and tail is not None:
                     self._set_locked(follower, tail._replace(batches=_spliced(tail.batches, batch)))
 
     # Writing

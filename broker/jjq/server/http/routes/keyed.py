@@ -107,21 +107,26 @@ def _answer(topic: Topic, records: list[Record], following: str | None) -> dict[
 
 
 def _page(request: Request, topic: Topic) -> dict[str, Any]:
-    """A later page is a read from a later start: the records that survive there are those of the whole range."""
+    """Read one page of a table's rows.
+
+    A later page is a read from a later start: the records that survive there are those of the whole range.
+    """
     given = request.arguments
     start, _, until = (given["start"] or "earliest").partition(_UNTIL)
     until, _, moment = until.partition(_UNTIL)
-    if until and topic_key(topic.id) not in (cursor := parse_cursor(until) or {}):
-        kept = (topic_id for topic_id in replaced_ids(topic) if topic_key(topic_id) in cursor)
-        topic = topic_of_table(request, topic, next(kept, topic.id))
+    if until:
+        cursor = parse_cursor(until) or {}
+        if topic_key(topic.id) not in cursor:  # the topic may have been replaced since the first page
+            kept = (topic_id for topic_id in replaced_ids(topic) if topic_key(topic_id) in cursor)
+            topic = topic_of_table(request, topic, next(kept, topic.id))
     scan = Scan(
         topic,
-        checked_start(start, lambda: topic),
-        moment or checked_start(until or given["end"] or "latest", lambda: topic),
-        names_in(given["columns"]),
-        METADATA,
-        None if given["partition"] is None else [given["partition"]],
-        given["where"],
+        start=checked_start(start, lambda: topic),
+        end=moment or checked_start(until or given["end"] or "latest", lambda: topic),
+        columns=names_in(given["columns"]),
+        metadata=METADATA,
+        partitions=None if given["partition"] is None else [given["partition"]],
+        where=given["where"],
         current=not given["all_records"],
         skip=given["on_data_loss"] == "skip",
         ends=places_of(topic, until) if moment else {},
@@ -137,11 +142,12 @@ def _page(request: Request, topic: Topic) -> dict[str, Any]:
     parts, rows = open_scan(scan)
     with rows:
         chunks = (batch.slice(at, _DECODED_ROWS) for batch in rows for at in range(0, len(batch), _DECODED_ROWS))
-        for record in (each for chunk in chunks for each in to_records(topic.name, chunk, raw)):
-            if len(records) == given["max"] or size >= RESPONSE_BYTES:
-                return _answer(topic, records, _next_page(parts, record))
-            records.append(record)
-            size += bytes_of(record)
+        for chunk in chunks:
+            for record in to_records(topic.name, chunk, raw):
+                if len(records) == given["max"] or size >= RESPONSE_BYTES:
+                    return _answer(topic, records, _next_page(parts, record))
+                records.append(record)
+                size += bytes_of(record)
     return _answer(topic, records, None)
 
 

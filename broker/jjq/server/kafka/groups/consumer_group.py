@@ -208,12 +208,15 @@ def _step(group: ConsumerGroup, member: Member, beat: Heartbeat, now: float) -> 
         held = {partition: member.held[partition] for partition in member.assigned}
         member = replace(member, held=held, revoking=frozenset())
     stepped = replace(member, epoch=group.epoch + 1, previous_epoch=member.epoch)
-    if surplus := frozenset(member.held.keys() - member.target):
+    surplus = frozenset(member.held.keys() - member.target)
+    if surplus:
         return replace(stepped, revoking=surplus, revocation_ends=now + member.profile.rebalance_s)
     free = _free(group, member.target.difference(member.held))
     unstable = beat.unstable({(partition.topic, partition.number) for partition in free}) if free else ()
     granted = {partition: stepped.epoch for partition in free if (partition.topic, partition.number) not in unstable}
-    return replace(stepped, held={**member.held, **granted}) if granted or member.epoch == JOIN else member
+    if granted or member.epoch == JOIN:
+        return replace(stepped, held={**member.held, **granted})
+    return member
 
 
 def _free(group: ConsumerGroup, wanted: frozenset[Partition]) -> list[Partition]:

@@ -241,8 +241,14 @@ def answering(client: Client, request: Request, reply: Reply) -> Iterator[None]:
 
 
 def _check_brokers(client: Client, name: str, code: Code) -> None:
-    """An older broker would give a consumer its committed offsets while newer ones are held."""
-    if (cluster := cluster_of(client.state.store)) is not None and (older := cluster.lacking("transactions")):
+    """Refuse transactions while a broker that lacks them shares the store.
+
+    An older broker would give a consumer its committed offsets while newer ones are held.
+    """
+    cluster = cluster_of(client.state.store)
+    if cluster is None:
+        return
+    if older := cluster.lacking("transactions"):
         versions = ", ".join(sorted({broker.version for broker in older}))
         raise _logged(client, name, code, f"brokers of version {versions} share the store; upgrade or stop them")
 

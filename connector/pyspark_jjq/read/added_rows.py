@@ -17,7 +17,8 @@ def first_added_offsets(table: Topic, before: Version, swap: Version) -> list[in
         return [end for end, _ in before.places]  # both topics may be gone
     with contextlib.suppress(TopicDeleted, DataLoss, OffsetOutOfRange):
         new = table.pinned(swap.topic_id)
-        if (continued := new.row.swap.continuation) and (continued.kept or any(continued.starts)):
+        continued = new.row.swap.continuation
+        if continued and (continued.kept or any(continued.starts)):
             added = [0] * (len(swap.places) - len(before.places))
             return [end for end, _ in before.places] + added  # it has kept the offsets, and put the new rows last
         old = table.pinned(before.topic_id)
@@ -31,6 +32,7 @@ def first_added_offsets(table: Topic, before: Version, swap: Version) -> list[in
 
 
 def _copies_come_first(old: Topic, new: Topic, partition: int, copied: range, end: int) -> bool:
+    """Return whether the copies of the old records precede all new rows in a partition of the new topic."""
     if len(copied) in (0, end):
         return True
     last = next(_times(old, partition, copied[-1:]))[0]
@@ -41,12 +43,19 @@ def _copies_come_first(old: Topic, new: Topic, partition: int, copied: range, en
 
 
 def _times(topic: Topic, partition: int, offsets: range) -> Iterator[pa.Array]:
-    batches = topic.read({partition: offsets.start}, {partition: offsets.stop}, [], ["_timestamp"], [partition])
+    batches = topic.read(
+        {partition: offsets.start},
+        {partition: offsets.stop},
+        columns=[],
+        metadata=["_timestamp"],
+        partitions=[partition],
+    )
     return (batch["_timestamp"] for batch in batches if len(batch))
 
 
 def _digest(arrays: Iterator[pa.Array]) -> bytes:
     digest = hashlib.sha256()
     for times in arrays:
-        digest.update(times.buffers()[1].slice(8 * times.offset, 8 * len(times)))
+        _validity, values = times.buffers()
+        digest.update(values.slice(8 * times.offset, 8 * len(times)))  # a timestamp has 8 bytes
     return digest.digest()

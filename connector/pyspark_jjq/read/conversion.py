@@ -12,10 +12,13 @@ from pyspark_jjq.session_tables import is_table, widening_advice
 
 
 class Converter:
-    """Converts and filters batches that were read with the fields of `user` and `metadata`."""
+    """Converts and filters stored batches, which must have been read with the fields of `user` and `metadata`."""
 
     def __init__(self, rows: Rows, topic: Topic, name: str | None = None) -> None:
-        """`name` is the topic's name in the plan, which a later rename does not change."""
+        """Work out which stored columns supply the Spark schema and the filter that `rows` describes.
+
+        `name` is the topic's name in the plan, which a later rename does not change.
+        """
         rows.check_types(topic)  # the topic may have gained a column since the query started
         self._rows = rows
         self._is_keyed = bool(topic.key)
@@ -28,11 +31,16 @@ class Converter:
             names = list(dict.fromkeys((*names, *COMMIT_SOURCES)))
         self.columns = [name for name in names if name not in METADATA_TYPES]
         self.metadata = [name for name in names if name in METADATA_TYPES]
+        # The schema of `columns`, with only the nested fields that the query uses.
         self.user = narrowed(topic.select(self.columns), leaf_paths(rows.arrow_schema))
 
     def probe(self) -> Probe | None:
         """Return the filter in a form that reads its own columns first."""
-        if (where := self._rows.where) is None or not (fields := narrowed(self._rows.arrow_schema, (), paths(where))):
+        where = self._rows.where
+        if where is None:
+            return None
+        fields = narrowed(self._rows.arrow_schema, (), paths(where))
+        if not fields:
             return None
         if not set(fields.names).isdisjoint(self._rows.commit_columns):  # they are added after the read
             return None
@@ -42,7 +50,9 @@ class Converter:
             arrays = [self._column(batch, field) for field in fields]
             return where.mask(pa.RecordBatch.from_arrays(arrays, schema=fields))
 
-        return Probe((narrowed(self.user, leaf_paths(fields)), metadata), (self.user, self.metadata), mask)
+        filter_columns = (narrowed(self.user, leaf_paths(fields)), metadata)
+        all_columns = (self.user, self.metadata)
+        return Probe(filter_columns, all_columns, mask)
 
     def convert(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         rows = self._rows
@@ -53,6 +63,7 @@ class Converter:
         return result.select(rows.schema.names).filter(rows.where.mask(result))
 
     def _column(self, batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
+        """Return the values of one of Spark's columns for a stored batch."""
         if self._rows.change_feed and field.name == CHANGE_TYPE:
             return batch[CHANGE_TYPE] if self._is_keyed else pa.repeat(INSERT, len(batch))
         if self._rows.change_feed and field.name in self._rows.commit_columns:
@@ -75,10 +86,9 @@ class Converter:
         array = self._constants.get(field.name)
         count = batch.num_rows
         if array is None or len(array) < count:
-            array = (
-                pa.repeat(pa.scalar(self._timestamp_type, field.type), count)
-                if self._rows.kafka and field.name == "timestampType"
-                else pa.nulls(count, field.type)
-            )
+            if self._rows.kafka and field.name == "timestampType":
+                array = pa.repeat(pa.scalar(self._timestamp_type, field.type), count)
+            else:
+                array = pa.nulls(count, field.type)
             self._constants[field.name] = array
         return array.slice(0, count)

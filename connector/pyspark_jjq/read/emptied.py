@@ -29,7 +29,7 @@ class EmptiedFeeds:
 
     def check(self, start: Offsets, views: Mapping[str, TopicView]) -> None:
         for name, view in views.items():
-            now = sum(each.start for each in view.offsets.values())
+            now = sum(bounds.start for bounds in view.offsets.values())
             known = start.topics.get(name)
             before = self._starts.get(view.id)
             # A stream that has read nothing may have begun after the emptying, unless it saw the start move.
@@ -42,7 +42,10 @@ class EmptiedFeeds:
 def report_if_emptied(
     options: SourceOptions, view: TopicView, read: Mapping[int, Position], policy: LossPolicy
 ) -> None:
-    """`read` is where the previous micro-batch ended. The topic is looked up only if all records before it are gone."""
+    """Warn, or report a loss for a change feed, if the topic was emptied of the records that the stream has read.
+
+    `read` is where the previous micro-batch ended. The topic is looked up only if all records before it are gone.
+    """
     offsets = {p: at.offset for p, at in read.items() if at.offset > 0 and p in view.offsets}
     if not offsets or any(at > view.offsets[p].start for p, at in offsets.items()):
         return
@@ -50,7 +53,8 @@ def report_if_emptied(
         row = open_store(options.path).topic_by_id(view.id).row
         if any(at > emptied_at(row, p) for p, at in offsets.items()):
             return
-        starts = found.starts if options.skip_change_commits and (found := row.swap.continuation) else ()
+        continuation = row.swap.continuation
+        starts = continuation.starts if options.skip_change_commits and continuation else ()
         if all(p < len(starts) and emptied_at(row, p) == starts[p] for p in offsets):
             return  # a correction has moved the start up
         if options.change_feed:

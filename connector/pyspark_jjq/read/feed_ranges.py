@@ -23,7 +23,7 @@ from pyspark_jjq.stores import TopicView, pinned_topic
 
 _log = logging.getLogger("jjq.spark")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-# of a datetime
+# The range of a datetime, in microseconds since 1970.
 _FIRST_US = -62_135_596_800_000_000
 LAST_US = 253_402_300_799_999_999
 
@@ -48,9 +48,10 @@ def at_times(options: SourceOptions, times: Mapping[int, int], view: TopicView, 
         position = resolve_times(topic, {p: time_of(us + added_us) for p, us in times.items()}, end=end)
         return topic.resolve(position, end=end, partitions=list(times))
 
-    offsets = resolve(0)
+    offsets = resolve(added_us=0)
     last = max(times.values(), default=0)
-    if end and any(offset < view.offsets[p].end for p, offset in offsets.items()) and resolve(1) != offsets:
+    ends_early = end and any(offset < view.offsets[p].end for p, offset in offsets.items())
+    if ends_early and resolve(added_us=1) != offsets:
         _log.warning(
             "topic %r has a commit at exactly the feed's ending time. That end is exclusive, unlike Delta Lake's "
             "endingTimestamp; to include the commit, end at %s",
@@ -67,7 +68,7 @@ def ends_with_version(options: SourceOptions, has_commit_columns: bool) -> bool:
 
 
 def with_whole_versions(scan: Scan, options: SourceOptions, has_commit_columns: bool) -> Scan:
-    """Adapt the scan of a batch read of a feed."""
+    """Adapt a batch read of a change feed, so that it does not end inside a version that it shows."""
     if isinstance(options.starting, Version):  # its offsets are known to be those of this topic
         scan = replace(scan, from_point=True)
     if not ends_with_version(options, has_commit_columns):
@@ -75,8 +76,14 @@ def with_whole_versions(scan: Scan, options: SourceOptions, has_commit_columns: 
             return scan
         by_version = isinstance(options.starting, Version)
         return with_closed_end(scan, is_point=False, shows_versions=has_commit_columns, by_version=by_version)
-    ends = whole_version_ends(scan.topic, {p: scan.ends[p][0] for p in scan.partitions or ()})
-    return replace(scan, ends={**scan.ends, **{p: (end, scan.ends[p][1]) for p, end in ends.items()}})
+    offsets: dict[int, int] = {}
+    for p in scan.partitions or ():
+        offsets[p], _ = scan.ends[p]
+    ends = dict(scan.ends)
+    for p, end in whole_version_ends(scan.topic, offsets).items():
+        _, lineage = scan.ends[p]
+        ends[p] = (end, lineage)
+    return replace(scan, ends=ends)
 
 
 def spans_of(slices: Sequence[Slice]) -> dict[int, tuple[int, int]]:

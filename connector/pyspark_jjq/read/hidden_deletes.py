@@ -13,7 +13,10 @@ log = logging.getLogger("jjq.spark")
 
 
 def hides_deletes(rows: Rows, topic: Topic) -> bool:
-    """A filter that names `_deleted` has already decided what to do with them."""
+    """Return whether the filter tests a column that a keyed topic's deletes lack.
+
+    A filter that names `_deleted` has already decided what to do with deletes.
+    """
     if rows.where is None or rows.change_feed or not topic.key:
         return False
     used = {path[0].lower() for path in paths(rows.where)}

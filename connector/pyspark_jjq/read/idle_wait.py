@@ -28,14 +28,17 @@ class IdleWait:
         self._clock = clock
         self._ends: list[tuple[str, int, int]] = []
         self._empty_polls = 0  # since this source last had records
-        self._pause_s = self._poll_cost_s = 0.0
-        self._polled_at = self._other_source_at = -math.inf
+        self._pause_s = 0.0
+        self._poll_cost_s = 0.0
+        self._polled_at = -math.inf
+        self._other_source_at = -math.inf  # when another source last caused a micro-batch
 
     def wait(self) -> None:
         """Wait until the pause is over or a watched partition grows."""
         now = self._clock()
         pause = min(self._pause_s, (now - self._other_source_at) / _QUIET_SHARE)
-        if (gap := now - self._polled_at) > SPARK_PAUSE_S:
+        gap = now - self._polled_at
+        if gap > SPARK_PAUSE_S:
             if gap > SPARK_PAUSE_S + self._poll_cost_s * _POLL_SHARE:  # polls are already rare enough
                 return
             pause -= gap
@@ -51,7 +54,7 @@ class IdleWait:
 
     def watch(self, views: Collection[TopicView]) -> None:
         """Record the partition ends that a poll found."""
-        self._ends = [(view.id, p, each.end) for view in views for p, each in view.offsets.items()]
+        self._ends = [(view.id, p, bounds.end) for view in views for p, bounds in view.offsets.items()]
 
     def schedule(self, cost: float, *, wake_on_write: bool) -> None:
         """Schedule a pause after a poll that took `cost` seconds and produced no micro-batch.

@@ -23,8 +23,11 @@ def kept_topic(path: str, topic_id: str) -> Topic | None:
 def first_holder(path: str, current: Topic, old_id: str) -> Topic:
     """Return the first kept successor with a topic's offsets. Later ones may use offsets that the next micro-batch needs."""
     earlier = list(current.row.earlier_ids)
-    for topic_id in earlier[earlier.index(old_id) + 1 :] if old_id in earlier else earlier:
-        if (topic := kept_topic(path, topic_id)) and topic.row.keeps_offsets_of(old_id):
+    if old_id in earlier:
+        earlier = earlier[earlier.index(old_id) + 1 :]
+    for topic_id in earlier:
+        topic = kept_topic(path, topic_id)
+        if topic and topic.row.keeps_offsets_of(old_id):
             return topic
     return current
 
@@ -50,13 +53,21 @@ def given_offsets(
     path: str, view: TopicView, given: Mapping[int, int], reported: TopicPositions | None
 ) -> tuple[Mapping[int, int], TopicPositions | None]:
     """Move an option's offsets, which may be from before corrections, and any progress report that they come from."""
-    if max(given.values(), default=-1) < 0 or (topic := kept_topic(path, view.id)) is None:  # negative ones are edges
+    if all(offset < 0 for offset in given.values()):  # negative offsets mean earliest or latest
+        return given, reported
+    topic = kept_topic(path, view.id)
+    if topic is None:
         return given, reported
     if reported is not None and not topic.row.keeps_offsets_of(reported.id):
         return given, reported
     old_id = reported.id if reported else None
-    offsets = {p: offset if offset < 0 else resume_at(topic.row, old_id, p, offset) for p, offset in given.items()}
-    return offsets, reported and moved(reported, topic)[0]
+    offsets = dict(given)
+    for p, offset in given.items():
+        if offset >= 0:
+            offsets[p] = resume_at(topic.row, old_id, p, offset)
+    if reported is not None:
+        reported, _ = moved(reported, topic)
+    return offsets, reported
 
 
 def check_ranges(path: str, view: TopicView, starting: Boundary, ending: Boundary) -> None:
@@ -81,7 +92,7 @@ def _plain_offsets(boundary: Boundary, name: str) -> dict[int, int]:
 
 def in_topic(at: Offsets, name: str, old_id: str, topic: Topic, *, is_end: bool) -> tuple[Offsets, bool]:
     """Apply `moved` to all positions that the offsets of a name have in one topic."""
-    exact = [True]
+    exact: list[bool] = []
 
     def move(topics: Mapping[str, TopicPositions]) -> Mapping[str, TopicPositions]:
         if name not in topics or topics[name].id != old_id:
@@ -90,8 +101,12 @@ def in_topic(at: Offsets, name: str, old_id: str, topic: Topic, *, is_end: bool)
         exact.append(is_exact)
         return {**topics, name: positions}
 
-    backlog = at.backlog and replace(at.backlog, until=move(at.backlog.until))
+    backlog = at.backlog
+    if backlog is not None:
+        backlog = replace(backlog, until=move(backlog.until))
     topics = move(at.topics)
-    if is_end and backlog is None and topics is not at.topics:  # in a backlog, they are the first unread offsets
+    has_moved = topics is not at.topics
+    if is_end and has_moved and backlog is None:  # with a backlog, `topics` has the first unread offsets, not ends
         topics = {**topics, name: moved_end(at.topics[name], topic)}
-    return Offsets(topics, move(at.since), backlog), all(exact)
+    since = move(at.since)
+    return Offsets(topics, since, backlog), all(exact)

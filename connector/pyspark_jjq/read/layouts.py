@@ -42,29 +42,38 @@ def partition_of(piece: Slice | Run) -> tuple[str, int]:
 
 
 def layout_of(planned: Iterable[Sequence[Slice]]) -> Layout:
-    return [[Run(*key, next(own).start) for key, own in itertools.groupby(task, partition_of)] for task in planned]
+    """Return the layout of tasks that are given as slices."""
+    layout = []
+    for task in planned:
+        runs = []
+        for (topic_id, partition), pieces in itertools.groupby(task, partition_of):
+            runs.append(Run(topic_id, partition, next(pieces).start))
+        layout.append(runs)
+    return layout
 
 
 def pack(options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: float) -> list[tuple[Slice, ...]]:
     """Split and pack records by their stored sizes; see `planning.tasks`."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cores = os.cpu_count() or 1
+    if hasattr(os, "sched_getaffinity"):
+        cores = len(os.sched_getaffinity(0))
     at_least = options.min_partitions or 1
     max_rows = options.max_records_per_partition
-    return planning.tasks(slices, table_tasks.open_bytes, at_least, max_rows, cores, read_share)
+    return planning.tasks(slices, table_tasks.open_bytes, at_least, max_rows, driver_cores=cores, read_share=read_share)
 
 
 def of_sizes(
     options: SourceOptions, slices: Sequence[Sequence[Slice]], divided: Sequence[Divided], read_share: float = 1.0
 ) -> Layout:
     """Return the layout with the most even tasks. It depends on the current files and on this machine's cores."""
-    order = list(dict.fromkeys(own.part.topic_id for own in divided))
-    tables = sorted(table_tasks.group(options, divided), key=lambda task: order.index(task[0].topic_id))
+    topic_ids = list(dict.fromkeys(table.part.topic_id for table in divided))
+    tables = sorted(table_tasks.group(options, divided), key=lambda task: topic_ids.index(task[0].topic_id))
     return layout_of([*tables, *pack(options, slices, read_share)])
 
 
 def offset_range(topic_id: str, partition: int, start: int, end: int) -> Slice:
     """Return a slice for `of_ranges`, which cannot be read."""
-    return Slice(topic_id, "", partition, start, end, 0, 0)
+    return Slice(topic_id, topic="", partition=partition, start=start, end=end, lineage=0, bytes=0)
 
 
 def of_ranges(
@@ -73,18 +82,27 @@ def of_ranges(
     """Return a layout that depends only on the options and on each partition's range, before any pruning."""
     size = _FILTERED_RECORD_BYTES if is_filtered else RECORD_BYTES
     sized = [replace(whole, bytes=size * (whole.end - whole.start)) for whole in ranges if whole.start < whole.end]
-    # See `table_tasks._stays_whole`.
+    # Change feeds and parts with a base are not split; `table_tasks._stays_whole` gives the reasons.
     undivided = {
         (part.topic_id, part.rows.partition)
-        for part in (own.part for own in divided)
+        for part in (table.part for table in divided)
         if part.changes or part.base_end is not None
     }
     # Two or four tasks keep two cores evenly busy, and three do not.
-    few = planning.FEW_TASKS if sum(whole.bytes for whole in sized) > 3 * planning.TASK_BYTES_MIN else 2
+    is_large = sum(whole.bytes for whole in sized) > 3 * planning.TASK_BYTES_MIN
+    few = planning.FEW_TASKS if is_large else 2
 
     def packed(pieces: Sequence[Sequence[Slice]], at_least: int = 1, max_rows: int | None = None) -> Layout:
         # The records may be much larger than assumed, so a small read is divided sooner than by its real size.
-        return layout_of(planning.tasks(pieces, lambda _: 0, at_least, max_rows, few, min_bytes=planning.PACKED_BYTES))
+        planned = planning.tasks(
+            pieces,
+            open_bytes=lambda _: 0,
+            at_least=at_least,
+            max_rows=max_rows,
+            driver_cores=few,
+            min_bytes=planning.PACKED_BYTES,
+        )
+        return layout_of(planned)
 
     layout = packed([_pieces(options, whole, undivided) for whole in sized])
     if len(layout) >= (options.min_partitions or 0) and options.max_records_per_partition is None:
@@ -113,27 +131,38 @@ def fill(
     Unless `exact`, one task looks up a partition's keys. The order of rows is the same.
     """
     spans = _spans(layout)
-    if exact and any(first for first, _ in spans.values()):
+    splits_a_partition = any(start for start, _ in spans.values())
+    if exact and splits_a_partition:
         divided = list(map(_without_lookup, divided))
-    tables = {partition_of(own.pieces[0]): own for own in divided if own.pieces}
-    logs = {partition_of(own[0]): own for own in (*planned, *(table.pieces for table in divided)) if own}
-    # Statistics may have ruled out a whole partition for the layout, but no longer do.
-    if others := [Run(*key, 0) for key in sorted(logs.keys() - map(partition_of, spans))]:
-        layout = [*layout[:-1], [*itertools.chain(*layout[-1:]), *others]]
+    tables = {partition_of(table.pieces[0]): table for table in divided if table.pieces}
+    all_logs = [*planned, *(table.pieces for table in divided)]
+    logs = {partition_of(log[0]): log for log in all_logs if log}
+    # Statistics may have ruled out a whole partition for the layout, but no longer do. The last task reads it.
+    unassigned = sorted(logs.keys() - map(partition_of, spans))
+    if unassigned:
+        last_task = list(layout[-1]) if layout else []
+        last_task += [Run(topic_id, partition, start=0) for topic_id, partition in unassigned]
+        layout = [*layout[:-1], last_task]
     for task in layout:
         slices = list[Slice]()
         parts = list[Part]()
-        with_parts = {run.topic_id for run in task if partition_of(run) in tables}  # a task reads only these by parts
+        # If a task has one part of a topic, it must read all of that topic as parts.
+        with_parts = {run.topic_id for run in task if partition_of(run) in tables}
         for run in task:
-            slices += (pieces := intersect(logs.get(partition_of(run), ()), [spans.get(run, (0, LONG_MAX))]))
+            span = spans.get(run, (0, LONG_MAX))
+            pieces = intersect(logs.get(partition_of(run), ()), [span])
+            slices += pieces
             if pieces and run.topic_id in with_parts:
                 table = tables.get(partition_of(run))
-                parts.append(table.only(pieces) if table else Part.of_records(pieces))
+                if table:
+                    parts.append(table.only(pieces))
+                else:
+                    parts.append(Part.of_records(pieces))
         yield slices, parts
 
 
 def _spans(layout: Layout) -> dict[Run, tuple[int, int]]:
-    """The runs of a partition together cover all of its offsets."""
+    """Return the start and end of each run. The runs of a partition together cover all of its offsets."""
     spans: dict[Run, tuple[int, int]] = {}
     for _, (first, *later) in itertools.groupby(sorted(itertools.chain(*layout)), partition_of):
         edges = [0, *(run.start for run in later), LONG_MAX]
@@ -142,7 +171,12 @@ def _spans(layout: Layout) -> dict[Run, tuple[int, int]]:
 
 
 def _without_lookup(table: Divided) -> Divided:
-    """A key's offset, and so its task, is unknown until it is read. The task's filter selects the keys instead."""
-    if (rows := table.part.rows).keys is None:
+    """Turn a lookup of keys into a scan of their partition.
+
+    A key's offset, and so its task, is unknown until it is read. The task's filter selects the keys instead.
+    """
+    rows = table.part.rows
+    if rows.keys is None:
         return table
-    return Divided(replace(table.part, rows=rows._replace(keys=None)), [replace(table.pieces[0], end=rows.end)])
+    part = replace(table.part, rows=rows._replace(keys=None))
+    return Divided(part, [replace(table.pieces[0], end=rows.end)])

@@ -60,6 +60,7 @@ class LegacyStreamReader(ResumingStreamReader):
         return self._last
 
     def _first_end(self) -> dict[str, object]:
+        """Return the end of a run's first micro-batch, with the offsets at which a new query would start."""
         mark = None
         initial = None
         try:

@@ -77,10 +77,12 @@ class TriggerLimits:
             return backlog if self._max_rows is None else divide_rows(self._max_rows, backlog, read_before)
         # The byte limit may admit fewer rows than the row limit, so rotate by calls instead of by rows read.
         rows = backlog if self._max_rows is None else divide_rows(self._max_rows, backlog, self._rotation)
-        return divide_bytes(self._max_bytes, equal_fractions(self._max_bytes, rows, runs(rows)), self._rotation)
+        candidates = equal_fractions(self._max_bytes, rows, runs(rows))
+        return divide_bytes(self._max_bytes, candidates, self._rotation)
 
 
 def _bytes_of(runs: Sequence[tuple[int, int]], rows: int) -> float:
+    """Estimate the bytes of the first `rows` rows, assuming equal sizes within a run."""
     total = 0.0
     for count, size in runs:
         total = total + size * min(rows, count) / max(1, count)

@@ -42,6 +42,8 @@ def _offset_ranges(view: TopicView, wanted: Wanted) -> list[Slice]:
 
 
 class MicroBatches:
+    """Plans a stream's micro-batches by offsets, or with eventTimeOrder by ranges of time."""
+
     def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic], policy: StreamLosses) -> None:
         self.options = options
         self.rows = rows
@@ -52,6 +54,7 @@ class MicroBatches:
         self._checked_from: dict[str, Mapping[int, Position]] = {}  # by topic ID; a micro-batch may be planned twice
 
     def plan(self, start: Offsets, end: Offsets) -> list[Reading]:
+        """Return the records between two offsets of the checkpoint."""
         if end.backlog is not None:
             backlog = start.backlog or replace(end.backlog, time=NULL_TIME)
             return self._plan_times(start, Offsets(backlog.until, end.since), backlog, end.backlog.time - 1)
@@ -66,8 +69,10 @@ class MicroBatches:
         found = {}
         for view in views:
             with self._unless_deleted(view):
-                if at := last_redacted(open_store(self.options.path).topic_by_id(view.id).row):
-                    found[view.id] = at
+                topic = open_store(self.options.path).topic_by_id(view.id)
+                redacted_at = last_redacted(topic.row)
+                if redacted_at:
+                    found[view.id] = redacted_at
         return found
 
     def replay(self, start: Offsets, until: Offsets, backlog: Backlog) -> Replay:
@@ -82,17 +87,20 @@ class MicroBatches:
         return self._replay
 
     def _plan_times(self, start: Offsets, until: Offsets, backlog: Backlog, last: int) -> list[Reading]:
+        """Plan the backlog's records from its first unread time up to and including the time `last`."""
         spans = self.replay(start, until, backlog).spans(backlog.time, last)
         times = TimeRange(backlog.column, backlog.time, last, backlog.redacted)
         slices: list[list[Slice]] = []
         unpruned: list[Slice] = []
         for view, wanted in self._ranges(start, until):
             unpruned += _offset_ranges(view, wanted)
-            narrowed = {
-                p: (replace(end, offset=own[0][0]), replace(end, offset=min(end.offset, own[-1][1])))
-                for p, (_, end) in wanted.items()
-                if (own := spans.get((view.id, p)))
-            }
+            narrowed: dict[int, tuple[Position, Position]] = {}
+            for p, (_, end) in wanted.items():
+                partition_spans = spans.get((view.id, p))
+                if partition_spans:
+                    low, _ = partition_spans[0]
+                    _, high = partition_spans[-1]
+                    narrowed[p] = (replace(end, offset=low), replace(end, offset=min(end.offset, high)))
             planned = ranges.plan_all(view, narrowed, self.policy)
             records = [intersect(pieces, spans[view.id, p]) for p, pieces in planned.items()]
             slices += prune_slices(self.options, self.rows, view, records)
@@ -113,11 +121,13 @@ class MicroBatches:
                 records, parts = self._plan_topic(view, wanted)
                 slices += prune_slices(self.options, self.rows, view, records)
                 divided += parts
-        self._new_columns.check(piece for own in (*slices, *(each.pieces for each in divided)) for piece in own)
+        logs = [*slices, *(table.pieces for table in divided)]
+        self._new_columns.check(piece for log in logs for piece in log)
         return [Reading(unpruned, slices, divided)]
 
     @contextlib.contextmanager
     def _unless_deleted(self, view: TopicView) -> Iterator[None]:
+        """Apply the loss policy if the block finds that the topic was deleted."""
         try:
             yield
         except TopicDeleted:
@@ -133,12 +143,15 @@ class MicroBatches:
         views = snapshot_named(self.options.path, list(changed))
         for name, last in changed.items():
             view = views.get(name)
-            if (view is None or view.id != last.id) and (renamed := current_name(self.options.path, last.id)):
-                view = snapshot_named(self.options.path, [renamed]).get(renamed)
+            if view is None or view.id != last.id:
+                renamed = current_name(self.options.path, last.id)
+                if renamed:
+                    view = snapshot_named(self.options.path, [renamed]).get(renamed)
             if view is not None and view.id != last.id and self.options.skip_change_commits:
                 with contextlib.suppress(TopicDeleted):
                     replaced = pinned_topic(self.options.path, last.id)
-                    view = views[name] = view_of(replaced, replaced.offsets())
+                    view = view_of(replaced, replaced.offsets())
+                    views[name] = view
             if view is None:
                 self.policy.deleted(name)
                 continue
@@ -153,18 +166,30 @@ class MicroBatches:
             if name not in end.since and start.backlog is None and self._checked_from.get(view.id) != begin:
                 report_if_emptied(self.options, view, begin, self.policy)
                 self._checked_from[view.id] = begin
-            begin = {**begin, **(end.since[name].partitions if name in end.since else {})}
-            earliest = ranges.positions(view, end=False).partitions
-            # Checkpoints from earlier versions have no `since` entry for new partitions.
-            if fewer := last.partitions.keys() - earliest.keys():
-                self.policy.missing_partitions(name, fewer)
-            between = {
-                p: (begin.get(p, Position(0, 0) if begin else earliest[p]), self._clamp_end(view, view.offsets[p], at))
-                for p, at in sorted(last.partitions.items())
-                if p not in fewer
-            }
-            yield view, {p: (since, at) for p, (since, at) in between.items() if since != at}
+            if name in end.since:
+                begin = {**begin, **end.since[name].partitions}
+            yield view, self._between(name, view, begin, last.partitions)
         release_readers(views.values())
+
+    def _between(
+        self, name: str, view: TopicView, starts: Mapping[int, Position], ends: Mapping[int, Position]
+    ) -> Wanted:
+        """Return the range of each partition whose position has changed, and report those that no longer exist."""
+        earliest = ranges.positions(view, end=False).partitions
+        missing = ends.keys() - earliest.keys()
+        if missing:
+            self.policy.missing_partitions(name, missing)
+        wanted = {}
+        for p, planned_end in sorted(ends.items()):
+            if p in missing:
+                continue
+            # Checkpoints from earlier versions have no `since` entry for new partitions.
+            default_start = Position(0, 0) if starts else earliest[p]
+            start = starts.get(p, default_start)
+            end = self._clamp_end(view, view.offsets[p], planned_end)
+            if start != end:
+                wanted[p] = (start, end)
+        return wanted
 
     def _clamp_end(self, view: TopicView, now: PartitionOffsets, at: Position) -> Position:
         """Clamp a planned end to a partition that has shrunk without a new lineage, as after a restore."""
@@ -176,6 +201,7 @@ class MicroBatches:
     def _plan_topic(self, view: TopicView, wanted: Wanted) -> tuple[list[list[Slice]], list[Divided]]:
         """Return the records that are read as they are, and the parts for latestByKey, change feeds and bases."""
         current = self.options.latest_by_key
+        # A range that starts at 0, or before the first record that is left, may need the rows of a base.
         early = [
             TablePart(p, start.offset, end.offset, end.lineage, ((start.offset, end.offset),))
             for p, (start, end) in wanted.items()
@@ -187,14 +213,18 @@ class MicroBatches:
         if self.options.change_feed:
             starts = {partition: start.offset for partition, (start, _) in wanted.items()}
             self._removals.check(log.topic, view.offsets, starts)
-        parts = retry_for_new_bases(log.topic, lambda: plan_first_batch(log, early, current=current)) if early else []
-        rest = {p: wanted[p] for p in sorted(wanted.keys() - {each.rows.partition for each in parts})}
+        parts: list[Part] = []
+        if early:
+            parts = retry_for_new_bases(log.topic, lambda: plan_first_batch(log, early, current=current))
+        planned_partitions = {part.rows.partition for part in parts}
+        rest = {p: wanted[p] for p in sorted(wanted.keys() - planned_partitions)}
         records = list(ranges.plan_all(view, rest, self.policy).values())
         if current:
-            records, parts = [], parts + [Part.last_changes(each) for each in records if each]
+            parts = parts + [Part.last_changes(pieces) for pieces in records if pieces]
+            records = []
             check_keys_stay(log, parts)
         elif self.options.change_feed and log.topic.key:
-            parts += [Part.of_records(each) for each in records if each]
+            parts += [Part.of_records(pieces) for pieces in records if pieces]
             records = []
-            parts = [replace(each, changes=True) for each in parts]
+            parts = [replace(part, changes=True) for part in parts]
         return records, divide(log.topic, parts, self.rows.filter(log.topic), table_tasks.split_bytes(self.options))

@@ -32,16 +32,17 @@ class NewColumns:
         for topic in topics:
             dropped = self._dropped(topic)
             if not dropped or (self._declared and not options.fail_on_new_columns):  # the user's schema omits them
-                self._versions[topic.id], self._accepted[topic.id] = topic.schema_version, set(dropped)
+                self._versions[topic.id] = topic.schema_version
+                self._accepted[topic.id] = set(dropped)
 
     def check(self, slices: Iterable[Slice]) -> None:
         """Check the slices of a micro-batch before it is read. Raises SchemaMismatch."""
         if self._rows.kafka:
             return
         newer = {
-            each.topic_id
-            for each in slices
-            if each.segment is None or each.segment.schema_version > self._versions.get(each.topic_id, -1)
+            piece.topic_id
+            for piece in slices
+            if piece.segment is None or piece.segment.schema_version > self._versions.get(piece.topic_id, -1)
         }
         for topic_id in sorted(newer):
             try:
@@ -49,12 +50,14 @@ class NewColumns:
             except TopicDeleted:
                 continue  # the tasks report it
             accepted = self._accepted.setdefault(topic_id, set())
-            if dropped := [name for name in self._dropped(topic) if name not in accepted]:
+            dropped = [name for name in self._dropped(topic) if name not in accepted]
+            if dropped:
                 self._report(topic, dropped)
                 accepted.update(dropped)
             self._versions[topic_id] = topic.schema_version
 
     def _dropped(self, topic: Topic) -> list[str]:
+        """Return the topic's columns and nested fields that the query lacks, except columns that it chose to omit."""
         read = {name.lower(): self._rows.arrow_schema.field(name).type for name in self._rows.schema.names}
         selected = self._options.columns is not None or selects_columns(self._rows.schema)
         found: list[str] = []
@@ -81,11 +84,11 @@ class NewColumns:
 def _dropped_fields(path: str, stored: pa.DataType, read: pa.DataType) -> Iterator[str]:
     """Yield the paths of the struct fields that `read` lacks, at any depth."""
     if pa.types.is_struct(stored) and pa.types.is_struct(read):
-        known = {each.name.lower(): each.type for each in read}
-        for each in stored:
-            if each.name.lower() in known:
-                yield from _dropped_fields(f"{path}.{each.name}", each.type, known[each.name.lower()])
+        known = {field.name.lower(): field.type for field in read}
+        for field in stored:
+            if field.name.lower() in known:
+                yield from _dropped_fields(f"{path}.{field.name}", field.type, known[field.name.lower()])
             else:
-                yield f"{path}.{each.name}"
+                yield f"{path}.{field.name}"
     elif stored.num_fields and read.num_fields:  # the elements of a list, or the entries of a map
         yield from _dropped_fields(path, stored.field(0).type, read.field(0).type)

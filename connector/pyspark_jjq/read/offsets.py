@@ -73,7 +73,9 @@ class Offsets:
 
     def renamed(self, names: Mapping[str, str]) -> Offsets:
         """Return the offsets under the names that `names` has for their topic IDs."""
-        backlog = self.backlog and replace(self.backlog, until=_renamed(self.backlog.until, names))
+        backlog = self.backlog
+        if backlog is not None:
+            backlog = replace(backlog, until=_renamed(backlog.until, names))
         return Offsets(_renamed(self.topics, names), _renamed(self.since, names), backlog)
 
     def to_json(self) -> dict[str, Any]:
@@ -108,7 +110,10 @@ class Offsets:
 
 
 def _renamed(topics: Mapping[str, TopicPositions], names: Mapping[str, str]) -> dict[str, TopicPositions]:
-    """Versions before 0.6 could list a topic under two names. The entry under its current name is then the right one."""
+    """Return the positions under the current names of their topics.
+
+    Versions before 0.6 could list a topic under two names. The entry under its current name is then the right one.
+    """
     kept = {name: topic for name, topic in topics.items() if names.get(topic.id, name) == name}
     current = {topic.id for topic in kept.values()}
     live_last = sorted(topics.values(), key=lambda topic: not topic.gone)
@@ -116,7 +121,8 @@ def _renamed(topics: Mapping[str, TopicPositions], names: Mapping[str, str]) -> 
 
 
 def _backlog(value: Any) -> Backlog:
-    if type(time := value["time"]) is not int or abs(time) > LONG_MAX:
+    time = value["time"]
+    if type(time) is not int or abs(time) > LONG_MAX:
         raise ValueError(time)
     redacted = value.get("redacted", {})
     if not all(type(at) is int for at in redacted.values()):
@@ -125,15 +131,17 @@ def _backlog(value: Any) -> Backlog:
 
 
 def _to_json(topics: Mapping[str, TopicPositions]) -> dict[str, Any]:
-    return {
-        name: {
-            "id": topic.id,
-            **({"gone": True} if topic.gone else {}),
-            **({} if topic.version is None else {"version": topic.version}),
-            **{str(p): [at.offset, at.lineage] for p, at in sorted(topic.partitions.items())},
-        }
-        for name, topic in sorted(topics.items())
-    }
+    saved = {}
+    for name, topic in sorted(topics.items()):
+        entry: dict[str, Any] = {"id": topic.id}
+        if topic.gone:
+            entry["gone"] = True
+        if topic.version is not None:
+            entry["version"] = topic.version
+        for p, at in sorted(topic.partitions.items()):
+            entry[str(p)] = [at.offset, at.lineage]
+        saved[name] = entry
+    return saved
 
 
 def _topics(value: Any) -> dict[str, TopicPositions]:
@@ -146,7 +154,7 @@ def _topic(inside: Mapping[str, Any]) -> TopicPositions:
         raise TypeError("gone")
     if type(inside.get("version", 0)) is not int:
         raise TypeError("version")
-    return TopicPositions(_text(inside["id"]), partitions, "gone" in inside, inside.get("version"))
+    return TopicPositions(_text(inside["id"]), partitions, gone="gone" in inside, version=inside.get("version"))
 
 
 def _text(value: Any) -> str:
@@ -166,7 +174,7 @@ def _partition(text: str) -> int:
 
 def _position(at: Any) -> Position:
     offset, lineage = at
-    if not all(type(each) is int and 0 <= each <= LONG_MAX for each in (offset, lineage)):
+    if not all(type(value) is int and 0 <= value <= LONG_MAX for value in (offset, lineage)):
         raise ValueError(at)
     return Position(offset, lineage)
 

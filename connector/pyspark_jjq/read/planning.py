@@ -24,6 +24,19 @@ OBJECT_OPEN_BYTES = 1 << 20
 Key = TypeVar("Key", bound=Hashable)
 
 
+def ceil_div(dividend: int, divisor: int) -> int:
+    """Divide and round up, without the loss of precision that floats have."""
+    return -(-dividend // divisor)
+
+
+def rotated(keys: Sequence[Key], rotation: int) -> list[Key]:
+    """Return the keys from index `rotation` on, wrapping around at the end."""
+    if not keys:
+        return []
+    first = rotation % len(keys)
+    return [*keys[first:], *keys[:first]]
+
+
 def divide_rows(limit: int, backlog: Mapping[Key, int], rotation: int) -> dict[Key, int]:
     """Divide min(limit, total backlog) rows among partitions in proportion to their backlog.
 
@@ -37,22 +50,21 @@ def divide_rows(limit: int, backlog: Mapping[Key, int], rotation: int) -> dict[K
     shares = dict.fromkeys(backlog, 0)
     nonempty = [key for key, rows in backlog.items() if rows > 0]
     if limit <= len(nonempty):
-        order = list(backlog)
-        first = rotation % len(order)
-        rotated = [key for key in order[first:] + order[:first] if backlog[key] > 0]
-        for key in rotated[:limit]:
+        in_turn = [key for key in rotated(list(backlog), rotation) if backlog[key] > 0]
+        for key in in_turn[:limit]:
             shares[key] = 1
         return shares
     # One each first, the rest by largest remainder, in integers: floats lose rows beyond 2**53.
     spare = limit - len(nonempty)
     rest = total - len(nonempty)
-    remainders: list[tuple[int, int, Key]] = []
-    for position, key in enumerate(nonempty):
+    remainders: dict[Key, int] = {}
+    for key in nonempty:
         quotient, remainder = divmod(spare * (backlog[key] - 1), rest)
         shares[key] = 1 + quotient
-        remainders.append((-remainder, position, key))
+        remainders[key] = remainder
     unused = limit - sum(shares.values())
-    for _, _, key in sorted(remainders, key=lambda each: each[:2])[:unused]:
+    largest_first = sorted(nonempty, key=lambda key: -remainders[key])
+    for key in largest_first[:unused]:
         shares[key] += 1
     return shares
 
@@ -63,24 +75,21 @@ def divide_bytes(limit: int, backlog: Mapping[Key, Sequence[tuple[int, int]]], r
     The partition selected by `rotation` always gets a row, however large. No partition starves if `rotation` grows by one per
     batch.
     """
-    every = {key: sum(rows for rows, _ in runs) for key, runs in backlog.items()}
-    sizes = {key: _size_of(runs, every[key]) for key, runs in backlog.items()}
-    order = list(backlog)
-    order = (
-        [key for key in order[rotation % len(order) :] + order[: rotation % len(order)] if every[key]] if order else []
-    )
+    all_rows = {key: sum(rows for rows, _ in runs) for key, runs in backlog.items()}
+    sizes = {key: _size_of(runs, all_rows[key]) for key, runs in backlog.items()}
+    order = [key for key in rotated(list(backlog), rotation) if all_rows[key]]
     if not order or sum(sizes.values()) <= limit:
-        return every
+        return all_rows
     first = order[0]
     cost = _size_of(backlog[first], 1)
-    rooms = divide_rows(max(limit - cost, 0), {**sizes, first: sizes[first] - cost}, rotation)
-    rooms[first] += cost
-    shares = {key: _rows_in(runs, rooms[key]) for key, runs in backlog.items()}
+    byte_shares = divide_rows(max(limit - cost, 0), {**sizes, first: sizes[first] - cost}, rotation)
+    byte_shares[first] += cost
+    shares = {key: _rows_in(runs, byte_shares[key]) for key, runs in backlog.items()}
     shares[first] = max(shares[first], 1)
     # Rounding down to whole rows can leave most of the limit unused when rows are large.
     unused = limit - sum(_size_of(runs, shares[key]) for key, runs in backlog.items())
     for key in order:
-        if shares[key] < every[key]:
+        if shares[key] < all_rows[key]:
             cost = _size_of(backlog[key], shares[key] + 1) - _size_of(backlog[key], shares[key])
             if cost <= unused:
                 shares[key] += 1
@@ -98,7 +107,7 @@ def equal_fractions(
     most = max(1, *backlog.values())
 
     def shares(step: int) -> dict[Key, int]:
-        return {key: -(-rows * step // most) for key, rows in backlog.items()}
+        return {key: ceil_div(rows * step, most) for key, rows in backlog.items()}
 
     def size(step: int) -> int:
         return sum(_size_of(runs[key], rows) for key, rows in shares(step).items())
@@ -111,13 +120,15 @@ def _leading(runs: Sequence[tuple[int, int]], rows: int) -> list[tuple[int, int]
     """The runs of the first `rows` rows, assuming equal sizes within a run."""
     found = []
     for count, size in runs:
-        if some := min(rows, count):
-            found.append((some, -(-size * some // count)))
-        rows -= some
+        taken = min(rows, count)
+        if taken:
+            found.append((taken, ceil_div(size * taken, count)))
+        rows -= taken
     return found
 
 
 def _size_of(runs: Sequence[tuple[int, int]], rows: int) -> int:
+    """Return the bytes of the first `rows` rows."""
     return sum(size for _, size in _leading(runs, rows))
 
 
@@ -180,10 +191,15 @@ def tasks(
     """
     few = max(2, min(FEW_TASKS, driver_cores))
     least = min_bytes or TASK_BYTES_MIN
-    weighted = [[_Weighted(r, r.start, r.end, r.bytes + open_bytes(r)) for r in each] for each in ranges]
-    done = [tuple(each.piece for each in task) for task in _by_size(weighted, 1, few, read_share, least)]
+    weighted = [
+        [_Weighted(piece, piece.start, piece.end, piece.bytes + open_bytes(piece)) for piece in pieces]
+        for pieces in ranges
+    ]
+    weighted_tasks = _by_size(weighted, at_least=1, few=few, read_share=read_share, min_bytes=least)
+    done = [tuple(weighted_piece.piece for weighted_piece in task) for task in weighted_tasks]
     if len(done) < at_least:
-        done = _halve_largest(max(done, _by_size(ranges, at_least, few, read_share, least), key=len), at_least)
+        finer = _by_size(ranges, at_least=at_least, few=few, read_share=read_share, min_bytes=least)
+        done = _halve_largest(max(done, finer, key=len), at_least)
     if max_rows is not None:
         done = [part for task in done for part in cut_rows(task, max_rows)]
     return done
@@ -194,61 +210,72 @@ def _halve_largest(done: list[tuple[AnyRange, ...]], at_least: int) -> list[tupl
     while len(done) < at_least:
         rows = [sum(piece.end - piece.start for piece in task) for task in done]
         sizes = {index: sum(piece.bytes for piece in task) for index, task in enumerate(done) if rows[index] > 1}
-        if not (largest := set(heapq.nlargest(at_least - len(done), sizes, key=sizes.__getitem__))):
+        largest = set(heapq.nlargest(at_least - len(done), sizes, key=sizes.__getitem__))
+        if not largest:
             break
-        done = [
-            part
-            for index, task in enumerate(done)
-            for part in (cut_rows(task, -(-rows[index] // 2)) if index in largest else [task])
-        ]
+        halved: list[tuple[AnyRange, ...]] = []
+        for index, task in enumerate(done):
+            if index in largest:
+                halved += cut_rows(task, ceil_div(rows[index], 2))
+            else:
+                halved.append(task)
+        done = halved
     return done
 
 
 def _by_size(
     ranges: Sequence[Sequence[AnyRange]], at_least: int, few: int, read_share: float, min_bytes: int
 ) -> list[tuple[AnyRange, ...]]:
-    sized = [(each, sum(piece.bytes for piece in each)) for each in ranges if each]
+    """Cut large partitions and pack small ones into even tasks, of which `few` are expected to run at once."""
+    sized = [(pieces, sum(piece.bytes for piece in pieces)) for pieces in ranges if pieces]
     total = sum(size for _, size in sized)
     per_core = int(total * _UNEVEN / few)
     waves = max(1, math.ceil(per_core * read_share / TASK_BYTES_MAX))
-    usual = max(min(TASK_BYTES_MAX, max(min_bytes, per_core)), per_core // waves)
-    target = max(1, min(usual, -(-total // at_least))) if at_least > 1 else usual
-    limit = min(PACKED_BYTES, target)
-    done = [task for each, size in sized if size >= limit for task in cut(each, target)]
-    small = [(each, size) for each, size in sized if size < limit]
+    usual_bytes = max(min(TASK_BYTES_MAX, max(min_bytes, per_core)), per_core // waves)
+    target_bytes = usual_bytes
+    if at_least > 1:
+        target_bytes = max(1, min(usual_bytes, ceil_div(total, at_least)))
+    packing_limit = min(PACKED_BYTES, target_bytes)
+    done = [task for pieces, size in sized if size >= packing_limit for task in cut(pieces, target_bytes)]
+    small = [(pieces, size) for pieces, size in sized if size < packing_limit]
     small_bytes = sum(size for _, size in small) or 1
-    count = -(-small_bytes // limit)
+    count = ceil_div(small_bytes, packing_limit)
     # A partition joins the task in which its midpoint lies, which keeps the tasks even.
     packed: dict[int, list[AnyRange]] = {}
     before = 0
-    for each, size in small:
-        packed.setdefault(min(count - 1, (before + size // 2) * count // small_bytes), []).extend(each)
+    for pieces, size in small:
+        midpoint = before + size // 2
+        task_index = min(count - 1, midpoint * count // small_bytes)
+        packed.setdefault(task_index, []).extend(pieces)
         before += size
     return [*done, *map(tuple, packed.values())]
 
 
 def cut(pieces: Sequence[AnyRange], task_bytes: int) -> list[tuple[AnyRange, ...]]:
     """Split one partition's slices into roughly equal parts of about `task_bytes`."""
-    rest_bytes = sum(each.bytes for each in pieces)
-    parts = max(1, -(-rest_bytes // task_bytes))
+    rest_bytes = sum(piece.bytes for piece in pieces)
+    parts = max(1, ceil_div(rest_bytes, task_bytes))
     done: list[tuple[AnyRange, ...]] = []
     current: list[AnyRange] = []
-    room = -(-rest_bytes // parts)
+    room = ceil_div(rest_bytes, parts)
     for piece in pieces:
         rest = piece
         while len(done) < parts - 1 and rest.bytes >= max(1, room) and rest.end - rest.start > 1:
-            at = rest.start + max(1, min(rest.end - rest.start - 1, room * (rest.end - rest.start) // rest.bytes))
-            head, rest = rest.split(at)
+            rows = rest.end - rest.start
+            fitting_rows = room * rows // rest.bytes
+            head_rows = max(1, min(rows - 1, fitting_rows))
+            head, rest = rest.split(rest.start + head_rows)
             done.append((*current, head))
-            rest_bytes -= sum(each.bytes for each in done[-1])
+            rest_bytes -= sum(taken.bytes for taken in done[-1])
             current = []
-            room = -(-rest_bytes // (parts - len(done)))
+            room = ceil_div(rest_bytes, parts - len(done))
         current.append(rest)
         room -= rest.bytes
         if room <= 0 and len(done) < parts - 1:
             done.append(tuple(current))
-            rest_bytes -= sum(each.bytes for each in current)
-            current, room = [], -(-rest_bytes // (parts - len(done)))
+            rest_bytes -= sum(taken.bytes for taken in current)
+            current = []
+            room = ceil_div(rest_bytes, parts - len(done))
     if current:
         done.append(tuple(current))
     return done
@@ -257,23 +284,23 @@ def cut(pieces: Sequence[AnyRange], task_bytes: int) -> list[tuple[AnyRange, ...
 def cut_rows(task: Sequence[AnyRange], most: int) -> list[tuple[AnyRange, ...]]:
     """Split a task into roughly equal parts of at most `most` records."""
     total = sum(piece.end - piece.start for piece in task)
-    count = max(1, -(-total // most))
+    count = max(1, ceil_div(total, most))
     done: list[tuple[AnyRange, ...]] = []
     current: list[AnyRange] = []
-    room = -(-total // count)
+    room = ceil_div(total, count)
     for piece in task:
         rest = piece
         while rest.end - rest.start > room:
             head, rest = rest.split(rest.start + room)
             done.append((*current, head))
             current = []
-            room = -(-total // count)
+            room = ceil_div(total, count)
         current.append(rest)
         room -= rest.end - rest.start
         if room == 0:
             done.append(tuple(current))
             current = []
-            room = -(-total // count)
+            room = ceil_div(total, count)
     if current:
         done.append(tuple(current))
     return done

@@ -85,7 +85,8 @@ class CheckpointTracker:
         """Records that Spark will never ask for anything before `end` again."""
         if end == self._expected_commit:
             self._expected_commit = None
-        self.offsets = _completed(end, (self.offsets or end).topics)
+        previous = self.offsets or end
+        self.offsets = _completed(end, previous.topics)
         self.is_provisional = False
 
 
@@ -191,6 +192,7 @@ class ProgressReporter:
                     )
 
     def _move(self, name: str, positions: TopicPositions, is_provisional: bool) -> None:
+        """Move the subscriber of the topic `name`, and open or create it if necessary."""
         topic = find_topic(open_store(self._path), name)
         if topic is None or not topic.row.keeps_offsets_of(positions.id):
             return
@@ -238,7 +240,7 @@ class ProgressReporter:
         """Return a topic's subscriber, and whether it had to be created at `start`."""
         name = self.name_for(topic.name)
         # Unassigned partitions start at their end, so they add no lag.
-        everywhere = {each.partition: each.end for each in topic.offsets()} | start
+        everywhere = {bounds.partition: bounds.end for bounds in topic.offsets()} | start
         create = functools.partial(open_store(self._path).create_subscriber, topic.name, name, start=everywhere)
         try:
             with contextlib.suppress(SubscriberExists):

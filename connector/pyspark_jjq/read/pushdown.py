@@ -35,7 +35,11 @@ class FilteringReader(BatchReader):
     def pushFilters(self, filters: list[datasource.Filter]) -> Iterable[datasource.Filter]:
         """Add the filters to the option `where`. Spark applies all of them again, including the untranslated ones."""
         fields = {field.name: field for field in self.rows.schema}
-        self._pushed = pushed = Junction(True, tuple(filter(None, (translate(each, fields) for each in filters))))
-        parts = pushed.parts if self._where is None else (self._where, *pushed.parts)
-        self.rows = replace(self.rows, where=Junction(True, parts) if parts else None)
+        translated = (translate(pushed, fields) for pushed in filters)
+        parts = tuple(predicate for predicate in translated if predicate)
+        self._pushed = Junction(every=True, parts=parts)
+        if self._where is not None:
+            parts = (self._where, *parts)
+        where = Junction(every=True, parts=parts) if parts else None
+        self.rows = replace(self.rows, where=where)
         return filters

@@ -17,6 +17,10 @@ from pyspark_jjq.stores import TopicView, open_store
 
 log = logging.getLogger("jjq.spark")
 
+# The special offsets of startingOffsets and endingOffsets, as in Kafka's source.
+EARLIEST_OFFSET = -2
+LATEST_OFFSET = -1
+
 
 class LossPolicy:
     """Handles missing records as failOnDataLoss specifies."""
@@ -30,7 +34,7 @@ class LossPolicy:
         if self.fail:
             # `pyspark_jjq.jobs` replaces the end of this sentence with its own flag.
             raise DataLoss(f"{what}. To continue anyway, set the option failOnDataLoss to false", **details)
-        key = tuple(sorted(details.items(), key=lambda item: item[0]))
+        key = tuple(sorted(details.items()))
         if key not in self._warned:
             self._warned.add(key)
             log.warning("%s; continuing because failOnDataLoss is false", what)
@@ -38,9 +42,11 @@ class LossPolicy:
 
 def positions(view: TopicView, end: bool) -> TopicPositions:
     """The first (or with `end` the next) position of every partition."""
-    return TopicPositions(
-        view.id, {p: Position(each.end if end else each.start, each.lineage) for p, each in view.offsets.items()}
-    )
+    partitions = {}
+    for p, bounds in view.offsets.items():
+        offset = bounds.end if end else bounds.start
+        partitions[p] = Position(offset, bounds.lineage)
+    return TopicPositions(view.id, partitions)
 
 
 def check_topics(boundary: Boundary, views: Mapping[str, TopicView], options: SourceOptions, *, end: bool) -> None:
@@ -54,7 +60,8 @@ def _check_names(given: Mapping[Any, object], actual: Mapping[Any, object], what
     differences = {"missing": actual.keys() - given.keys(), "unexpected": given.keys() - actual.keys()}
     parts = [f"{label}: {', '.join(map(str, sorted(keys)))}" for label, keys in differences.items() if keys]
     if parts:
-        raise InvalidArgument(f"{'ending' if end else 'starting'} offsets must name exactly {what}; {'; '.join(parts)}")
+        side = "ending" if end else "starting"
+        raise InvalidArgument(f"{side} offsets must name exactly {what}; {'; '.join(parts)}")
 
 
 def resolve(topic: TopicView, boundary: Boundary, options: SourceOptions, *, end: bool) -> TopicPositions:
@@ -65,15 +72,16 @@ def resolve(topic: TopicView, boundary: Boundary, options: SourceOptions, *, end
     """
     now = topic.offsets
     if isinstance(boundary, Edge):
-        return positions(topic, boundary == LATEST)
+        return positions(topic, end=boundary == LATEST)
     if isinstance(boundary, Version):
-        if isinstance(offsets := feed_ranges.at_version(options, boundary, topic), str):
+        offsets = feed_ranges.at_version(options, boundary, topic)
+        if isinstance(offsets, str):  # "earliest", after an accepted loss
             return positions(topic, end=False)
         return TopicPositions(topic.id, {p: Position(offsets[p], at.lineage) for p, at in now.items()})
     if isinstance(boundary, ByTopic):
         inside = boundary.topics[topic.name]
         if isinstance(inside, Edge):
-            return positions(topic, inside == LATEST)
+            return positions(topic, end=inside == LATEST)
         _check_partitions(topic, inside, end=end)
         reported = None if boundary.reported is None else Offsets.from_json(boundary.reported).topics[topic.name]
         inside, reported = given_offsets(options.path, topic, inside, reported)
@@ -87,26 +95,35 @@ def resolve(topic: TopicView, boundary: Boundary, options: SourceOptions, *, end
     else:
         times = boundary.topics[topic.name]
         _check_partitions(topic, times, end=end)
+    return _at_times(topic, times, options, end=end)
+
+
+def _at_times(topic: TopicView, times: Mapping[int, int], options: SourceOptions, *, end: bool) -> TopicPositions:
+    """Return the position of each partition at its time. A change feed goes by when changes became visible."""
+    now = topic.offsets
     visible = feed_ranges.at_times(options, times, topic, end=end) if options.change_feed else None
     if visible is None:
         found = {p: topic.reader.seek_time(p, us) for p, us in times.items()}
     else:
         found = {p: offset if offset < now[p].end else None for p, offset in visible.items()}
-    none = [p for p, offset in found.items() if offset is None]
-    if none and not end and options.starting_without_match == "error":
+    unmatched = [p for p, offset in found.items() if offset is None]
+    if unmatched and not end and options.starting_without_match == "error":
         raise InvalidArgument(
-            f"topic {topic.name!r} has no record at or after the starting time in partition {', '.join(map(str, none))}; start earlier, or set startingOffsetsByTimestampStrategy to latest"
+            f"topic {topic.name!r} has no record at or after the starting time in partition {', '.join(map(str, unmatched))}; start earlier, or set startingOffsetsByTimestampStrategy to latest"
         )
     if visible is not None:
         return TopicPositions(topic.id, {p: Position(visible[p], at.lineage) for p, at in now.items()})
     chosen: dict[int, Position] = {}
     for p, at in now.items():
         offset = found.get(p)
-        chosen[p] = Position(at.end if offset is None else min(offset, at.end), at.lineage)
+        if offset is None or offset > at.end:
+            offset = at.end
+        chosen[p] = Position(offset, at.lineage)
     return TopicPositions(topic.id, chosen)
 
 
 def _check_reported(topic: TopicView, reported: TopicPositions) -> None:
+    """Raise OffsetOutOfRange if a progress report's offsets may name other records now."""
     earlier = ((p, at) for p, at in reported.partitions.items() if at.lineage != topic.offsets[p].lineage)
     if reported.id != topic.id or any(first_reused_offset(topic, p, at) is not None for p, at in earlier):
         raise OffsetOutOfRange(
@@ -122,9 +139,10 @@ def _check_partitions(topic: TopicView, given: Mapping[int, int], *, end: bool) 
 
 
 def _offset(name: str, asked: int, at: PartitionOffsets, end: bool) -> int:
-    if asked == -2:
+    """Resolve one offset of an option. Raises OffsetOutOfRange if it is beyond the partition's end."""
+    if asked == EARLIEST_OFFSET:
         return at.start
-    if asked == -1:
+    if asked == LATEST_OFFSET:
         return at.end
     if asked > at.end:
         side = "ending" if end else "starting"
@@ -169,13 +187,14 @@ def _is_empty(starting: Any, ending: Any) -> bool:
     if isinstance(starting, Instant) and isinstance(ending, Instant):
         return ending.at_us() <= starting.at_us()
     if isinstance(starting, ByTopic | TimesByTopic):
-        return _is_empty(starting.topics, ending.topics if type(ending) is type(starting) else None)
+        ending_topics = ending.topics if type(ending) is type(starting) else None
+        return _is_empty(starting.topics, ending_topics)
     if isinstance(starting, Mapping):
         ends = ending if isinstance(ending, Mapping) else {}
-        return all(_is_empty(each, ends.get(key)) for key, each in starting.items())
-    return starting in (LATEST, -1) or (
-        isinstance(starting, int) and isinstance(ending, int) and 0 <= ending <= starting
-    )
+        return all(_is_empty(start, ends.get(key)) for key, start in starting.items())
+    if starting in (LATEST, LATEST_OFFSET):
+        return True
+    return isinstance(starting, int) and isinstance(ending, int) and 0 <= ending <= starting
 
 
 def first_reused_offset(topic: TopicView, partition: int, at: Position) -> int | None:
@@ -197,10 +216,13 @@ def plan_all(
         found = topic.reader.plan_all(asked)
     except TopicDeleted:
         found = [None] * len(asked)
-    return {
-        p: plan(topic, p, *wanted[p], policy) if slices is None else slices
-        for p, slices in zip(wanted, found, strict=True)
-    }
+    planned = {}
+    for p, slices in zip(wanted, found, strict=True):
+        if slices is None:
+            start, end = wanted[p]
+            slices = plan(topic, p, start, end, policy)
+        planned[p] = slices
+    return planned
 
 
 def plan(topic: TopicView, partition: int, start: Position, end: Position, policy: LossPolicy) -> list[Slice]:
@@ -219,12 +241,15 @@ def plan(topic: TopicView, partition: int, start: Position, end: Position, polic
 def _plan(topic: TopicView, partition: int, start: Position, end: Position, policy: LossPolicy) -> list[Slice]:
     first = start.offset
     last = end.offset
-    if start.lineage < end.lineage and (again := first_reused_offset(topic, partition, start)) is not None:
-        _report_reuse(topic, partition, start, again, policy)
-        first = again
-    if (again := first_reused_offset(topic, partition, end)) is not None:
-        _report_reuse(topic, partition, end, again, policy)
-        last = again
+    if start.lineage < end.lineage:
+        reused = first_reused_offset(topic, partition, start)
+        if reused is not None:
+            _report_reuse(topic, partition, start, reused, policy)
+            first = reused
+    reused = first_reused_offset(topic, partition, end)
+    if reused is not None:
+        _report_reuse(topic, partition, end, reused, policy)
+        last = reused
     if last <= first:
         return []
     try:
@@ -236,12 +261,12 @@ def _plan(topic: TopicView, partition: int, start: Position, end: Position, poli
         return list(topic.reader.plan(partition, first, last, skip_lost=True))
 
 
-def _report_reuse(topic: TopicView, partition: int, at: Position, again: int, policy: LossPolicy) -> None:
+def _report_reuse(topic: TopicView, partition: int, at: Position, reused: int, policy: LossPolicy) -> None:
     policy.lost(
-        f"partition {partition} of topic {topic.name!r} was truncated by a power cut: offsets from {again} on were reused for other records, but this query has reached {at.offset}",
+        f"partition {partition} of topic {topic.name!r} was truncated by a power cut: offsets from {reused} on were reused for other records, but this query has reached {at.offset}",
         topic=topic.name,
         partition=partition,
         asked=at.offset,
-        earliest=again,
-        lost=at.offset - again,
+        earliest=reused,
+        lost=at.offset - reused,
     )

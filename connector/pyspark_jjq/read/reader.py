@@ -79,7 +79,7 @@ class SlicePartition(InputPartition):
         self.broker = broker
         self.parts = parts
         self.times = times
-        self.topics = {each.topic_id: topics.get(each.topic_id) for each in slices}
+        self.topics = {piece.topic_id: topics.get(piece.topic_id) for piece in slices}
 
 
 class LivePartition(InputPartition):
@@ -101,7 +101,7 @@ def input_partitions(
 ) -> list[InputPartition]:
     """Pack slices into tasks by their stored sizes."""
     topics = definitions(options, slices)
-    return [SlicePartition(each, topics) for each in layouts.pack(options, slices, read_share)]
+    return [SlicePartition(pieces, topics) for pieces in layouts.pack(options, slices, read_share)]
 
 
 def filled_tasks(
@@ -114,7 +114,7 @@ def filled_tasks(
     times: TimeRange | None = None,
 ) -> list[SlicePartition]:
     """Divide a plan among a layout's tasks; see `layouts.fill`."""
-    topics = definitions(options, [*slices, *(each.pieces for each in divided if each.part.log is not None)])
+    topics = definitions(options, [*slices, *(table.pieces for table in divided if table.part.log is not None)])
     filled = layouts.fill(layout, slices, divided, exact=exact)
     broker = None
     if isinstance(options.path, BrokerUrl) and options.path.access.tls_ca:
@@ -124,9 +124,7 @@ def filled_tasks(
 
 def _warn_of_oversized(options: SourceOptions, planned: Sequence[SlicePartition]) -> None:
     sizes = [sum(piece.bytes for piece in task.value) for task in planned]
-    if max(sizes, default=0) > _OVERSIZED_TASK_BYTES and not (
-        options.min_partitions or options.max_records_per_partition
-    ):
+    if max(sizes, default=0) > _OVERSIZED_TASK_BYTES and not table_tasks.sets_task_size(options):
         _log.warning(
             "a task of the read of %s has %d MiB, because tasks follow the number of records; set minPartitions to %d "
             "for smaller tasks",
@@ -137,11 +135,11 @@ def _warn_of_oversized(options: SourceOptions, planned: Sequence[SlicePartition]
 
 
 def definitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) -> dict[str, Any]:
-    """With the definitions of a shared store's topics, a task can read objects without a connection."""
+    """Return the definitions of a shared store's topics by ID, so that tasks can read objects without a connection."""
     topics = {}
     if isinstance(options.path, SharedUrl):
         store = open_store(options.path)
-        for topic_id in {each[0].topic_id for each in slices if each}:
+        for topic_id in {pieces[0].topic_id for pieces in slices if pieces}:
             with contextlib.suppress(TopicDeleted):  # the tasks report it
                 topics[topic_id] = store.topic_by_id(topic_id).row
     return topics
@@ -162,7 +160,8 @@ def read_slices(
     options: SourceOptions, rows: Rows, policy: ranges.LossPolicy, task: InputPartition
 ) -> Iterator[pa.RecordBatch]:
     """Yield the rows of one task. The loss policy also covers records that retention removes during the read."""
-    task = task if isinstance(task, SlicePartition) else SlicePartition(task.value, {})
+    if not isinstance(task, SlicePartition):
+        task = SlicePartition(task.value, topics={})
     if task.broker is not None:
         options = replace(options, path=task.broker)
     with message_first():
@@ -177,10 +176,12 @@ def read_slices(
 def _read_topic(
     options: SourceOptions, rows: Rows, policy: ranges.LossPolicy, slices: list[Slice], task: SlicePartition
 ) -> Iterator[pa.RecordBatch]:
+    """Yield a task's rows of one topic, converted for Spark."""
     store: Store | DetachedTopic
-    parts = [each for each in task.parts if each.topic_id == slices[0].topic_id]
-    needs_store = bool(rows.commit_columns) or any(each.needs_store for each in parts)
-    if (definition := task.topics.get(slices[0].topic_id)) is not None and not needs_store:
+    parts = [part for part in task.parts if part.topic_id == slices[0].topic_id]
+    needs_store = bool(rows.commit_columns) or any(part.needs_store for part in parts)
+    definition = task.topics.get(slices[0].topic_id)
+    if definition is not None and not needs_store:
         store = DetachedTopic(definition, lambda *a, **k: open_store(options.path).read_slices(*a, **k))
         topic = cast(Topic, store)  # only the definition and `reader.matching` are needed
     else:
@@ -189,20 +190,22 @@ def _read_topic(
     converter = Converter(rows, topic, slices[0].topic)
     log = scans.SparkLog(store, topic, policy)
     columns = converter.user
-    is_log = task.times is None and not any(each.current or each.needs_store for each in parts)
-    if is_log and (probe := converter.probe()) is not None:
-        found = probe.read(slices, topic.reader.matching, log.read)
+    reads_plain_log = task.times is None and not any(part.current or part.needs_store for part in parts)
+    probe = converter.probe() if reads_plain_log else None
+    if probe is not None:
+        batches = probe.read(slices, topic.reader.matching, log.read)
     elif parts:
         read = read_feed if parts[0].changes else read_parts
-        found = read(log, parts, columns, converter.metadata, SEALED_BATCH_BYTES)
+        batches = read(log, parts, columns, converter.metadata, SEALED_BATCH_BYTES)
     elif task.times is not None:
-        found = _read_times(options, policy, log, slices, converter, task.times)
+        batches = _read_times(options, policy, log, slices, converter, task.times)
     else:
-        found = log.read(slices, columns, converter.metadata)
+        batches = log.read(slices, columns, converter.metadata)
     if rows.commit_columns:
-        found = map(CommitColumns(log, feed_ranges.spans_of(slices)).add_to, found)
-    for batch in found:
-        if (converted := converter.convert(batch)).num_rows:
+        batches = map(CommitColumns(log, feed_ranges.spans_of(slices)).add_to, batches)
+    for batch in batches:
+        converted = converter.convert(batch)
+        if converted.num_rows:
             yield converted
 
 
@@ -214,12 +217,15 @@ def _read_times(
     converter: Converter,
     times: TimeRange,
 ) -> Iterator[pa.RecordBatch]:
+    """Yield the records whose event time is in a range, and report any whose time a redaction has erased."""
     column = find_column(log.topic, times.column)
     columns, metadata = selection(column)
-    user = log.topic.select(list(dict.fromkeys([*converter.columns, *columns])))
+    schema = log.topic.select(list(dict.fromkeys([*converter.columns, *columns])))
+    metadata = list(dict.fromkeys([*converter.metadata, *metadata]))
     skips_nulls = False
-    for batch in log.read(slices, user, list(dict.fromkeys([*converter.metadata, *metadata]))):
-        skips_nulls |= times.first != NULL_TIME and column.values(batch).null_count > 0
+    for batch in log.read(slices, schema, metadata):
+        if times.first != NULL_TIME and column.values(batch).null_count > 0:
+            skips_nulls = True
         yield times.filter(column, batch)
     if skips_nulls and log.may_have_replanned():  # a redaction may have replaced the planned files
         read = [(piece.partition, piece.start, piece.end) for piece in slices]
@@ -250,7 +256,7 @@ class BatchReader(DataSourceReader):
     _is_reused = True  # Spark may run its tasks again in a later query
 
     def __init__(self, options: SourceOptions, rows: Rows, *, with_base: bool = False) -> None:
-        """`with_base` is that of `Scan`."""
+        """Refuse the options of streams. `with_base` also reads the bases, which hold the rows from before the log."""
         if options.resume_writer is not None:
             raise InvalidArgument(
                 "resumeWriter is for streams; use readStream with .trigger(availableNow=True), or remove the option",
@@ -270,9 +276,9 @@ class BatchReader(DataSourceReader):
         if not self.options.live_read:
             return planned
         # Every task plans again, and only a single task sees one state of all partitions, so they are kept few.
-        slices = [each for task in planned for each in task.value]
-        partitions = {(each.topic_id, each.partition) for each in slices}
-        useful = min(len(planned), len(partitions), 1 + sum(each.bytes for each in slices) // PACKED_BYTES)
+        slices = [piece for task in planned for piece in task.value]
+        partitions = {(piece.topic_id, piece.partition) for piece in slices}
+        useful = min(len(planned), len(partitions), 1 + sum(piece.bytes for piece in slices) // PACKED_BYTES)
         count = max(useful, self.options.min_partitions or 1)
         return [LivePartition(index, count) for index in range(count)]
 
@@ -285,6 +291,7 @@ class BatchReader(DataSourceReader):
         return ranges.batch_ranges(self.options, views)
 
     def _partitions(self, share: LivePartition | None = None) -> list[InputPartition]:
+        """Plan the tasks of the whole read, or only of the partitions that one liveRead task owns."""
         options = self.options
         if share is not None:  # this task reads all the parts, so splitting would only repeat work
             options = replace(options, min_partitions=None, max_records_per_partition=None)
@@ -293,13 +300,17 @@ class BatchReader(DataSourceReader):
     def _tasks(
         self, options: SourceOptions, slices: Sequence[Sequence[Slice]], divided: Sequence[Divided]
     ) -> list[InputPartition]:
-        """Maintenance must not move a row to another task, so only the options and the offsets decide."""
+        """Divide a plan into tasks.
+
+        Maintenance must not move a row to another task, so only the options and the offsets decide.
+        """
         if options.live_read:
             layout = layouts.of_sizes(options, slices, divided, self._read_share)
             return [*filled_tasks(options, layout, slices, divided, exact=False)]
         wholes = [*self._unpruned, *map(_range_of, divided)]
         layout = layouts.of_ranges(options, wholes, divided, is_filtered=self.rows.where is not None)
-        _warn_of_oversized(options, planned := filled_tasks(options, layout, slices, divided))
+        planned = filled_tasks(options, layout, slices, divided)
+        _warn_of_oversized(options, planned)
         return [*planned]
 
     def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
@@ -312,16 +323,17 @@ class BatchReader(DataSourceReader):
         self._unpruned: list[Slice] = []  # the range of each partition of `slices`
         try:
             for view, start, end in self._ranges(views):
-                own = [p for p in view.offsets if share is None or share.owns(view.name, p)]
+                partitions = [p for p in view.offsets if share is None or share.owns(view.name, p)]
                 try:
                     if options.live_read:
-                        (self._declared or self.rows).check(open_store(options.path).topic_by_id(view.id))
+                        declared = self._declared or self.rows
+                        declared.check(open_store(options.path).topic_by_id(view.id))
                     if options.latest_by_key or self._with_base:
-                        divided += self._scan(view, own, policy)
+                        divided += self._scan(view, partitions, policy)
                     else:
-                        self._check_base(view, own)
+                        self._check_base(view, partitions)
                         planned = self._slices(view, start, end, policy)
-                        logs = [planned[p] for p in own if planned.get(p)]
+                        logs = [planned[p] for p in partitions if planned.get(p)]
                         self._unpruned += [
                             layouts.offset_range(view.id, pieces[0].partition, pieces[0].start, pieces[-1].end)
                             for pieces in logs
@@ -336,15 +348,17 @@ class BatchReader(DataSourceReader):
         return slices, divided
 
     def _check_base(self, view: TopicView, partitions: Sequence[int]) -> None:
-        if any(each.start for each in view.offsets.values()):
+        """Warn if the read omits the rows of a base, or raise if it is the read of a version."""
+        if any(bounds.start for bounds in view.offsets.values()):
             start = scans.position(self.options, self.options.starting or EARLIEST, view)
             report = warn_of_omitted_base if self.options.selection.version is None else refuse_omitted_base
             report(pinned_topic(self.options.path, view.id), start, partitions)
 
     def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
+        """Plan the partitions with the library's scan, for latestByKey, change feeds and bases."""
         options = self.options
         log = scans.SparkLog.of(self.options, view, policy)
-        ends = {p: (each.end, each.lineage) for p, each in view.offsets.items()}
+        ends = {p: (bounds.end, bounds.lineage) for p, bounds in view.offsets.items()}
         if not options.selection.assigned:  # partitions that were added since the view count as empty
             ends = dict.fromkeys(range(log.topic.partitions), (0, 0)) | ends
         scan = Scan(
@@ -363,7 +377,7 @@ class BatchReader(DataSourceReader):
             scan = feed_ranges.with_whole_versions(scan, options, bool(self.rows.commit_columns))
         divided = plan_pieces(scan, log, self.rows.filter(log.topic), table_tasks.split_bytes(options))
         if options.change_feed and self._is_reused and not options.live_read:
-            return [replace(each, part=replace(each.part, is_fixed=True)) for each in divided]
+            return [replace(table, part=replace(table.part, is_fixed=True)) for table in divided]
         return divided
 
     def _slices(
@@ -372,13 +386,16 @@ class BatchReader(DataSourceReader):
         """Plan each partition. Ranges that pushed filters exclude are not checked for data loss."""
         if self._pushed is None:
             return ranges.plan_all(topic, ranges.between(start, end), policy)
-        names = {name.removeprefix("_") if self.rows.kafka else name: name for name in _POSITION_COLUMNS}
+        names = {name: name for name in _POSITION_COLUMNS}
+        if self.rows.kafka:
+            names = {name.removeprefix("_"): name for name in _POSITION_COLUMNS}
         wanted: dict[int, tuple[Position, Position]] = {}
         for p, first in start.partitions.items():
             last = end.partitions[p]
             if first.offset < last.offset:
-                requested = Slice(topic.id, topic.name, p, first.offset, last.offset, last.lineage, 0)
-                if kept := Filter(self._pushed, names).prune([requested], topic.reader):
+                requested = Slice(topic.id, topic.name, p, first.offset, last.offset, last.lineage, bytes=0)
+                kept = Filter(self._pushed, names).prune([requested], topic.reader)
+                if kept:
                     wanted[p] = replace(first, offset=kept[0].start), replace(last, offset=kept[-1].end)
         return ranges.plan_all(topic, wanted, policy)
 

@@ -86,12 +86,17 @@ def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
                 "topic, partition, offset, timestamp and key"
             )
         names = options.columns or tuple(name for name in KAFKA_TYPES if name != "headers")
-        wanted = (*(("headers",) if options.include_headers else ()), *options.metadata)
+        wanted = list(options.metadata)
+        if options.include_headers:
+            wanted.insert(0, "headers")
     else:
         names = options.columns or tuple(name for name in available if name not in (*METADATA_TYPES, *commits))
-        wanted = (*options.metadata, *(("_headers",) if options.include_headers else ()))
+        wanted = list(options.metadata)
+        if options.include_headers:
+            wanted.append("_headers")
         if _has_deletes(options) and any(topic.key for topic in topics):
-            wanted = (next(name for name in available if name.lower() == DELETED), *wanted)
+            deleted_column = next(name for name in available if name.lower() == DELETED)
+            wanted.insert(0, deleted_column)
         elif not options.columns and not any(DELETED in _data_columns(topic) for topic in topics):
             names = tuple(name for name in names if name != DELETED)
     added = tuple(name for name in dict.fromkeys(wanted) if name not in names)
@@ -116,6 +121,7 @@ def commit_fields(topics: Sequence[Topic]) -> StructType:
 
 
 def _has_deletes(options: SourceOptions) -> bool:
+    """Return whether a read of a keyed topic returns its deletes as rows with `_deleted`."""
     return not options.change_feed and (options.include_deletes or not options.latest_by_key)
 
 
@@ -243,28 +249,42 @@ class Rows:
             )
             if not kafka:
                 available = {name: StructField(name, kind) for name, kind in METADATA_TYPES.items()}
-        marked = any(topic.key for topic in topics) and _has_deletes(options)
-        implied = [name for name in names if marked and name.lower() == DELETED]
-        implied += [name for name in names if options.change_feed and name == CHANGE_TYPE]
-        _check_options(names, options, "headers" if kafka else "_headers", implied)
+        implied: list[str] = []  # the columns that the read has even if no option names them
+        if any(topic.key for topic in topics) and _has_deletes(options):
+            implied += [name for name in names if name.lower() == DELETED]
+        if options.change_feed and CHANGE_TYPE in names:
+            implied.append(CHANGE_TYPE)
+        headers = "headers" if kafka else "_headers"
+        _check_options(names, options, headers, implied)
         available = ChainMap({field.name: field for field in schema}, available)  # type: ignore[arg-type]
         where = _where(options, available)
-        hidden = sorted({path[0] for path in paths(where)} - set(names)) if where else []
-        arrow = pa.schema([(name, versions.arrow_type(available[name].dataType)) for name in (*names, *hidden)])
-        arrow = arrow if where is None else narrowed(arrow, zip(names), paths(where))
-        rows = cls(schema, arrow, where, kafka, not _has_deletes(options), inferred, change_feed=options.change_feed)
+        filter_only = sorted({path[0] for path in paths(where)} - set(names)) if where else []
+        arrow = pa.schema([(name, versions.arrow_type(available[name].dataType)) for name in (*names, *filter_only)])
+        if where is not None:
+            whole_columns = [(name,) for name in names]
+            arrow = narrowed(arrow, whole_columns, paths(where))
+        commit_columns: tuple[str, ...] = ()
         if options.change_feed:
-            rows = dataclasses.replace(
-                rows, commit_columns=tuple(n for n in commit_fields(topics).names if n in arrow.names)
-            )
+            commit_columns = tuple(name for name in commit_fields(topics).names if name in arrow.names)
+        rows = cls(
+            schema=schema,
+            arrow_schema=arrow,
+            where=where,
+            kafka=kafka,
+            latest=not _has_deletes(options),
+            inferred=inferred,
+            change_feed=options.change_feed,
+            commit_columns=commit_columns,
+        )
         if options.change_feed and not pruned and CHANGE_TYPE not in arrow.names:
             raise InvalidArgument(
                 f"the earlier values in a change feed would look like new rows without the column {CHANGE_TYPE}; add "
                 f"{CHANGE_TYPE} STRING to the schema of the read, or leave the schema out",
                 option="readChangeFeed",
             )
-        for topic in () if pruned else topics:
-            rows._check_deletes(topic)
+        if not pruned:
+            for topic in topics:
+                rows._check_deletes(topic)
         return rows
 
     def _check_deletes(self, topic: Topic) -> None:
@@ -279,7 +299,8 @@ class Rows:
     def check(self, topic: Topic) -> None:
         """Raise InvalidArgument if a topic discovered during the query does not fit the query's schema."""
         if self.kafka != (topic.schema is None):
-            has, wanted = ("a schema", "without") if self.kafka else ("no schema", "with")
+            has = "a schema" if self.kafka else "no schema"
+            wanted = "without" if self.kafka else "with"
             raise InvalidArgument(
                 f"topic {topic.name!r} has {has}, but this query reads topics {wanted} one; exclude it from the "
                 "subscription and read it with another query"
@@ -339,9 +360,10 @@ class Rows:
 
 def _check_options(names: Sequence[str], options: SourceOptions, headers: str, implied: Sequence[str]) -> None:
     """Require the options to agree with an explicit schema, which Spark would otherwise silently prefer."""
-    asked = dict.fromkeys(
-        (*(options.columns or names), *implied, *options.metadata, *((headers,) if options.include_headers else ()))
-    )
+    selected = [*(options.columns or names), *implied, *options.metadata]
+    if options.include_headers:
+        selected.append(headers)
+    asked = dict.fromkeys(selected)
     if set(asked) != set(names):
         raise InvalidArgument(
             f"the schema of the read has {', '.join(names)}, but the options ({', '.join(COLUMN_OPTIONS)}) select {', '.join(asked)}; choose columns with either the schema or the options"
@@ -349,7 +371,10 @@ def _check_options(names: Sequence[str], options: SourceOptions, headers: str, i
 
 
 def _check(schema: StructType, available: Mapping[str, StructField], subject: str, *, table: bool) -> None:
-    """A table keeps its types when the topic is widened, like a running stream, and is readable while values fit."""
+    """Raise InvalidArgument unless each column of `schema` is available in a matching type.
+
+    A table keeps its types when the topic is widened, like a running stream, and is readable while values fit.
+    """
     for field in schema.fields:
         if field.name not in available:
             raise InvalidArgument(
@@ -378,10 +403,10 @@ def _selects(declared: DataType, actual: DataType, *, narrower: bool) -> bool:
     """
     if isinstance(declared, StructType) and isinstance(actual, StructType):
         return all(
-            each.nullable
-            and each.name in actual.names
-            and _selects(each.dataType, actual[each.name].dataType, narrower=narrower)
-            for each in declared
+            field.nullable
+            and field.name in actual.names
+            and _selects(field.dataType, actual[field.name].dataType, narrower=narrower)
+            for field in declared
         )
     if isinstance(declared, ArrayType) and isinstance(actual, ArrayType):
         return declared.containsNull and _selects(declared.elementType, actual.elementType, narrower=narrower)

@@ -30,11 +30,11 @@ from pyspark_jjq.stores import TopicView, open_store, open_topics
 
 def await_ending(options: SourceOptions) -> None:
     """Wait for the writes that belong to the table at the ending time. Call this before reading the partitions' ends."""
-    if not isinstance(ending := options.ending, Instant | TimesByTopic):
+    ending = options.ending
+    if not isinstance(ending, Instant | TimesByTopic):
         return
-    if not (
-        options.latest_by_key or options.change_feed or options.fail_on_data_loss
-    ):  # it also refuses a time before a replacement
+    # failOnDataLoss needs the time to be resolved too, because that refuses a time before a replacement.
+    if not (options.latest_by_key or options.change_feed or options.fail_on_data_loss):
         return
     for topic in open_topics(options.path, options.selection):
         if isinstance(ending, Instant):
@@ -43,7 +43,9 @@ def await_ending(options: SourceOptions) -> None:
             us = max(ending.topics.get(topic.name, {}).values(), default=0)
         if 0 < us < feed_ranges.LAST_US:
             time = feed_ranges.time_of(us)
-            topic.pinned().resolve(resolve_times(topic, time, end=True) if options.change_feed else time, end=True)
+            pinned = topic.pinned()
+            until = resolve_times(topic, time, end=True) if options.change_feed else time
+            pinned.resolve(until, end=True)
 
 
 def position(options: SourceOptions, boundary: Boundary, view: TopicView) -> object:
@@ -57,7 +59,8 @@ def position(options: SourceOptions, boundary: Boundary, view: TopicView) -> obj
     inside = boundary.topics[view.name] if isinstance(boundary, ByTopic) else boundary
     if isinstance(inside, Edge):
         return inside.word
-    return {p: {-2: EARLIEST.word, -1: LATEST.word}.get(at, at) for p, at in inside.items()}
+    words = {ranges.EARLIEST_OFFSET: EARLIEST.word, ranges.LATEST_OFFSET: LATEST.word}
+    return {p: words.get(offset, offset) for p, offset in inside.items()}
 
 
 def before_bases(
@@ -73,7 +76,7 @@ def before_bases(
             except DataLoss as error:
                 log.lost(error)
     moved: dict[int, int] = {}
-    if boundary != LATEST and any(each.start for each in view.offsets.values()):
+    if boundary != LATEST and any(bounds.start for bounds in view.offsets.values()):
         with contextlib.suppress(TopicDeleted):  # reported when its records are planned
             moved = stream_starts(SparkLog.of(options, view, policy), position(options, boundary, view), view.offsets)
     partitions = {p: replace(at, offset=moved.get(p, at.offset)) for p, at in start.partitions.items()}
@@ -100,7 +103,7 @@ class SparkLog(LogAccess):
         return not isinstance(self._store, DetachedTopic) or self._store.has_fallen_back
 
     def strict(self) -> SparkLog:
-        return SparkLog(self._store, self.topic, ranges.LossPolicy(True))
+        return SparkLog(self._store, self.topic, ranges.LossPolicy(fail=True))
 
     def lost(self, error: DataLoss) -> None:
         if not self.skip:
@@ -109,13 +112,13 @@ class SparkLog(LogAccess):
 
     def slices(self, wanted: Sequence[tuple[TablePart, int, int]], /) -> list[list[Slice]]:
         between = {
-            each.partition: (Position(start, each.lineage or 0), Position(end, each.lineage or 0))
-            for each, start, end in wanted
+            part.partition: (Position(start, part.lineage or 0), Position(end, part.lineage or 0))
+            for part, start, end in wanted
             if start < end
         }
         view = TopicView(self.topic.id, self.topic.name, {}, self.topic.reader)
         found = ranges.plan_all(view, between, self._policy) if between else {}
-        return [found.get(each.partition, []) for each, _, _ in wanted]
+        return [found.get(part.partition, []) for part, _, _ in wanted]
 
     def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
         remaining = list(slices)
@@ -143,4 +146,7 @@ def _after(piece: Slice, loss: DataLoss) -> list[Slice]:
     """Return the part of a slice that survives a loss."""
     if piece.partition != loss.partition or piece.start >= loss.earliest:
         return [piece]
-    return [piece.split(loss.earliest)[1]] if piece.end > loss.earliest else []
+    if piece.end <= loss.earliest:
+        return []
+    _, surviving = piece.split(loss.earliest)
+    return [surviving]

@@ -19,9 +19,10 @@ def measure(
     """Measure the backlog as (rows, bytes) per segment. Lost rows count as zero bytes."""
     found: dict[limits.TopicPartition, list[tuple[int, int]]] = {}
     for name, view in views.items():
-        own = {p: bases[name, p].offset for p in view.offsets if (name, p) in rows}
-        runs = _runs_of(max_bytes, view, own, {p: at + rows[name, p] for p, at in own.items()})
-        found |= {(name, p): each for p, each in runs.items()}
+        starts = {p: bases[name, p].offset for p in view.offsets if (name, p) in rows}
+        ends = {p: start + rows[name, p] for p, start in starts.items()}
+        runs = _runs_of(max_bytes, view, starts, ends)
+        found |= {(name, p): partition_runs for p, partition_runs in runs.items()}
     release_readers(views[name] for name, _ in rows)
     return {key: found[key] for key in rows}
 
@@ -29,30 +30,44 @@ def measure(
 def _runs_of(
     max_bytes: int, view: TopicView, starts: Mapping[int, int], ends: Mapping[int, int]
 ) -> dict[int, list[tuple[int, int]]]:
-    """Measure only as much as fits in one micro-batch, so that a long backlog is not planned on every trigger."""
+    """Return each partition's runs: the (rows, bytes) of its consecutive slices, and of the gaps between them.
+
+    It measures only as much as fits in one micro-batch, so that a long backlog is not planned on every trigger.
+    """
     runs: dict[int, list[tuple[int, int]]] = {p: [] for p in starts}
     at = dict(starts)
     room = dict.fromkeys(starts, max_bytes)
     step = FIRST_STEP_ROWS
-    while wanted := {p: (at[p], min(end, at[p] + step)) for p, end in ends.items() if at[p] < end and room[p] >= 0}:
-        for (p, (_, stop)), slices in zip(wanted.items(), plan_remaining(view, wanted), strict=True):
-            for each in slices:
-                runs[p] += [(each.start - at[p], 0)] if each.start > at[p] else []
-                runs[p].append((each.end - each.start, each.bytes))
-                at[p], room[p] = each.end, room[p] - each.bytes
-            runs[p] += [(stop - at[p], 0)] if stop > at[p] else []
+    while True:
+        wanted = {p: (at[p], min(end, at[p] + step)) for p, end in ends.items() if at[p] < end and room[p] >= 0}
+        if not wanted:
+            return runs
+        for p, slices in zip(wanted, plan_remaining(view, wanted), strict=True):
+            for piece in slices:
+                lost_before = piece.start - at[p]
+                if lost_before > 0:
+                    runs[p].append((lost_before, 0))
+                runs[p].append((piece.end - piece.start, piece.bytes))
+                at[p] = piece.end
+                room[p] -= piece.bytes
+            _, stop = wanted[p]
+            lost_after = stop - at[p]
+            if lost_after > 0:
+                runs[p].append((lost_after, 0))
             at[p] = stop
         step *= 4
-    return runs
 
 
 def plan_remaining(view: TopicView, wanted: Mapping[int, tuple[int, int]]) -> list[list[Slice]]:
     """Plan the records that still exist in each partition's range, in one request unless some are lost."""
     asked = [(p, start, view.offsets[p].lineage, end, view.offsets[p].lineage) for p, (start, end) in wanted.items()]
     try:
-        return [
-            view.reader.plan(p, *wanted[p], skip_lost=True) if slices is None else slices
-            for p, slices in zip(wanted, view.reader.plan_all(asked), strict=True)
-        ]
+        planned = []
+        for p, slices in zip(wanted, view.reader.plan_all(asked), strict=True):
+            if slices is None:
+                start, end = wanted[p]
+                slices = view.reader.plan(p, start, end, skip_lost=True)
+            planned.append(slices)
+        return planned
     except TopicDeleted:
         return [[] for _ in wanted]

@@ -27,9 +27,7 @@ from pyspark_jjq.read.idle_wait import IdleWait
 from pyspark_jjq.read.micro_batches import MicroBatches
 from pyspark_jjq.read.offsets import INITIAL, Backlog, Offsets, Position, TopicPositions
 from pyspark_jjq.read.progress import CheckpointTracker, ProgressReporter
-from pyspark_jjq.read.reader import (
-    read_slices,
-)
+from pyspark_jjq.read.reader import read_slices
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.skipped import warn_of_skipped_records
 from pyspark_jjq.read.stream_losses import StreamLosses, current_name
@@ -76,6 +74,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._check_order(topics)
 
     def _check_order(self, topics: Sequence[Topic]) -> None:
+        """Raise InvalidArgument if eventTimeOrder is set, but the topics or the other options do not allow it."""
         if self.options.event_time_order is None:
             return
         check_topics(topics, self.options.event_time_order, self.options)
@@ -107,11 +106,13 @@ class BaseStreamReader(DataSourceStreamReader):
         return at == self._initial
 
     def _begin_query(self, start: Offsets) -> None:
+        """Warn once of the records that a new query skips because it has no starting option."""
         if self._may_skip:
             self._may_skip = False
             warn_of_skipped_records(self.options, start)
 
     def _fix_target(self) -> None:
+        """Fix the offsets at which an AvailableNow query ends."""
         self._target = with_retries(lambda: self._resolve(self.options.ending or LATEST, end=True))
 
     def _parse_start(self, start: dict[str, object]) -> Offsets:
@@ -122,15 +123,16 @@ class BaseStreamReader(DataSourceStreamReader):
         return at
 
     def _resolve(self, boundary: Boundary, *, end: bool) -> Offsets:
+        """Return the current offsets of a starting boundary, or with `end` of an ending one."""
         views = snapshot(self.options.path, self.options.selection, must_exist=True)
         ranges.check_topics(boundary, views, self.options, end=end)
         found = {name: ranges.resolve(view, boundary, self.options, end=end) for name, view in views.items()}
-        if not end:
-            found = {
-                name: scans.before_bases(self.options, views[name], at, boundary, self.policy)
-                for name, at in found.items()
-            }
-        return Offsets(found) if end else self._corrections.with_versions(Offsets(found))
+        if end:
+            return Offsets(found)
+        starts = {
+            name: scans.before_bases(self.options, views[name], at, boundary, self.policy) for name, at in found.items()
+        }
+        return self._corrections.with_versions(Offsets(starts))
 
     def _next_end(self, start: dict[str, object], *, limited: bool) -> dict[str, object]:
         """Return the end of the next micro-batch, or `start` unchanged if there is nothing to read."""
@@ -152,7 +154,10 @@ class BaseStreamReader(DataSourceStreamReader):
         return self._tasks.record(at, end)
 
     def _advance(self, start: Offsets, limited: bool, before: int | None = None, *, waits: bool = True) -> Offsets:
-        """With `before`, the micro-batch ends at that event time, which another source of the query has chosen."""
+        """Poll the topics, and return the end of the micro-batch that begins at `start`.
+
+        With `before`, the micro-batch ends at that event time, which another source of the query has chosen.
+        """
         if self.options.ending is not None and self._target is None:
             raise InvalidArgument(
                 "an ending option on a stream requires .trigger(availableNow=True), and that all sources of the query "
@@ -163,12 +168,11 @@ class BaseStreamReader(DataSourceStreamReader):
         self._check_rows(views)
         self._seen = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
         start = self._renamed(start, self._seen)
-        if self._target is not None and any(self._target.topics.get(n, v).id != v.id for n, v in views.items()):
-            [self._target] = self._corrections.in_kept_topics(self._target, is_target=True)
+        self._follow_replaced_target(views)
         if start.backlog is None:
             if self.options.change_feed:
                 self._emptied.check(start, views)
-            return self._admit(start, views, limited and before is None, before, waits=waits)
+            return self._admit(start, views, limited=limited and before is None, before=before, waits=waits)
         [start] = self._corrections.in_kept_topics(start)
         assert start.backlog is not None
         until = Offsets(start.backlog.until)
@@ -179,6 +183,15 @@ class BaseStreamReader(DataSourceStreamReader):
             return self._batches.replay(start, until, start.backlog).advance(start.backlog, before)
         return self._admit(until, views, limited=False)
 
+    def _follow_replaced_target(self, views: Mapping[str, TopicView]) -> None:
+        """Move the end of an AvailableNow query to the successors of replaced topics that are no longer kept."""
+        if self._target is None:
+            return
+        fixed = self._target.topics
+        any_replaced = any(name in fixed and fixed[name].id != view.id for name, view in views.items())
+        if any_replaced:
+            [self._target] = self._corrections.in_kept_topics(self._target, is_target=True)
+
     def _check_backlog_selected(self, start: Offsets, until: Offsets) -> None:
         """Refuse to remove a partition that is read up to a time, because no offset could record its position."""
         selection = self.options.selection
@@ -186,7 +199,9 @@ class BaseStreamReader(DataSourceStreamReader):
             at = start.topics[name].partitions
             unread = {p for p, end in topic.partitions.items() if at.get(p) != end}
             if selection.wants(name):
-                unread -= set(selection.assigned[name] if selection.assigned else unread)
+                if not selection.assigned:
+                    continue  # all partitions are selected
+                unread -= set(selection.assigned[name])
             if unread and current_name(self.options.path, topic.id) is not None:
                 raise InvalidArgument(
                     f"eventTimeOrder has not finished the backlog of topic {name!r}, partition {min(unread)}, which "
@@ -215,61 +230,80 @@ class BaseStreamReader(DataSourceStreamReader):
     ) -> Offsets:
         """Return the end of a micro-batch that starts after all records before `start`."""
         views = self._corrections.views(start, views, self._target)
-        self._seen = self._seen and self._corrections.latest(self._seen)
+        if self._seen is not None:
+            self._seen = self._corrections.latest(self._seen)
         gone = self._deleted_topics(start, views)
         since: dict[str, TopicPositions] = {}
         reached: dict[str, dict[int, Position]] = {}
         backlog: dict[limits.TopicPartition, int] = {}
-        bases: dict[limits.TopicPartition, Position] = {}
+        first_unread: dict[limits.TopicPartition, Position] = {}
         for name, view in views.items():
             if not self._is_due(view):
                 gone |= self._replaced(start, view)
                 continue
-            begin = reached[name] = self._begin(start, view)
-            if (new := self._new_positions(start, view, begin)).partitions:
+            begin = self._begin(start, view)
+            new = self._new_positions(start, view, begin)
+            if new.partitions:
                 since[name] = new
-            for p, each in view.offsets.items():
-                at = begin[p] = self._resume_position(view, each, begin[p])
-                last = self._end_offset(view, each)
-                if at.offset < min(each.start, last):
+            for p, bounds in view.offsets.items():
+                at = self._resume_position(view, bounds, begin[p])
+                last = self._end_offset(view, bounds)
+                first_available = min(bounds.start, last)
+                if at.offset < first_available:
                     # Advance past removed records even if none follow, so that planning reports the loss.
-                    at = begin[p] = Position(min(each.start, last), each.lineage)
-                bases[name, p] = Position(at.offset, each.lineage)
+                    at = Position(first_available, bounds.lineage)
+                begin[p] = at
+                first_unread[name, p] = Position(at.offset, bounds.lineage)
                 backlog[name, p] = max(0, last - at.offset)
-        backlog = self._commits.backlog(views, bases, backlog)
+            reached[name] = begin
+        backlog = self._commits.backlog(views, first_unread, backlog)
         shares: Mapping[limits.TopicPartition, int] = backlog
         if limited:
             waits = waits and not self._corrections.unfinished  # a replaced topic gets no more records
             if waits and self._target is None and self._limits.should_wait(sum(backlog.values())):
                 return start
             if any(backlog.values()):
-                read = sum(at.offset for begin in reached.values() for at in begin.values())
-                measure = functools.partial(sizes.measure, self.options.max_bytes_per_trigger or 0, views, bases)
-                divide = functools.partial(self._limits.admit, read_before=read, runs=measure)
-                shares = self._commits.admit(views, bases, backlog, divide, self._limits.fits(backlog, measure))
+                rows_read = sum(at.offset for begin in reached.values() for at in begin.values())
+                measure = functools.partial(sizes.measure, self.options.max_bytes_per_trigger or 0, views, first_unread)
+                divide = functools.partial(self._limits.admit, read_before=rows_read, runs=measure)
+                fits = self._limits.fits(backlog, measure)
+                shares = self._commits.admit(views, first_unread, backlog, divide, fits)
         is_divided = shares != backlog or (before is not None and any(backlog.values()))
-        column = self.options.event_time_order if is_divided else None
-        for (name, p), rows in (shares if column is None else backlog).items():
+        time_column = self.options.event_time_order if is_divided else None
+        # A backlog that is divided by time is admitted in full here, and cut into ranges of time below.
+        admitted = shares if time_column is None else backlog
+        for (name, p), rows in admitted.items():
             if rows > 0:
-                reached[name][p] = Position(bases[name, p].offset + rows, bases[name, p].lineage)
+                reached[name][p] = Position(first_unread[name, p].offset + rows, first_unread[name, p].lineage)
+
+        passed_versions = {name: at.version for name, at in self._corrections.starts.items()}
+        positions = {
+            name: TopicPositions(views[name].id, at, version=passed_versions.get(name)) for name, at in reached.items()
+        }
+        versioned = self._corrections.with_versions(Offsets(positions))
         # Keep absent topics, or they would be read from the start if they returned.
-        passed = {name: at.version for name, at in self._corrections.starts.items()}
-        now = {name: TopicPositions(views[name].id, at, version=passed.get(name)) for name, at in reached.items()}
-        end = Offsets({**start.topics, **gone, **self._corrections.with_versions(Offsets(now)).topics}, since)
-        if column is not None:
-            unread = [views[name] for name in {name for (name, _), rows in backlog.items() if rows}]
-            fixed = Backlog(column, NULL_TIME, end.topics, self._batches.last_redactions(unread))
-            return replace(self._batches.replay(start, end, fixed).advance(fixed, before), since=since)
+        end = Offsets({**start.topics, **gone, **versioned.topics}, since)
+        if time_column is not None:
+            unread_names = {name for (name, _), rows in backlog.items() if rows}
+            unread = [views[name] for name in unread_names]
+            fixed = Backlog(time_column, NULL_TIME, end.topics, self._batches.last_redactions(unread))
+            replay = self._batches.replay(start, end, fixed)
+            return replace(replay.advance(fixed, before), since=since)
         if shares != backlog:
-            self._disorder.check(end, lambda: self._planned(views, bases, backlog))
+            self._disorder.check(end, lambda: self._planned(views, first_unread, backlog))
         return end
 
     def _planned(
-        self, views: Mapping[str, TopicView], bases: Mapping[limits.TopicPartition, Position], backlog: limits.Rows
+        self,
+        views: Mapping[str, TopicView],
+        first_unread: Mapping[limits.TopicPartition, Position],
+        backlog: limits.Rows,
     ) -> Planned:
+        """Yield each topic that has a backlog, with the slices of its partitions."""
         for name, view in views.items():
-            starts = {p: bases[name, p].offset for p in view.offsets if backlog.get((name, p))}
-            if wanted := {p: (at, at + backlog[name, p]) for p, at in starts.items()}:
+            starts = {p: first_unread[name, p].offset for p in view.offsets if backlog.get((name, p))}
+            wanted = {p: (at, at + backlog[name, p]) for p, at in starts.items()}
+            if wanted:
                 yield open_store(self.options.path).topic_by_id(view.id), sizes.plan_remaining(view, wanted)
 
     def _check_selection(self, at: Offsets) -> None:
@@ -280,8 +314,12 @@ class BaseStreamReader(DataSourceStreamReader):
         if {view.id for view in views.values()} & {topic.id for topic in at.topics.values()}:  # it was renamed
             return
         names = sorted(at.topics)
+        listed = ", ".join(names[:5])
+        if len(names) > 5:
+            listed += " and others"
         self.policy.lost(
-            f"the checkpoint belongs to {', '.join(names[:5])}{' and others' if len(names) > 5 else ''}, but this source reads {self.options.selection}, so their unread records are skipped. Use one checkpoint per "
+            f"the checkpoint belongs to {listed}, but this source reads {self.options.selection}, "
+            "so their unread records are skipped. Use one checkpoint per "
             "query and keep its sources in the same order",
             checkpoint=tuple(names),
         )
@@ -295,7 +333,8 @@ class BaseStreamReader(DataSourceStreamReader):
                     self.rows.check(topic)
                     self._check_order([topic])
                     self._checked_ids.add(view.id)
-                    self._to_warn_of += [name] if hides_deletes(self.rows, topic) else []
+                    if hides_deletes(self.rows, topic):
+                        self._to_warn_of.append(name)
         warn_of_hidden_deletes(self._to_warn_of)  # not on creation, which Spark repeats in other processes
         self._to_warn_of = []
 
@@ -304,10 +343,12 @@ class BaseStreamReader(DataSourceStreamReader):
         found = {}
         for name in self.options.selection.names or start.topics:
             known = start.topics.get(name)
-            if name in views or not self.options.selection.wants(name) or (known is not None and known.gone):
+            if name in views or not self.options.selection.wants(name):
                 continue
-            self.policy.deleted(name, None if known is None else known.id)
-            if known is not None:
+            if known is None:
+                self.policy.deleted(name)
+            elif not known.gone:
+                self.policy.deleted(name, known.id)
                 found[name] = replace(known, gone=True)
         return found
 
@@ -344,29 +385,34 @@ class BaseStreamReader(DataSourceStreamReader):
             if not known.gone:
                 self.policy.recreated(view.name, known.id, view.id)
             return dict(earliest)
-        if self.options.selection.assigned is None and (fewer := known.partitions.keys() - earliest.keys()):
-            self.policy.missing_partitions(view.name, fewer)
+        missing = known.partitions.keys() - earliest.keys()
+        if missing and self.options.selection.assigned is None:
+            self.policy.missing_partitions(view.name, missing)
             # Partitions added later under these numbers will hold different records.
-            known = replace(known, partitions={p: at for p, at in known.partitions.items() if p not in fewer})
+            known = replace(known, partitions={p: at for p, at in known.partitions.items() if p not in missing})
         added = earliest if self.options.selection.assigned else dict.fromkeys(earliest, Position(0, 0))
         return {**added, **known.partitions}
 
     def _new_positions(self, start: Offsets, view: TopicView, begin: Mapping[int, Position]) -> TopicPositions:
         """Return the starting positions that the checkpoint lacks."""
         known = start.topics.get(view.name)
-        had = {} if known is None or known.id != view.id or start == self._initial else known.partitions
+        recorded: Mapping[int, Position] = {}
+        if known is not None and known.id == view.id and start != self._initial:
+            recorded = known.partitions
         if self._corrections.starts.get(view.name, known) != known:
-            had = {}  # the stream has passed over the new rows of a correction
+            recorded = {}  # the stream has passed over the new rows of a correction
         if self.options.change_feed and start.since.get(view.name) == known:
-            had = {}  # shows that nothing has been read, so that an earlier emptying is not a loss
-        return TopicPositions(view.id, {p: begin[p] for p in view.offsets if p not in had})
+            recorded = {}  # shows that nothing has been read, so that an earlier emptying is not a loss
+        return TopicPositions(view.id, {p: begin[p] for p in view.offsets if p not in recorded})
 
     def _resume_position(self, view: TopicView, now: PartitionOffsets, at: Position) -> Position:
         """Return `at`, or the position to resume from if the partition was truncated."""
-        again = ranges.first_reused_offset(view, now.partition, at) if at.lineage < now.lineage else None
-        if again is None and at.offset <= now.end:
+        reused = None
+        if at.lineage < now.lineage:
+            reused = ranges.first_reused_offset(view, now.partition, at)
+        if reused is None and at.offset <= now.end:
             return at
-        onward = now.end if again is None else again
+        onward = now.end if reused is None else reused
         self.policy.truncated(view.name, now.partition, at, onward)
         return Position(onward, now.lineage)
 
@@ -406,9 +452,12 @@ class BaseStreamReader(DataSourceStreamReader):
             self._begin_query(begin)
             ids = {name: topic.id for name, topic in until.topics.items()}
             until = replace(until, since={name: at for name, at in begin.topics.items() if ids.get(name) == at.id})
+        elif until.since:
+            begin = Offsets.from_json(start)
         else:
-            begin = Offsets.from_json(start) if until.since else self._parse_start(start)
-        begin = self._renamed(begin, Offsets({name: topic for name, topic in until.topics.items() if not topic.gone}))
+            begin = self._parse_start(start)
+        existing = {name: topic for name, topic in until.topics.items() if not topic.gone}
+        begin = self._renamed(begin, Offsets(existing))
         begin, until = with_retries(functools.partial(self._corrections.in_kept_topics, begin, until))
         replaced: list[InputPartition] = []
         if INITIAL in end:
@@ -420,14 +469,19 @@ class BaseStreamReader(DataSourceStreamReader):
 
     def _plan_replaced(self, start: Offsets, end: Offsets) -> tuple[Offsets, list[InputPartition]]:
         """Apply skipChangeCommits to an end that was chosen without the start. Also returns the start that remains."""
+        if not self.options.skip_change_commits:
+            return start, []
         topics = dict(start.topics)
         tasks = []
-        for name, known in start.topics.items() if self.options.skip_change_commits else ():
-            if (last := end.topics.get(name)) and not known.gone:
+        for name, known in start.topics.items():
+            last = end.topics.get(name)
+            if last is not None and not known.gone:
                 for stretch, _ in self._corrections.unread(name, known, last.id, last.version):
                     topics[name] = stretch.start
                     if stretch.end is not None:
-                        tasks += self._tasks.tasks(Offsets({name: stretch.start}), Offsets({name: stretch.end}), {})
+                        tasks += self._tasks.tasks(
+                            Offsets({name: stretch.start}), Offsets({name: stretch.end}), saved={}
+                        )
         return replace(start, topics=topics), tasks
 
     def _check_continuity(self, start: Offsets, end: Offsets) -> None:
@@ -442,10 +496,9 @@ class BaseStreamReader(DataSourceStreamReader):
             elif last.id != first.id:
                 self.policy.recreated(name, first.id, last.id)
             else:
-                if self.options.selection.assigned is None and (
-                    fewer := first.partitions.keys() - last.partitions.keys()
-                ):
-                    self.policy.missing_partitions(name, fewer)
+                missing = first.partitions.keys() - last.partitions.keys()
+                if missing and self.options.selection.assigned is None:
+                    self.policy.missing_partitions(name, missing)
                 for p, at in last.partitions.items():
                     before = first.partitions.get(p, at)
                     if before.offset > at.offset and before.lineage >= at.lineage:

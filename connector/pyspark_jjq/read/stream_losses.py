@@ -17,7 +17,7 @@ START_OVER = (
 
 
 def current_name(path: str, topic_id: str) -> str | None:
-    """Return None if the topic was deleted or replaced, or if the token may not see it."""
+    """Return a topic's name, or None if it was deleted or replaced, or if the token may not see it."""
     try:
         name = open_store(path).topic_by_id(topic_id).name
     except (TopicDeleted, Forbidden):
@@ -71,7 +71,11 @@ class StreamLosses(LossPolicy):
         )
 
     def _renamed(self, name: str, topic_id: str | None) -> str | None:
-        if topic_id is None or (now := current_name(self._path, topic_id)) in (None, name):
+        """Return the message for a topic that was renamed, or None if it was not."""
+        if topic_id is None:
+            return None
+        now = current_name(self._path, topic_id)
+        if now in (None, name):
             return None
         return (
             f"topic {name!r} was renamed to {now!r}; to follow it, restart the query with that name and its checkpoint"

@@ -32,12 +32,20 @@ class Reading(NamedTuple):
     times: TimeRange | None = None
 
 
+class _Prepared(NamedTuple):
+    """A plan that was made when the end of its micro-batch was chosen."""
+
+    start: Offsets
+    end: Offsets
+    readings: Sequence[Reading]
+
+
 class StreamTasks:
     def __init__(self, options: SourceOptions, plan: Callable[[Offsets, Offsets], Sequence[Reading]]) -> None:
         self._options = options
         self._plan = plan
         self._record_bytes: float | None = None  # in the last plan
-        self._prepared: tuple[Offsets, Offsets, Sequence[Reading]] | None = None
+        self._prepared: _Prepared | None = None
 
     def record(self, start: Offsets, end: Offsets) -> dict[str, Any]:
         """Return the checkpoint form of a micro-batch's end. A large one is planned now, and `tasks` reuses that plan."""
@@ -60,14 +68,17 @@ class StreamTasks:
         saved[_TASKS] = [
             [[[names[topic], p, first] for topic, p, first in task] for task in layout] for layout in chosen
         ]
-        self._prepared = start, Offsets.from_json(saved), readings
+        self._prepared = _Prepared(start, Offsets.from_json(saved), readings)
         return saved
 
     def tasks(self, start: Offsets, end: Offsets, saved: Mapping[str, Any]) -> list[InputPartition]:
         """Return the tasks of a micro-batch. `saved` is the checkpoint form of its end."""
         prepared = self._prepared
         self._prepared = None
-        readings = prepared[2] if prepared and prepared[:2] == (start, end) else self._measured(start, end)
+        if prepared is not None and prepared.start == start and prepared.end == end:
+            readings = prepared.readings
+        else:
+            readings = self._measured(start, end)
         if _TASKS in saved:
             chosen = _parse(saved[_TASKS], end, len(readings))
         else:
@@ -79,11 +90,14 @@ class StreamTasks:
         ]
 
     def _measured(self, start: Offsets, end: Offsets) -> Sequence[Reading]:
+        """Plan a micro-batch, and remember the average size of its records."""
         readings = self._plan(start, end)
-        logs = [log for reading in readings for log in (*reading.slices, *(own.pieces for own in reading.divided))]
+        logs = [log for reading in readings for log in (*reading.slices, *(table.pieces for table in reading.divided))]
         pieces = [piece for log in logs for piece in log]
-        if records := sum(piece.end - piece.start for piece in pieces):
-            size = sum(piece.bytes + (planning.OBJECT_OPEN_BYTES if piece.cold_url else 0) for piece in pieces)
+        records = sum(piece.end - piece.start for piece in pieces)
+        if records:
+            size = sum(piece.bytes for piece in pieces)
+            size += sum(planning.OBJECT_OPEN_BYTES for piece in pieces if piece.cold_url)
             self._record_bytes = max(layouts.RECORD_BYTES, size / records)
         elif self._record_bytes is None and any(reading.ranges for reading in readings):  # a filter left nothing
             self._record_bytes = layouts.RECORD_BYTES
@@ -96,6 +110,7 @@ def _is_small(size: float) -> bool:
 
 
 def _records(start: Offsets, end: Offsets) -> int:
+    """Count the records between two offsets."""
     count = 0
     for name, topic in end.topics.items():
         known = [offsets[name] for offsets in (start.topics, end.since) if name in offsets]
@@ -105,6 +120,7 @@ def _records(start: Offsets, end: Offsets) -> int:
 
 
 def _parse(saved: Any, end: Offsets, count: int) -> list[layouts.Layout]:
+    """Parse the `count` layouts of a checkpoint's offsets. Raises InvalidArgument."""
     try:
         found: list[layouts.Layout] = [
             [[layouts.Run(end.topics[name].id, int(p), int(first)) for name, p, first in task] for task in layout]

@@ -16,6 +16,7 @@ from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.feed_ranges import ends_with_version
 from pyspark_jjq.read.limits import Rows, TopicPartition
 from pyspark_jjq.read.offsets import Position
+from pyspark_jjq.read.planning import rotated
 from pyspark_jjq.stores import TopicView, pinned_topic
 
 Starts = Mapping[TopicPartition, Position]
@@ -23,7 +24,10 @@ _FIRST_WINDOW = 1024  # the records on each side of a cut that are first searche
 
 
 class WholeCommits:
-    """Its only state is which topic goes first, which need not survive a restart."""
+    """Adjusts the row counts of a change feed's micro-batches to the ends of commits.
+
+    Its only state is which topic goes first, which need not survive a restart.
+    """
 
     def __init__(self, options: SourceOptions, has_commit_columns: bool) -> None:
         self._path = options.path
@@ -35,7 +39,9 @@ class WholeCommits:
     def backlog(self, views: Mapping[str, TopicView], starts: Starts, backlog: Rows) -> dict[TopicPartition, int]:
         """If the feed shows versions, extend a backlog to the end of its last version, or end one at the ending time."""
         found = dict(backlog)
-        for name in _with_rows(backlog) if self._needs_versions or self._ends_version else ():
+        if not (self._needs_versions or self._ends_version):
+            return found
+        for name in _with_rows(backlog):
             ends = {p: starts[name, p].offset + backlog[name, p] for p in views[name].offsets}
             with contextlib.suppress(TopicDeleted):  # planning reports it
                 topic = pinned_topic(self._path, views[name].id)
@@ -61,47 +67,59 @@ class WholeCommits:
         self._rotation += 1
         names = _with_rows(backlog)
         taken = dict.fromkeys(backlog, 0)
-        for name in names[self._rotation % len(names) :] + names[: self._rotation % len(names)]:
-            own = {p: starts[name, p].offset for p in views[name].offsets}
-            share = sum(shares[name, p] for p in own)
+        for name in rotated(names, self._rotation):
+            offsets = {p: starts[name, p].offset for p in views[name].offsets}
+            share = sum(shares[name, p] for p in offsets)
             is_first = True
             with contextlib.suppress(TopicDeleted):
                 topic = pinned_topic(self._path, views[name].id)
-                for rows, is_push in _commits(topic, name, own, backlog):
-                    if fits(taken | rows) and (is_first or len(names) == 1 or sum(rows.values()) <= share):
-                        taken = taken | rows
+                for rows, is_push in _commits(topic, name, offsets, backlog):
+                    extended = taken | rows
+                    is_fair = is_first or len(names) == 1 or sum(rows.values()) <= share
+                    if fits(extended) and is_fair:
+                        taken = extended
                         is_first = False
                     elif any(taken.values()):
                         break
-                    else:  # it exceeds the limit by itself
-                        part = shares if taken | rows == backlog else divide(taken | rows)
-                        return self._whole_pushes(topic, starts, rows, part, fits) if is_push else part
+                    else:  # this commit exceeds the limit by itself
+                        part = shares if extended == backlog else divide(extended)
+                        if is_push:
+                            return self._whole_pushes(topic, starts, rows, part, fits)
+                        return part
         return taken if any(taken.values()) else shares
 
     def _whole_pushes(self, topic: Topic, starts: Starts, rows: Rows, part: Rows, fits: Callable[[Rows], bool]) -> Rows:
         """Move each cut in `part` to the end of a push, unless that push exceeds the limit by itself."""
         cuts = {key: starts[key].offset + part[key] for key, count in rows.items() if 0 < part[key] < count}
-        bounds = {key[1]: (starts[key].offset, cut, starts[key].offset + rows[key]) for key, cut in cuts.items()}
+        bounds = {}
+        for (name, p), cut in cuts.items():
+            start = starts[name, p].offset
+            bounds[p] = (start, cut, start + rows[name, p])
         wanted = dict(part)
-        first = dict[TopicPartition, int]()
+        over_share: list[TopicPartition] = []
         with contextlib.suppress(DataLoss, DamagedSegment):  # planning or the tasks report it
-            pushes = _pushes_at(topic, bounds, 2 * sum(part.values()))
+            pushes = _pushes_at(topic, bounds, most=2 * sum(part.values()))
             for key in cuts:
-                begin, end = (offset - starts[key].offset for offset in pushes[key[1]])
-                if begin:
-                    wanted[key] = begin
-                elif fits({key: end}):
-                    first[key] = wanted[key] = end
+                _, p = key
+                push_start, push_end = pushes[p]
+                rows_before_push = push_start - starts[key].offset
+                rows_with_push = push_end - starts[key].offset
+                if rows_before_push:
+                    wanted[key] = rows_before_push
+                elif fits({key: rows_with_push}):
+                    wanted[key] = rows_with_push
+                    over_share.append(key)
         # A partition whose next push exceeds its share goes first, in turn, or it would never be read.
-        order = list(first)
+        others = [key for key in wanted if key not in over_share]
         taken = dict.fromkeys(part, 0)
-        at = self._rotation % max(1, len(order))
-        for key in (*order[at:], *order[:at], *(key for key in wanted if key not in first)):
-            taken[key] = wanted[key] if fits(taken | {key: wanted[key]}) else 0
+        for key in rotated(over_share, self._rotation) + others:
+            if fits(taken | {key: wanted[key]}):
+                taken[key] = wanted[key]
         return taken if any(taken.values()) else part
 
 
 def _with_rows(backlog: Rows) -> list[str]:
+    """Return the names of the topics that have a backlog."""
     return list(dict.fromkeys(name for (name, _), rows in backlog.items() if rows))
 
 
@@ -130,16 +148,23 @@ def _pushes_at(topic: Topic, bounds: Mapping[int, tuple[int, int, int]], most: i
     while left:
         lows = {p: max(start, cut - window) for p, (start, cut, _) in left.items()}
         highs = {p: min(end, cut + window) for p, (_, cut, end) in left.items()}
-        times = topic.read(lows, highs, [], ["_timestamp"], list(left)).read_all()["_timestamp"]
+        reader = topic.read(lows, highs, columns=[], metadata=["_timestamp"], partitions=list(left))
+        times = reader.read_all()["_timestamp"]
         at = 0
         for p, (start, cut, end) in list(left.items()):
-            own = times[at : at + highs[p] - lows[p]].cast(pa.int64())
-            at = at + highs[p] - lows[p]
-            changes = pc.indices_nonzero(pc.not_equal(own[1:], own[:-1]).combine_chunks()).to_pylist()
+            count = highs[p] - lows[p]
+            window_times = times[at : at + count].cast(pa.int64())
+            at += count
+            differs_from_next = pc.not_equal(window_times[1:], window_times[:-1]).combine_chunks()
+            changes = pc.indices_nonzero(differs_from_next).to_pylist()
             edges = [start, *(lows[p] + index + 1 for index in changes), end]
             after = bisect.bisect_right(edges, cut)
-            found[p] = edges[after - 1], edges[after]
-            if window >= most or found[p][0] > start or (lows[p] == start and found[p][1] <= highs[p]):
+            push_start = edges[after - 1]
+            push_end = edges[after]
+            found[p] = (push_start, push_end)
+            follows_another_push = push_start > start
+            is_inside_window = lows[p] == start and push_end <= highs[p]
+            if window >= most or follows_another_push or is_inside_window:
                 del left[p]
         window *= 16
     return found

@@ -57,13 +57,13 @@ class Block:
     def split(self, times: Times, rows: int) -> Iterator[Block]:
         """Yield blocks of `rows` records, with the exact limits of their times."""
         for at in range(0, len(times), rows):
-            own = times[at : at + rows]
+            part_times = times[at : at + rows]
             start = self.piece.start + at
-            valid = own != NULL_TIME
-            high = int(own.max())
-            low = int(own.min(initial=high, where=valid))
-            nulls = len(own) - int(np.count_nonzero(valid))
-            yield Block(self.piece.part(start, start + len(own)), low, high, nulls, is_sampled=True)
+            valid = part_times != NULL_TIME
+            high = int(part_times.max())
+            low = int(part_times.min(initial=high, where=valid))
+            nulls = len(part_times) - int(np.count_nonzero(valid))
+            yield Block(self.piece.part(start, start + len(part_times)), low, high, nulls, is_sampled=True)
 
 
 class TopicTimes:
@@ -87,38 +87,42 @@ class TopicTimes:
         """Divide ordered blocks by the statistics in their files' footers."""
         partitions = itertools.groupby((file.piece for file in files), lambda piece: piece.partition)
         try:
-            parts = iter(self.blocks([list(own) for _, own in partitions]))
+            parts = iter(self.blocks([list(pieces) for _, pieces in partitions]))
         except TopicDeleted:  # the next micro-batch reports that
             return {file: [replace(file, is_file=False)] for file in files}
         found: dict[Block, list[Block]] = {}
         for file in files:
-            own = found[file] = [next(parts)]
-            while own[-1].piece.end < file.piece.end:
-                own.append(next(parts))
+            blocks = [next(parts)]
+            while blocks[-1].piece.end < file.piece.end:
+                blocks.append(next(parts))
+            found[file] = blocks
         return found
 
     def _cover(self, partitions: Sequence[Sequence[Slice]], *, batches: bool) -> list[Block]:
-        slices = [piece for own in partitions for piece in own]
+        """Return a block for each batch or file that has statistics, and blocks of unknown times for the gaps."""
+        slices = [piece for pieces in partitions for piece in pieces]
         name = name_of(self._column.path)
         statistics = self._topic.reader.bounds(slices, [name], batches=batches) if slices else ()
-        unknown = _unknown if batches else functools.partial(map, Block)
+        unknown_blocks = _unknown if batches else functools.partial(map, Block)
         known: dict[int, list[tuple[int, int, tuple[int, int, int]]]] = {}
         for partition, start, end, (bounds,) in statistics:
-            if (limits := self._limits(bounds)) is not None:
+            limits = self._limits(bounds)
+            if limits is not None:
                 known.setdefault(partition, []).append((start, end, limits))
         found: list[Block] = []
-        for own in filter(None, partitions):
-            at = own[0].start
-            for start, end, (low, high, nulls) in known.get(own[0].partition, ()):
-                found += unknown(intersect(own, [(at, start)]))
+        for pieces in filter(None, partitions):
+            at = pieces[0].start
+            for start, end, (low, high, nulls) in known.get(pieces[0].partition, ()):
+                found += unknown_blocks(intersect(pieces, [(at, start)]))
                 found += [
-                    Block(piece, low, high, nulls, is_file=not batches) for piece in intersect(own, [(start, end)])
+                    Block(piece, low, high, nulls, is_file=not batches) for piece in intersect(pieces, [(start, end)])
                 ]
                 at = end
-            found += unknown(intersect(own, [(at, own[-1].end)]))
+            found += unknown_blocks(intersect(pieces, [(at, pieces[-1].end)]))
         return found
 
     def _limits(self, bounds: Bounds | None) -> tuple[int, int, int] | None:
+        """Return the lowest time, the highest time and the number of nulls, or None if the statistics lack them."""
         # Brokers before 0.6 have no statistics for the record timestamp, which is never null.
         if bounds is None or (bounds.nulls and self._column.path == (RECORD_TIME,)):
             return None
@@ -154,6 +158,7 @@ class TopicTimes:
 
 
 def _unknown(slices: Sequence[Slice]) -> Iterator[Block]:
+    """Cut slices without statistics into blocks that are small enough for the driver to read."""
     for piece in slices:
         rows = min(_BLOCK_ROWS, 1 + (piece.end - piece.start) * _BLOCK_BYTES // max(1, piece.bytes))
         for start, end in itertools.pairwise([*range(piece.start, piece.end, rows), piece.end]):

@@ -29,8 +29,10 @@ def why_unordered(topic: Topic, name: str, options: SourceOptions) -> str | None
     that of a key column keeps the order of each key.
     """
     column = find_column(topic, name)
-    if options.latest_by_key or (options.change_feed and topic.key):
-        return f"{'latestByKey' if options.latest_by_key else 'readChangeFeed'} needs its changes in their order"
+    if options.latest_by_key:
+        return "latestByKey needs its changes in their order"
+    if options.change_feed and topic.key:
+        return "readChangeFeed needs its changes in their order"
     if has_bases(topic.row.config):
         return "the rows from before its history must be read together"
     if topic.key and column.path[0] not in (*topic.key, topic.config.sequence_by):
@@ -51,12 +53,13 @@ def check_topics(topics: Sequence[Topic], name: str, options: SourceOptions) -> 
 
 def find_column(topic: Topic, name: str) -> Column:
     """Find a time column, a nested field or the record timestamp. Raises InvalidArgument."""
-    fields = {each.name: each for each in topic.schema or ()}
+    fields = {field.name: field for field in topic.schema or ()}
     fields[RECORD_TIME] = pa.field(RECORD_TIME, pa.timestamp("us", "UTC"))
     if topic.schema is None:
         fields["timestamp"] = fields[RECORD_TIME]
     plain = name.replace("`", "")
-    path = [plain] if plain.lower() in map(str.lower, fields) else plain.split(".")
+    is_top_level = plain.lower() in map(str.lower, fields)
+    path = [plain] if is_top_level else plain.split(".")
     try:
         column, _ = filter_columns.resolve(path, fields)
     except ValueError as error:
@@ -72,21 +75,28 @@ def find_column(topic: Topic, name: str) -> Column:
 
 def selection(column: Column) -> tuple[list[str], list[str]]:
     """The columns and the metadata that a read needs for `times_of`."""
-    return ([], [RECORD_TIME]) if column.path[0] == RECORD_TIME else ([column.path[0]], [])
+    name = column.path[0]
+    if name == RECORD_TIME:
+        return [], [RECORD_TIME]
+    return [name], []
 
 
 def times_of(column: Column, batch: pa.RecordBatch) -> pa.Array:
+    """Return the column's times in microseconds, with NULL_TIME for a null."""
     values = column.values(batch)
     if pa.types.is_date(values.type):
-        days = pc.min_element_wise(values.view(pa.int32()).cast(pa.int64()), _LAST_DAY, skip_nulls=False)
-        values = pc.multiply(pc.max_element_wise(days, -_LAST_DAY, skip_nulls=False), _DAY_US)
+        days = values.view(pa.int32()).cast(pa.int64())
+        days = pc.min_element_wise(days, _LAST_DAY, skip_nulls=False)
+        days = pc.max_element_wise(days, -_LAST_DAY, skip_nulls=False)
+        values = pc.multiply(days, _DAY_US)
     return values.view(pa.int64()).fill_null(NULL_TIME)
 
 
 def time_of(bound: date) -> int:
     """Convert a minimum or maximum of the statistics."""
     if isinstance(bound, datetime):
-        return to_us(bound if bound.tzinfo else bound.replace(tzinfo=UTC))
+        aware = bound if bound.tzinfo else bound.replace(tzinfo=UTC)
+        return to_us(aware)
     return (bound - date(1970, 1, 1)).days * _DAY_US
 
 

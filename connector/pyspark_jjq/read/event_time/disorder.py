@@ -7,7 +7,7 @@ import itertools
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import pyarrow as pa
 
@@ -17,6 +17,7 @@ from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.event_time.blocks import Block, TopicTimes
 from pyspark_jjq.read.event_time.column import NULL_TIME, RECORD_TIME, WITHOUT_LIMIT, why_unordered
 from pyspark_jjq.read.offsets import Offsets
+from pyspark_jjq.read.planning import ceil_div
 
 log = logging.getLogger("jjq.spark")
 
@@ -37,73 +38,104 @@ class Disorder:
     def __init__(self, options: SourceOptions) -> None:
         self.has_watermark = False  # only the catalog can tell
         self._options = options
-        self._refused: set[str] = set()  # the columns that eventTimeOrder does not accept
+        self._unorderable_columns: set[str] = set()  # the columns that eventTimeOrder does not accept
         self._blocks: dict[str, list[Block]] = {}  # by column
         self._next_survey = 0.0
+        self._has_warned = False
 
     def check(self, end: Offsets, backlog: Callable[[], Planned]) -> None:
-        """Check a micro-batch that leaves a part of the backlog unread."""
+        """Warn, once per run, if a micro-batch leaves records unread that a watermark may drop."""
+        if self._has_warned:
+            return
         if not self._blocks and time.monotonic() >= self._next_survey:
             self._next_survey = time.monotonic() + _PAUSE_S
             with contextlib.suppress(JjqError):  # the read reports damage and loss
                 self._survey(backlog())
         ends = {(topic.id, p): at.offset for topic in end.topics.values() for p, at in topic.partitions.items()}
-        for column, blocks in sorted(self._blocks.items(), key=lambda item: item[0] == RECORD_TIME):
-            read = list[int]()
-            unread = list[int]()
-            for block in blocks:
-                piece = block.piece
-                at = ends.get((piece.topic_id, piece.partition), piece.end)
-                if at > piece.start:  # of a block that is partly read, assume the harmless case
-                    read.append(block.high if at >= piece.end else block.low)
-                if at < piece.end:
-                    unread.append(block.low if at <= piece.start else block.high)
+        record_time_last = sorted(self._blocks, key=lambda column: column == RECORD_TIME)
+        for column in record_time_last:
+            read, unread = _read_and_unread_times(self._blocks[column], ends)
             if not unread:
                 del self._blocks[column]
-            elif read and (gap := max(read) - min(unread)) > _HOUR_US:
-                advice = "to read the backlog in order of time, set the option eventTimeOrder to %r"
-                if column in self._refused:
-                    advice = f"if it has a watermark on %r, use a new checkpoint and target, and {WITHOUT_LIMIT}"
-                message = (
-                    "this stream's limit leaves unread records whose %r is at least %s before that of records it has "
-                    f"read, so a watermark on that time may drop them as late; {advice}"
-                )
-                log.warning(message, column, counted(gap // _HOUR_US, "hour"), column)
-                self._blocks = {}
-                self._next_survey = math.inf
-                return
-        if self.has_watermark and self._next_survey != math.inf:  # its time may be computed, or inside a raw value
+            elif read:
+                gap_us = max(read) - min(unread)
+                if gap_us > _HOUR_US:
+                    self._warn_of_gap(column, gap_us)
+                    return
+        if self.has_watermark:  # its time may be computed, or inside a raw value
+            self._warn_of_watermark()
+
+    def _warn_of_gap(self, column: str, gap_us: int) -> None:
+        advice = "to read the backlog in order of time, set the option eventTimeOrder to %r"
+        if column in self._unorderable_columns:
+            advice = f"if it has a watermark on %r, use a new checkpoint and target, and {WITHOUT_LIMIT}"
+        message = (
+            "this stream's limit leaves unread records whose %r is at least %s before that of records it has "
+            f"read, so a watermark on that time may drop them as late; {advice}"
+        )
+        log.warning(message, column, counted(gap_us // _HOUR_US, "hour"), column)
+        self._stop_checking()
+
+    def _warn_of_watermark(self) -> None:
+        advice = WITHOUT_LIMIT
+        if not self._unorderable_columns:
             advice = (
                 "set the option eventTimeOrder to the watermark's column. If that is not a column of the topic, first "
-                "decode the records into a table with a pipe, or "
+                f"decode the records into a table with a pipe, or {WITHOUT_LIMIT}"
             )
-            log.warning(
-                "this query has a watermark, and a limit divides the backlog of %s by offsets, so Spark may drop rows "
-                "as late; %s. To recover dropped rows, use a new checkpoint and target",
-                self._options.selection,
-                ("" if self._refused else advice) + WITHOUT_LIMIT,
-            )
-            self._blocks = {}
-            self._next_survey = math.inf
+        log.warning(
+            "this query has a watermark, and a limit divides the backlog of %s by offsets, so Spark may drop rows "
+            "as late; %s. To recover dropped rows, use a new checkpoint and target",
+            self._options.selection,
+            advice,
+        )
+        self._stop_checking()
+
+    def _stop_checking(self) -> None:
+        self._blocks = {}
+        self._has_warned = True
 
     def _survey(self, backlog: Planned) -> None:
+        """Collect a sample of the backlog's blocks for each time column that all of its topics have."""
         topics = list(backlog)
-        step = 1 + sum(len(own) for _, partitions in topics for own in partitions) // _FILES
-        shared = set.intersection(*(_time_columns(topic) for topic, _ in topics)) if topics else set()
+        if not topics:
+            return
+        file_count = sum(len(slices) for _, partitions in topics for slices in partitions)
+        step = 1 + file_count // _FILES
+        shared = set.intersection(*(_time_columns(topic) for topic, _ in topics))
         for column in shared:
             if any(why_unordered(topic, column, self._options) for topic, _ in topics):
-                self._refused.add(column)
+                self._unorderable_columns.add(column)
             times = {topic.id: TopicTimes(topic, column) for topic, _ in topics}
             found = [
                 block
                 for topic, partitions in topics
-                for block in times[topic.id].blocks([own[::step] for own in partitions])
+                for block in times[topic.id].blocks([slices[::step] for slices in partitions])
             ]
             sample = _sample([block for block in found if block.high - block.low > _HOUR_US])
             for topic_id, blocks in itertools.groupby(sample, key=lambda block: block.piece.topic_id):
                 for block, values in times[topic_id].read(list(blocks)):
-                    found += () if values is None else block.split(values, -(-block.rows // _PARTS))
+                    if values is not None:
+                        found += block.split(values, ceil_div(block.rows, _PARTS))
             self._blocks[column] = [block for block in found if block.low != NULL_TIME]
+
+
+def _read_and_unread_times(blocks: Sequence[Block], ends: Mapping[tuple[str, int], int]) -> tuple[list[int], list[int]]:
+    """Return the highest read time and the lowest unread time of each block that has such records."""
+    read = []
+    unread = []
+    for block in blocks:
+        piece = block.piece
+        at = ends.get((piece.topic_id, piece.partition), piece.end)
+        is_partly_read = piece.start < at < piece.end
+        if is_partly_read:  # assume the harmless case
+            read.append(block.low)
+            unread.append(block.high)
+        elif at > piece.start:
+            read.append(block.high)
+        elif at < piece.end:
+            unread.append(block.low)
+    return read, unread
 
 
 def _sample(blocks: Sequence[Block]) -> Sequence[Block]:
@@ -112,10 +144,16 @@ def _sample(blocks: Sequence[Block]) -> Sequence[Block]:
         return blocks
     pieces = [block.piece for block in blocks[:: 1 + len(blocks) // _SAMPLES]]
     share = _BYTES / max(_BYTES, sum(piece.bytes for piece in pieces))
-    return [Block(each.part(each.start, each.start + math.ceil((each.end - each.start) * share))) for each in pieces]
+    sample = []
+    for piece in pieces:
+        rows = math.ceil((piece.end - piece.start) * share)
+        sample.append(Block(piece.part(piece.start, piece.start + rows)))
+    return sample
 
 
 def _time_columns(topic: Topic) -> set[str]:
-    own = [each.name for each in topic.schema or () if pa.types.is_timestamp(each.type)]
-    others = [name for name in own if name != topic.config.sequence_by]
-    return {RECORD_TIME, *own} - set(others if len(others) > 1 else ())
+    """Return the likely event times: the record timestamp, `sequence_by`, and the only other timestamp column."""
+    timestamps = [field.name for field in topic.schema or () if pa.types.is_timestamp(field.type)]
+    others = [name for name in timestamps if name != topic.config.sequence_by]
+    ambiguous = others if len(others) > 1 else []
+    return {RECORD_TIME, *timestamps} - set(ambiguous)

@@ -18,8 +18,13 @@ from pyspark_jjq.read.stream_losses import START_OVER
 def report_erased_times(
     topic: Topic, times: TimeRange, unread: Sequence[tuple[int, int, int]], policy: LossPolicy
 ) -> None:
-    """`unread` has partitions, starts and ends. `topic` must have been opened after they were planned or read."""
-    for entry in erased_times(topic.row, find_column(topic, times.column).path[0], times.redacted.get(topic.id, 0)):
+    """Report a loss if a redaction since the backlog was fixed has left null times among the unread records.
+
+    `unread` has partitions, starts and ends. `topic` must have been opened after they were planned or read.
+    """
+    column = find_column(topic, times.column)
+    last_known_redaction = times.redacted.get(topic.id, 0)
+    for entry in erased_times(topic.row, column.path[0], last_known_redaction):
         spans = {partition: (low, high) for partition, low, high in entry.spans}
         for partition, start, end in unread:
             low, high = spans.get(partition, (0, 0))

@@ -30,7 +30,7 @@ _GREGORIAN_START = dt.date(1582, 10, 15)
 def translate(pushed: spark.Filter, fields: Fields) -> Predicate | None:
     """Return the predicate that selects the same rows as a filter, or None if there is none."""
     try:
-        return _predicate(pushed, False, fields)
+        return _predicate(pushed, negated=False, fields=fields)
     except (TypeError, ValueError, OverflowError, pa.ArrowException):
         return None
 
@@ -40,27 +40,38 @@ def _predicate(pushed: Any, negated: bool, fields: Fields) -> Predicate | None:
     if kind is spark.Not:
         return _predicate(pushed.child, not negated, fields)
     if kind in (spark.IsNull, spark.IsNotNull) or (kind is spark.EqualNullSafe and pushed.value is None):
-        return IsNull(resolve(pushed.attribute, fields)[0], negated ^ (kind is spark.IsNotNull))
+        column, _ = resolve(pushed.attribute, fields)
+        if kind is spark.IsNotNull:
+            negated = not negated
+        return IsNull(column, negated)
     if kind not in (spark.EqualTo, spark.EqualNullSafe, spark.In, *_ORDERINGS, *_MATCHES):
         return None
     column = comparable(pushed.attribute, fields)
     values = pushed.value if kind is spark.In else (pushed.value,)
-    constants = tuple(_constant(each, column) for each in values if each is not None)
+    constants = tuple(_constant(value, column) for value in values if value is not None)
     if not constants or (negated and len(constants) < len(values)):
         return NEVER  # neither a comparison with null nor its negation is true
     if kind in _ORDERINGS:
-        return Compare(column, _ORDERINGS[kind][negated], constants[0])
+        function, negation = _ORDERINGS[kind]
+        if negated:
+            function = negation
+        return Compare(column, function, constants[0])
     if kind in _MATCHES:
         return Matches(column, _MATCHES[kind], constants[0], negated)
     equal = OneOf(column, constants, negated)
-    return Junction(False, (equal, IsNull(column))) if kind is spark.EqualNullSafe and negated else equal
+    if kind is spark.EqualNullSafe and negated:
+        return Junction(every=False, parts=(equal, IsNull(column)))
+    return equal
 
 
 def _constant(value: Any, column: Column) -> Any:
     """Return a value in the form of the column's statistics. Raises ValueError unless it has the column's type."""
-    value = bytes(value) if isinstance(value, bytearray) else value
+    if isinstance(value, bytearray):
+        value = bytes(value)
     stored = pa.scalar(value, column.type).as_py()
-    if type(stored) is not type(value) or (stored != value and value == value) or not _is_as_written(value):
+    is_nan = value != value
+    is_unchanged = type(stored) is type(value) and (stored == value or is_nan)
+    if not is_unchanged or not _is_as_written(value):
         raise ValueError(f"{value!r} is not an exact {column.type}")
     return value.encode() if isinstance(value, str) else value
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import abc
-import logging
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import UTC, datetime
-from functools import cached_property, lru_cache, reduce
+from functools import cached_property, reduce
 from typing import Any
 
 import pyarrow as pa
@@ -35,6 +34,7 @@ from jjq.integration import compute as pc
 from pyspark_jjq.options.parse import TOPIC_SETTINGS, SinkOptions, warn_ignored
 from pyspark_jjq.schemas import check_details, inexact_type, topic_schema
 from pyspark_jjq.stores import DriverPath, check_new_store, find_topic, open_store
+from pyspark_jjq.write import notices
 from pyspark_jjq.write.columns import (
     check_case,
     check_declared_key,
@@ -47,8 +47,6 @@ from pyspark_jjq.write.columns import (
     looks_like_kafka,
     timestamp_column,
 )
-
-log = logging.getLogger("jjq.spark")
 
 # The last columns of a DELETE, UPDATE or MERGE: an updated row's headers, and whether the row is an insert.
 CHANGE_COLUMNS = ("_headers", "jjq.inserted")
@@ -316,15 +314,15 @@ class Destination(abc.ABC):
         """Logs what the write will ignore, such as a key's collation. Called on the driver, where the user sees it."""
         warn_ignored(self.options.ignored)
         if self.ignored_settings:
-            _warn_settings_ignored(self.options.path, self.options.topic, self.ignored_settings)
+            notices.warn_settings_ignored(self.options.path, self.options.topic, self.ignored_settings)
         if self.ignores_timestamps:
-            _warn_timestamps_ignored(self.options.path, self.options.topic)
+            notices.warn_timestamps_ignored(self.options.path, self.options.topic)
         if self.new and not self._key_columns() and (extra := columns_beyond_kafka(self.schema)):
-            _warn_not_kafka_rows(self.options.path, self.options.topic, ", ".join(extra))
+            notices.warn_not_kafka_rows(self.options.path, self.options.topic, ", ".join(extra))
         for schema in (topic_schema(self.schema), self.wanted or pa.schema([])):
             for name in match_names(self._key_columns(), schema.names):
                 if name in schema.names and (kind := inexact_type(schema.field(name))):
-                    _warn_key_is_bytes(self.options.path, self.options.topic, name, kind)
+                    notices.warn_key_is_bytes(self.options.path, self.options.topic, name, kind)
 
     def has_null_rows(self, batch: pa.RecordBatch) -> bool:
         """Return whether a row looks like a delete whose `_deleted` was not selected: it has only a key."""
@@ -397,7 +395,7 @@ class Destination(abc.ABC):
         if topic.config.timestamps == "broker":
             _check_producer_time(topic, self.options)
             if not self.ignores_timestamps:  # the driver cannot warn about topics that rows name
-                _warn_timestamps_ignored(self.options.path, topic.name)
+                notices.warn_timestamps_ignored(self.options.path, topic.name)
             return None
         times = batch.column(self.time_column)
         if not times.null_count:
@@ -529,42 +527,6 @@ class KafkaRows(Destination):
     @cached_property
     def _names(self) -> frozenset[str]:
         return frozenset(self.schema.fieldNames())
-
-
-@lru_cache(1024)
-def _warn_settings_ignored(path: str, topic: str, options: str) -> None:
-    log.warning("topic %r already exists and keeps its own %s; use `jjq topic alter` to change it", topic, options)
-
-
-@lru_cache(1024)
-def _warn_not_kafka_rows(path: str, topic: str, columns: str) -> None:
-    log.warning(
-        "this write creates topic %r with a schema, because it has %s beside key and value, so Kafka's consumers get no "
-        "key, and each row as JSON. For plain keys and values, delete the topic and write it without the other columns. "
-        'To keep the columns and give each record its key, set .option("keyColumn", "key")',
-        topic,
-        columns,
-    )
-
-
-@lru_cache(1024)
-def _warn_key_is_bytes(path: str, topic: str | None, column: str, kind: str) -> None:
-    log.warning(
-        "key column %r has %s, but keys are compared as bytes, so values that are equal in Spark can be different "
-        "keys; write a normalised key instead, such as lower(name) or a field cast to string, without a collation",
-        column,
-        kind,
-    )
-
-
-@lru_cache(1024)
-def _warn_timestamps_ignored(path: str, topic: str) -> None:
-    """Warns once per process, store and topic."""
-    log.warning(
-        "column 'timestamp' is ignored because topic %r assigns its own timestamps; drop the column, or keep the "
-        "times by writing to a topic created with `jjq topic create --timestamps producer`",
-        topic,
-    )
 
 
 def _change_columns(batch: pa.RecordBatch) -> tuple[pa.Array | None, pa.Array]:

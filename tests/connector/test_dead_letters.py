@@ -189,3 +189,15 @@ def test_unfit_topic_or_mode_is_refused_before_any_row_is_bad(store, table, name
     with pytest.raises(jjq.InvalidArgument):
         micro_batch(sink(store, deadLetter=name), [batch_of(row(0))], complete=overwrite)
     assert ids(table) == []
+
+
+def values(store, topic):
+    return store.topic(topic).read().read_all()["value"].to_pylist()
+
+
+def test_row_whose_topic_name_is_not_utf8_becomes_a_letter(store):
+    names = pa.array([b"out", b"\xff"]).view(pa.string())
+    rows = pa.record_batch({"topic": names, "value": ["good", "bad"]})
+    micro_batch(sink(store, topic=None, deadLetter="dead"), [rows])
+    assert values(store, "out") == [b"good"]
+    assert values(store, "dead") == [b"bad"]

@@ -556,7 +556,10 @@ def _binary(batch: pa.RecordBatch, name: str) -> pa.Array:
 def _by_value(batch: pa.RecordBatch, name: str) -> Iterator[tuple[Any, pa.RecordBatch]]:
     """Group rows by a column, keeping their order. A batch with a single value is not copied."""
     column = batch.column(name)
-    values = column.unique().to_pylist()
+    try:
+        values = column.unique().to_pylist()
+    except UnicodeDecodeError:
+        raise InvalidArgument(f"column {name!r} has text that is not UTF-8") from None
     if len(values) == 1:
         yield values[0], batch
         return

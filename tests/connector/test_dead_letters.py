@@ -201,3 +201,17 @@ def test_row_whose_topic_name_is_not_utf8_becomes_a_letter(store):
     micro_batch(sink(store, topic=None, deadLetter="dead"), [rows])
     assert values(store, "out") == [b"good"]
     assert values(store, "dead") == [b"bad"]
+
+
+@pytest.mark.parametrize("change", ["delete", "rename"])
+def test_repeat_is_skipped_after_its_dead_letter_topic_has_gone(store, change):
+    store.create_topic("t", max_record_bytes=100)
+    rows = pa.record_batch({"value": ["good", "x" * 200]})
+    micro_batch(sink(store, deadLetter="dead"), [rows])
+    if change == "delete":
+        store.delete_topic("dead")
+    else:
+        store.rename_topic("dead", "handled")
+    micro_batch(sink(store, deadLetter="dead"), [rows])
+    assert values(store, "t") == [b"good"]
+    assert values(store, "dead") == []

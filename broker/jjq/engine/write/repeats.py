@@ -161,6 +161,8 @@ def _under_current_names(context: Context, request: CommitRequest, record: Batch
             continue
         if name not in known:
             continue
+        if _is_dead_letter_topic(record, name):
+            continue  # the committed letters were deleted or renamed since, and the repeat has created their topic again
         if run.is_micro_batch and not run.topic_id and _origin(context, record.topic_ids.get(name, "")):
             continue  # the rows are in a renamed topic, and a `topic` column has created its former name again
         is_corrected = request.is_per_table and context.topic_row(topic_id).origin != topic_id
@@ -174,6 +176,14 @@ def _under_current_names(context: Context, request: CommitRequest, record: Batch
         recorded_id = record.topic_ids.get(recorded_name, "")
         renamed[names.get(recorded_id, recorded_name)] = spans
     return renamed
+
+
+def _is_dead_letter_topic(record: BatchRecord, name: str) -> bool:
+    """Whether a micro-batch's query has written its dead letters under this name."""
+    query = record.run.query
+    if query is None or query.info.dead_letter is None:
+        return False
+    return query.info.dead_letter.name == name
 
 
 def _is_continued(context: Context, topic_id: str, name: str, record: BatchRecord) -> bool:

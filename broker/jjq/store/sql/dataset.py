@@ -33,7 +33,7 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
         self._point = point
         self._current = current
         self._by_name = topic._fixed()  # a corrected topic has other rows before the point's ends
-        self._is_counted = not current and on_data_loss == "error"  # then offsets alone give the row count
+        self._offsets_give_row_count = not current and on_data_loss == "error"
         self._read = functools.partial(
             self._read_even_if_replaced,
             end=point.ends,
@@ -41,9 +41,11 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
             latest_by_key=current,
             on_data_loss=on_data_loss,
         )
-        schema = output_schema(*Scan(self._topic, metadata=list(METADATA_TYPES), current=current).selection())
+        scan = Scan(self._topic, metadata=list(METADATA_TYPES), current=current)
+        schema = output_schema(*scan.selection())
         self.names: list[str] = schema.names
-        # DuckDB asks for the first column if it needs none, as for count(*). This one is not stored in files.
+        # DuckDB asks for the first column if it needs none, as for count(*). Put `_partition` first, because
+        # it needs no file to be read.
         self._schema = pa.schema(sorted(schema, key=lambda field: field.name != "_partition"))
 
     def register(self, connection: Any, name: str) -> None:
@@ -57,14 +59,18 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
             connection.register(name, self)
 
     def _estimated_rows(self) -> int:
-        """An upper bound: each record after a snapshot counts as a new key."""
+        """Returns an upper bound of the row count. Each record after a snapshot counts as a new key."""
         ends = self._point.ends
         if not self._current:
             return sum(ends.values()) - (self._point.removed or 0)
+        if not self._topic.uses_snapshots(skip=False):
+            return sum(ends.values())
         counts = dict(ends)
-        for snapshot in self._topic.table_snapshots() if self._topic.uses_snapshots(skip=False) else ():
-            if (later := ends.get(snapshot.partition, -1) - snapshot.end) >= 0:
-                counts[snapshot.partition] = min(counts[snapshot.partition], snapshot.rows + later)
+        for snapshot in self._topic.table_snapshots():
+            partition = snapshot.partition
+            if partition in ends and snapshot.end <= ends[partition]:
+                later_records = ends[partition] - snapshot.end
+                counts[partition] = min(counts[partition], snapshot.rows + later_records)
         return sum(counts.values())
 
     @property
@@ -79,25 +85,34 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
         )
 
     def _batches(self, names: Sequence[str], condition: Any) -> Iterator[pa.RecordBatch]:
-        tested, where = ([], None) if condition is None else analyse(condition, self._schema)
+        """Yields the columns `names` of the rows that match an Arrow expression, or of all rows without one."""
+        tested: list[str] = []
+        where = None
+        if condition is not None:
+            tested, where = analyse(condition, self._schema)
         needed = list(dict.fromkeys([*names, *tested])) or ["_partition"]
         with self._open(needed, where) as reader:
             for name in needed:
-                if (now := reader.schema.field(name).type) != self._schema.field(name).type:
+                current_type = reader.schema.field(name).type
+                if current_type != self._schema.field(name).type:
                     raise SchemaMismatch(
-                        f"column {name!r} of topic {self._name!r} has been widened to {now}; call sql again"
+                        f"column {name!r} of topic {self._name!r} has been widened to {current_type}; call sql again"
                     )
             for batch in reader:
-                kept = [batch] if condition is None else pa.Table.from_batches([batch]).filter(condition).to_batches()
-                yield from (rows.select(names) for rows in kept)
+                if condition is None:
+                    yield batch.select(names)
+                    continue
+                matching = pa.Table.from_batches([batch]).filter(condition)
+                for rows in matching.to_batches():
+                    yield rows.select(names)
 
     def _open(self, names: Sequence[str], where: str | None) -> pa.RecordBatchReader:
-        if self._is_counted and list(names) == ["_partition"]:
+        """Starts a read of the columns `names`, filtered by `where` if the store can apply it."""
+        if self._offsets_give_row_count and list(names) == ["_partition"]:
             return pa.RecordBatchReader.from_batches(pa.schema([self._schema.field(0)]), self._partition_numbers())
         metadata = [name for name in names if name in METADATA_TYPES]
-        read = functools.partial(
-            self._read, columns=[name for name in names if name not in metadata], metadata=metadata
-        )
+        columns = [name for name in names if name not in metadata]
+        read = functools.partial(self._read, columns=columns, metadata=metadata)
         if where is not None:
             with contextlib.suppress(InvalidArgument):  # the store cannot apply this filter, so only Arrow does
                 return read(where=where)
@@ -117,5 +132,6 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
         field = self._schema.field(0)
         for piece in slices:
             for start in range(piece.start, piece.end, _BATCH_ROWS):
-                numbers = pa.repeat(pa.scalar(piece.partition, field.type), min(_BATCH_ROWS, piece.end - start))
+                count = min(_BATCH_ROWS, piece.end - start)
+                numbers = pa.repeat(pa.scalar(piece.partition, field.type), count)
                 yield pa.record_batch([numbers], schema=pa.schema([field]))

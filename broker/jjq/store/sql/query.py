@@ -25,6 +25,9 @@ _SETTINGS: dict[str, Any] = {
     "autoinstall_known_extensions": False,
 }
 _ATTEMPTS = 10
+# Kafka's timestamp types.
+_CREATE_TIME = 0
+_LOG_APPEND_TIME = 1
 _KAFKA_COLUMNS = (
     '_key AS "key", "value", _topic AS topic, _partition AS "partition", _offset AS "offset", _timestamp AS "timestamp", '
     "{:d} AS timestampType, _headers AS headers"
@@ -36,17 +39,19 @@ def _missing_duckdb() -> InvalidArgument:
 
 
 def require_duckdb() -> Any:
+    """Imports DuckDB. Raises InvalidArgument if it is missing or too old."""
     try:
         import duckdb
     except ModuleNotFoundError as error:
         raise _missing_duckdb() from error
-    if int(duckdb.__version__.partition(".")[0]) < 2:
+    major_version = int(duckdb.__version__.partition(".")[0])
+    if major_version < 2:
         raise _missing_duckdb()
     return duckdb
 
 
 class Query:
-    """`topic` and `offsets` are the store's methods."""
+    """Binds one query to the topics that it names. `topic` and `offsets` are the store's methods."""
 
     def __init__(
         self,
@@ -65,12 +70,14 @@ class Query:
         self._views: dict[str, str] = {}  # the topic of each view; DuckDB's names ignore case
 
     def bind(self, text: str, params: Any) -> Any:
+        """Creates a view for each table in the query, and returns the query as a DuckDB relation."""
         if not isinstance(text, str):
             raise InvalidArgument(f"query must be SQL text, not {type(text).__name__}")
         try:
             names = Names.of(self._connection, text)
             for path, name in self._resolve(sorted(names.tables)).items():
-                self._add_view(path, *self._points[name], names.columns)
+                topic, point = self._points[name]
+                self._add_view(path, topic, point, names.columns)
             note_reads(self._connection, self._points.values())
             return self._connection.sql(text, params=params)
         except self._duckdb.Error as error:
@@ -80,16 +87,26 @@ class Query:
         """Returns each table's topic name. Takes all ends at one moment, so that no commit is seen in part."""
         for _ in range(_ATTEMPTS):
             with contextlib.suppress(TopicDeleted):
-                found = {path: topic for path in paths if (topic := self._find(path)) is not None}
+                found = self._find_all(paths)
                 topics = {topic.name: topic for topic in found.values()}
                 rows = {name: topic.row for name, topic in topics.items()}
                 ends = self._offsets(list(topics))
-                if all(name in ends and ends[name].id == topic.id for name, topic in topics.items()):
+                are_same_topics = all(name in ends and ends[name].id == topic.id for name, topic in topics.items())
+                if are_same_topics:
                     for name, topic in topics.items():
                         self._points[name] = topic, ReadPoint._at(rows[name], ends[name].partitions)
                         topic.refresh()  # its columns now hold every record before the ends
                     return {path: topic.name for path, topic in found.items()}
         raise TopicNotFound("the query's topics were replaced or renamed while it started; run it again")
+
+    def _find_all(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], Topic]:
+        """Returns the topic of each table, leaving out the tables that are files."""
+        found = {}
+        for path in paths:
+            topic = self._find(path)
+            if topic is not None:
+                found[path] = topic
+        return found
 
     def _find(self, path: Sequence[str]) -> Topic | None:
         """The table's topic, or None for a file."""
@@ -97,7 +114,8 @@ class Query:
         try:
             topic = self._topic(name)
         except (TopicNotFound, InvalidName, Forbidden):
-            if len(path) == 1 and "." in name and glob.glob(os.path.expanduser(name), recursive=True):
+            may_be_file = len(path) == 1 and "." in name
+            if may_be_file and glob.glob(os.path.expanduser(name), recursive=True):
                 return None
             other = table_names.in_other_case(self._offsets, name)
             view = find_view(self._stored_views(), name)
@@ -112,10 +130,13 @@ class Query:
         return topic
 
     def _add_view(self, path: Sequence[str], topic: Topic, point: ReadPoint, mentioned: set[str]) -> None:
+        """Shows a topic to DuckDB as `path`. With a schema, it has only the metadata columns that are `mentioned`."""
         if len(path) > 1 and path[0].lower() in ("memory", "system", "temp"):
             raise InvalidArgument(f"DuckDB reserves the prefix {path[0]!r}; write the name as {quoted(topic.name)}")
-        view = quoted("memory", *(path[:-1] or ["main"]), path[-1])
-        if (other := self._views.get(view.lower())) == topic.name:
+        schema_path = path[:-1] or ["main"]
+        view = quoted("memory", *schema_path, path[-1])
+        other = self._views.get(view.lower())
+        if other == topic.name:
             return
         if other is not None:
             raise InvalidArgument(
@@ -125,7 +146,8 @@ class Query:
         current = bool(topic.key) and not table_names.is_changes(path[:-1])
         rows = TopicDataset(topic, point, current=current, on_data_loss=self._on_data_loss)
         if topic.schema is None:
-            columns = _KAFKA_COLUMNS.format(topic.config.timestamps != "producer")
+            timestamp_type = _CREATE_TIME if topic.config.timestamps == "producer" else _LOG_APPEND_TIME
+            columns = _KAFKA_COLUMNS.format(timestamp_type)
         else:
             hidden = METADATA_TYPES.keys() - mentioned
             columns = ", ".join(quoted(name) for name in rows.names if name not in hidden)
@@ -137,4 +159,5 @@ class Query:
 
 
 def quoted(*path: str) -> str:
+    """Returns a dotted SQL name with each part in double quotes."""
     return ".".join('"' + part.replace('"', '""') + '"' for part in path)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -31,10 +30,11 @@ class Names:
 
     tables: set[tuple[str, ...]] = field(default_factory=set)
     columns: set[str] = field(default_factory=set)
-    _compared: set[str] = field(default_factory=set)
+    _compared: set[str] = field(default_factory=set)  # metadata columns that the query would compare implicitly
 
     @classmethod
     def of(cls, connection: Any, query: str) -> Names:
+        """Parses a query and collects its names. Raises InvalidArgument unless it is one query that can run."""
         statements = connection.extract_statements(query)
         if len(statements) != 1:
             raise InvalidArgument(f"sql takes one query, not {len(statements)} statements")
@@ -45,7 +45,8 @@ class Names:
             raise _refusal(kind)
         names = cls()
         names._visit(tree, {})
-        if metadata := names.columns & names._compared:
+        metadata = names.columns & names._compared
+        if metadata:
             raise InvalidArgument(
                 f"the query mentions {min(metadata)}, so NATURAL JOIN, PIVOT, or * with DISTINCT, GROUP BY ALL, UNION, "
                 "EXCEPT or INTERSECT, would compare that column too; join with USING, give PIVOT a GROUP BY, "
@@ -54,8 +55,9 @@ class Names:
         return names
 
     def _visit(self, node: Any, defined: dict[str, set[str]]) -> set[str]:
-        """Returns the metadata columns that the node's rows get through *, if the query mentions them.
+        """Collects the names in a node of the syntax tree, and in its children.
 
+        Returns the metadata columns that the node's rows get through *, if the query mentions them.
         `defined` has that result for each common table expression in scope.
         """
         if isinstance(node, list):
@@ -83,12 +85,13 @@ class Names:
                 raise InvalidArgument(
                     "sql sees only the topics that a query names; use store.topics or `jjq topic list`"
                 )
-            case str(kind) if write := re.fullmatch("(INSERT|UPDATE|DELETE)_QUERY_NODE", kind):
-                raise _refusal(write[1])
+            case "INSERT_QUERY_NODE" | "UPDATE_QUERY_NODE" | "DELETE_QUERY_NODE":
+                raise _refusal(node["type"].removesuffix("_QUERY_NODE"))
         children = {key: self._visit(child, defined) for key, child in node.items()}
         if node.get("type") == "SELECT_NODE":
-            stars = (item for item in node["select_list"] if item["type"] == "STAR" and not item["expr"])
-            implicit = implicit.union(*(children["from_table"] - _excluded(star) for star in stars))
+            for item in node["select_list"]:
+                if item["type"] == "STAR" and not item["expr"]:
+                    implicit |= children["from_table"] - _excluded(item)
         else:
             implicit = implicit.union(*children.values())
         if node.get("type") == "PIVOT" and node["aggregates"]:
@@ -101,6 +104,7 @@ class Names:
 
 
 def _compares_all_columns(node: dict[str, Any]) -> bool:
+    """Returns whether a node joins, groups or removes duplicates by columns that it does not list."""
     return (
         node.get("ref_type") == "NATURAL"
         or any(modifier.get("distinct_on_targets") == [] for modifier in node.get("modifiers", ()))
@@ -112,6 +116,7 @@ def _compares_all_columns(node: dict[str, Any]) -> bool:
 
 
 def _excluded(star: dict[str, Any]) -> set[str]:
+    """Returns the lower-case column names in `* EXCLUDE (...)`."""
     names = [*star["exclude_list"], *(name["column"] for name in star["qualified_exclude_list"])]
     return {name.lower() for name in names}
 

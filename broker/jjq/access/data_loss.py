@@ -46,15 +46,23 @@ def resolve_skipping_loss(
         return topic.resolve(position, end=end, partitions=partitions)
     except DamagedSegment as error:
         if len(partitions) > 1:
-            each = (resolve_skipping_loss(topic, position, end=end, partitions=[one]) for one in partitions)
-            alone = {partition: offset for found in each for partition, offset in found.items()}
-            intact = [partition for partition in partitions if end and _is_intact(topic, position, partition)]
-            # Together again, so that they have whole commits.
-            return alone | (topic.resolve(position, end=True, partitions=intact) if intact[1:] else {})
+            return _resolve_separately(topic, position, end, partitions)
         found = topic.resolve(position, end=end, partitions=partitions, closed=True)
         if end:
             _log_skipped_tail(topic, partitions[0], found[partitions[0]], error)
         return found
+
+
+def _resolve_separately(topic: Plannable, position: Any, end: bool, partitions: Sequence[int]) -> dict[int, int]:
+    """Resolves a position in one partition at a time, so that a damaged one does not affect the others."""
+    offsets: dict[int, int] = {}
+    for partition in partitions:
+        offsets |= resolve_skipping_loss(topic, position, end=end, partitions=[partition])
+    if end:
+        intact = [partition for partition in partitions if _is_intact(topic, position, partition)]
+        if len(intact) > 1:  # resolve these again at one moment, so that no commit is seen in part
+            offsets |= topic.resolve(position, end=True, partitions=intact)
+    return offsets
 
 
 def _is_intact(topic: Plannable, end: Any, partition: int) -> bool:
@@ -80,16 +88,21 @@ def plan_before_loss(topic: Plannable, partition: int, start: int, end: int) -> 
     except DataLoss as error:
         first = error.details["asked"]
         resume = error.details["earliest"]
-        how = ["read from 'earliest'", "use --start earliest", "use start=earliest"]
-        if topic.resolve("earliest", partitions=[partition])[partition] < resume:  # records remain before the gap
-            how = [f"read up to {first} or from {resume} on"] * 3
+        earliest = topic.resolve("earliest", partitions=[partition])[partition]
+        if earliest < resume:  # records remain before the gap
+            advice = cli_advice = http_advice = f"read up to {first} or from {resume} on"
+        else:
+            advice = "read from 'earliest'"
+            cli_advice = "use --start earliest"
+            http_advice = "use start=earliest"
         hint = Hint(
-            f"{how[0]}, or pass on_data_loss='skip'",
-            f"{how[1]}, or add --on-data-loss skip",
-            f"{how[2]}, or add on_data_loss=skip",
+            f"{advice}, or pass on_data_loss='skip'",
+            cli=f"{cli_advice}, or add --on-data-loss skip",
+            http=f"{http_advice}, or add on_data_loss=skip",
         )
         lost = DataLoss(error.message, **error.details | {"hint": hint})
-        return plan_before_loss(topic, partition, start, first)[0], lost
+        slices, _ = plan_before_loss(topic, partition, start, first)
+        return slices, lost
 
 
 def plan_skipping_loss(topic: Plannable, partition: int, start: int, end: int) -> list[Slice]:
@@ -102,11 +115,13 @@ def plan_skipping_loss(topic: Plannable, partition: int, start: int, end: int) -
             raise
         _log_skipped_tail(topic, partition, max(start, closed), error)
         return plan_skipping_loss(topic, partition, start, closed)
-    at = start
-    for first, last in [*((each.start, each.end) for each in slices), (end, end)]:
-        if first > at:
-            _log_skipped(topic, partition, at, first, "they are gone")
-        at = last
+    reached = start
+    for piece in slices:
+        if piece.start > reached:
+            _log_skipped(topic, partition, reached, piece.start, "they are gone")
+        reached = piece.end
+    if end > reached:
+        _log_skipped(topic, partition, reached, end, "they are gone")
     return slices
 
 
@@ -128,22 +143,37 @@ def read_skipping_loss(
                 yield batch
             return
         except (DamagedSegment, DataLoss) as error:
-            here = left[0]
+            failed = left[0]
             if isinstance(error, DataLoss):
                 if can_recover():
                     raise
                 stop = error.earliest
             else:
-                lost = error.details.get("lost")
-                stop = min(here.end, int(lost[1])) if lost is not None and lost[1] > here.start else here.end
-            if stop <= here.start:  # the offsets were reused in a new lineage
+                stop = _end_of_damage(error, failed)
+            if stop <= failed.start:  # the offsets were reused in a new lineage
                 raise
-            _log_skipped(topic, here.partition, here.start, stop, str(error))
-            left = [
-                each if each.partition != here.partition else each.part(max(each.start, stop), each.end)
-                for each in left
-                if each.partition != here.partition or each.end > stop
-            ]
+            _log_skipped(topic, failed.partition, failed.start, stop, str(error))
+            left = _skip_to(left, failed.partition, stop)
+
+
+def _end_of_damage(error: DamagedSegment, piece: Slice) -> int:
+    """Returns the offset at which to resume in a damaged slice. That is its end if the error gives no better one."""
+    lost = error.details.get("lost")
+    if lost is None:
+        return piece.end
+    lost_end = int(lost[1])
+    return min(piece.end, lost_end) if lost_end > piece.start else piece.end
+
+
+def _skip_to(slices: Sequence[Slice], partition: int, offset: int) -> list[Slice]:
+    """Returns the slices without the records before `offset` in one partition."""
+    kept = []
+    for piece in slices:
+        if piece.partition != partition:
+            kept.append(piece)
+        elif piece.end > offset:
+            kept.append(piece.part(max(piece.start, offset), piece.end))
+    return kept
 
 
 def _log_skipped_tail(topic: Plannable, partition: int, start: int, why: DamagedSegment) -> None:

@@ -22,28 +22,34 @@ class ErasedTimes(NamedTuple):
 
 
 def _stored(row: TopicRow) -> list[ErasedTimes]:
-    return [ErasedTimes(*each) for each in row.config.get("redacted", {}).get("times", ())]
+    return [ErasedTimes(*entry) for entry in row.config.get("redacted", {}).get("times", ())]
 
 
 def _merged(entries: Sequence[ErasedTimes], finished_at: int | None) -> ErasedTimes:
+    """Combines entries into one that has all their columns, and one enclosing span for each partition."""
     spans: dict[int, list[int]] = {}
-    for partition, start, end in (span for each in entries for span in each.spans):
-        _, low, high = spans.get(partition, [partition, start, end])
-        spans[partition] = [partition, min(low, start), max(high, end)]
-    return ErasedTimes(finished_at, sorted({name for each in entries for name in each.columns}), list(spans.values()))
+    columns: set[str] = set()
+    for entry in entries:
+        columns.update(entry.columns)
+        for partition, start, end in entry.spans:
+            _, low, high = spans.get(partition, [partition, start, end])
+            spans[partition] = [partition, min(low, start), max(high, end)]
+    return ErasedTimes(finished_at, sorted(columns), list(spans.values()))
 
 
 def with_erased_times(row: TopicRow, added: Iterable[ErasedTimes], finished_at: int | None) -> list[list[object]]:
     """The entries to store. A redaction that finishes also finishes the entries of interrupted ones."""
-    entries = [each for each in _stored(row) if each.finished_at is not None]
-    if unfinished := [each for each in (*_stored(row), *added) if each.finished_at is None]:
+    entries = [entry for entry in _stored(row) if entry.finished_at is not None]
+    unfinished = [entry for entry in (*_stored(row), *added) if entry.finished_at is None]
+    if unfinished:
         entries.append(_merged(unfinished, finished_at))
     if len(entries) > _KEPT:
-        entries[:2] = [_merged(entries[:2], entries[1].finished_at)]
-    return [list(each) for each in entries]
+        oldest, second, *newer = entries
+        entries = [_merged([oldest, second], second.finished_at), *newer]
+    return [list(entry) for entry in entries]
 
 
 def erased_times(row: TopicRow, column: str, since: int) -> list[ErasedTimes]:
     """The redactions of a column that had not finished when `last_redacted` was `since`."""
-    own = (each for each in _stored(row) if column in each.columns)
-    return [each for each in own if each.finished_at is None or each.finished_at > since]
+    of_column = (entry for entry in _stored(row) if column in entry.columns)
+    return [entry for entry in of_column if entry.finished_at is None or entry.finished_at > since]

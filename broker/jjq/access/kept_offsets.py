@@ -14,28 +14,33 @@ _log = logging.getLogger("jjq.topic")
 
 
 def translate(row: TopicRow, old: TopicRow | str | None, partition: int, offset: int) -> Moved:
-    """Finds a position of a topic that `row` continues, given as its row or ID.
+    """Maps an offset from before one or more corrections to its position in the corrected topic `row`.
 
-    None stands for any topic whose offsets `row` keeps, including itself.
+    `old` is the row or ID of the topic that the offset came from. If the caller does not know that, it passes None,
+    and the offset is taken to be from `row` itself or from a topic whose offsets `row` has kept.
     """
     old_id = old.id if isinstance(old, TopicRow) else old
-    found = row.swap.continuation
-    if found is None or old_id == row.id:
-        return Moved(offset, True, True, offset)
-    return found.translate(old_id, partition, offset, old.swap.continuation if isinstance(old, TopicRow) else "unknown")
+    continuation = row.swap.continuation
+    if continuation is None or old_id == row.id:
+        return Moved(offset, is_exact=True, is_past_removals=True, end=offset)
+    if isinstance(old, TopicRow):
+        return continuation.translate(old_id, partition, offset, old.swap.continuation)
+    return continuation.translate(old_id, partition, offset)
 
 
 def resume_at(row: TopicRow, topic_id: TopicRow | str | None, partition: int, offset: int) -> int:
     """Returns the offset of `translate`, and warns if records may repeat."""
-    moved, is_exact, *_ = translate(row, topic_id, partition, offset)
-    if not is_exact and topic_id is None:
+    moved = translate(row, topic_id, partition, offset)
+    if moved.is_exact:
+        return moved.offset
+    if topic_id is None:
         _warn_once(row.id, row.name, partition)
-    elif not is_exact:
+    else:
         message = (
             "a reader of partition %d of topic %r was behind rows that a correction removed, so records may repeat"
         )
         _log.warning(message, partition, row.name)
-    return moved
+    return moved.offset
 
 
 def check_range(row: TopicRow, partition: int, start: int | None, end: int, current_end: Callable[[int], int]) -> None:
@@ -43,12 +48,14 @@ def check_range(row: TopicRow, partition: int, start: int | None, end: int, curr
 
     Only an offset below the topic's first one shows that. `start` is None unless it was given as an offset.
     """
-    found = row.swap.continuation
-    if found is None or partition >= len(found.lowest) or end <= max(start or 0, found.lowest[partition]):
+    continuation = row.swap.continuation
+    if continuation is None or partition >= len(continuation.lowest):
         return
-    first = found.starts[partition]
+    if end <= max(start or 0, continuation.lowest[partition]):
+        return
+    first = continuation.starts[partition]
     is_outdated = end < first or (start is not None and start < first)
-    has_lost_records = end <= first or end < found.highest_floors[partition]
+    has_lost_records = end <= first or end < continuation.highest_floors[partition]
     if is_outdated and has_lost_records and end < current_end(partition):
         raise OffsetOutOfRange(
             f"partition {partition} of topic {row.name!r} was corrected or replaced, and now starts at offset {first}, "
@@ -59,6 +66,7 @@ def check_range(row: TopicRow, partition: int, start: int | None, end: int, curr
 
 @functools.lru_cache(maxsize=4096)
 def _warn_once(topic_id: str, name: str, partition: int) -> None:
+    """Warns that records may repeat. The cache limits this to once for each topic ID and partition."""
     _log.warning(
         "a read of partition %d of topic %r starts before rows that a correction removed; if its offset is from before "
         "that correction, records may repeat",

@@ -49,7 +49,10 @@ def record_of(topic: TopicState, source: Source, value: Any, headers: Headers) -
         row = topic.retry_schema(lambda: rows_to_table([value], topic.schema))
         value = {name: python_value(row[name][0]) for name in row.column_names}
     if topic.schema is None and value is None:
-        value = os.fspath(source).rpartition(os.sep)[2] if isinstance(source, (str, os.PathLike)) else b""
+        value = b""
+        if isinstance(source, (str, os.PathLike)):
+            _, _, file_name = os.fspath(source).rpartition(os.sep)
+            value = file_name
     pairs = check_headers(headers) or []
     if any(name == HEADER for name, _ in pairs):
         raise InvalidArgument(f"the header {HEADER!r} is reserved for push_file; use another name")
@@ -58,6 +61,7 @@ def record_of(topic: TopicState, source: Source, value: Any, headers: Headers) -
 
 @contextlib.contextmanager
 def opened(source: Source) -> Iterator[IO[bytes]]:
+    """Yields the source as a binary stream. It closes a file that it has opened, but never the caller's."""
     if isinstance(source, bytes):
         yield io.BytesIO(source)
     elif isinstance(source, (str, os.PathLike)):
@@ -103,9 +107,9 @@ def digests_in(headers: pa.Array) -> list[str | None]:
     """The hash of the object that each record refers to, if any, given the column `_headers`."""
     digests: list[str | None] = [None] * len(headers)
     names, values = pc.list_flatten(headers).flatten()
-    chosen = pc.equal(names, HEADER)
-    rows = pc.list_parent_indices(headers).filter(chosen)
-    for row, value in zip(rows.to_pylist(), values.filter(chosen).to_pylist(), strict=True):
+    is_reference = pc.equal(names, HEADER)
+    rows = pc.list_parent_indices(headers).filter(is_reference)
+    for row, value in zip(rows.to_pylist(), values.filter(is_reference).to_pylist(), strict=True):
         with contextlib.suppress(InvalidArgument):
             digests[row] = digests[row] or digest_of(value)
     return digests

@@ -28,34 +28,45 @@ def partial(error: JjqError, ranges: Sequence[PositionRange]) -> JjqError:
     if not written:
         return error
     extend(written, error.written)
-    count = sum(each.end - each.start for each in written)
-    found = _amended(
+    count = sum(span.end - span.start for span in written)
+    amended = _amended(
         error,
         _summary(count),
         outcome=error.outcome or "partial",
         written_count=count,
-        written=[{"partition": r.partition, "start": r.start, "end": r.end, "timestamp": r.timestamp} for r in written],
+        written=[
+            {"partition": span.partition, "start": span.start, "end": span.end, "timestamp": span.timestamp}
+            for span in written
+        ],
     )
     for name in ("unwritten", "record_partitions"):  # these describe the last batch only
-        found.details.pop(name, None)
-    return found
+        amended.details.pop(name, None)
+    return amended
 
 
 def extend(written: list[PositionRange], ranges: Sequence[PositionRange]) -> None:
     """Adds ranges to `written`. Adjacent ranges are merged, and those of dropped records are left out."""
-    for each in ranges:
-        if each.start < 0:
+    for span in ranges:
+        if span.start < 0:
             continue
-        last = next((i for i in reversed(range(len(written))) if written[i].partition == each.partition), None)
-        if last is not None and written[last].end == each.start:
-            written[last] = PositionRange(each.partition, written[last].start, each.end, written[last].timestamp)
+        last = _last_index(written, span.partition)
+        if last is not None and written[last].end == span.start:
+            written[last] = PositionRange(span.partition, written[last].start, span.end, written[last].timestamp)
         else:
-            written.append(each)
+            written.append(span)
+
+
+def _last_index(ranges: Sequence[PositionRange], partition: int) -> int | None:
+    """Returns the index of a partition's last range, if it has any."""
+    for index in reversed(range(len(ranges))):
+        if ranges[index].partition == partition:
+            return index
+    return None
 
 
 def list_unwritten(error: JjqError, partitions: Sequence[int]) -> None:
     """Adds `unwritten` to an error of `Topic.append_all`, given the partition of each record of the call."""
-    touched = {each.partition for each in error.written} | set(error.details.get("unknown_partitions", ()))
+    touched = {span.partition for span in error.written} | set(error.details.get("unknown_partitions", ()))
     error.details["unwritten"] = [i for i, partition in enumerate(partitions) if partition not in touched]
     error.details["record_partitions"] = list(partitions)
 
@@ -65,10 +76,12 @@ def _summary(count: int) -> str:
 
 
 def _amended(error: JjqError, suffix: str, **details: Any) -> JjqError:
-    found = copy.copy(error)
-    found.message = error.message.removesuffix(_summary(error.details.get("written_count", 0))) + suffix
-    found.args = (found.message,)
-    found.details = error.details | details
-    found.retryable = False
-    found.__cause__ = error
-    return found
+    """Returns a copy of the error that is not retryable, with more details and `suffix` after its message."""
+    amended = copy.copy(error)
+    earlier_summary = _summary(error.details.get("written_count", 0))
+    amended.message = error.message.removesuffix(earlier_summary) + suffix
+    amended.args = (amended.message,)
+    amended.details = error.details | details
+    amended.retryable = False
+    amended.__cause__ = error
+    return amended

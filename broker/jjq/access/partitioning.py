@@ -46,9 +46,12 @@ def prepare(
                 f"and `timestamp`, not {', '.join(table.schema.names)}{index_advice(extra, table.schema)}"
             )
         names = table.schema.names
-        keys = table.column("key") if keys is None and key is None and "key" in names else keys
-        headers = table.column("headers") if headers is None and "headers" in names else headers
-        timestamps = table.column("timestamp") if timestamps is None and "timestamp" in names else timestamps
+        if keys is None and key is None and "key" in names:
+            keys = table.column("key")
+        if headers is None and "headers" in names:
+            headers = table.column("headers")
+        if timestamps is None and "timestamp" in names:
+            timestamps = table.column("timestamp")
         user = table.select(["value"])
     else:
         user = conform(table, schema or topic.schema)
@@ -57,7 +60,8 @@ def prepare(
             raise InvalidArgument(
                 f"topic {topic.name!r} takes its key from {', '.join(topic.key)}, not {short_repr(key)}; leave the key out"
             )
-        keys, user = with_declared_keys(topic, user, None if keys is None else key_bytes(keys))
+        given_keys = None if keys is None else key_bytes(keys)
+        keys, user = with_declared_keys(topic, user, given_keys)
     elif key is not None:
         key = column_name(table, key)
         if key not in table.schema.names:
@@ -69,26 +73,32 @@ def prepare(
             stored = column_name(user, key)
             keys = column_keys(user.column(stored), user.schema.field(stored))
     rows = len(table)
-    user = conform(user, RAW) if topic.schema is None else user
+    if topic.schema is None:
+        user = conform(user, RAW)
     if timestamps is not None:
         if not keeps_times:
             topic.check_producer_timestamps()
-        if pa.types.is_integer(timestamps.type):
-            stamps = cast(timestamps, pa.int64(), "timestamp").cast(TIMESTAMP)
-        else:
-            stamps = cast(timestamps, TIMESTAMP, "timestamp")
-        if stamps.null_count:
-            raise InvalidArgument("a timestamp is null; give every record one, or leave the column out")
+        stamps = _timestamp_column(timestamps)
     else:
-        stamps = pa.repeat(pa.scalar(topic._source.now_us(), pa.int64()), rows).cast(TIMESTAMP)
-    columns = [
-        stamps,
-        pa.nulls(rows, pa.binary()) if keys is None else key_bytes(keys),
-        null_headers(rows) if headers is None else header_column(headers),
-        *user.columns,
-    ]
-    topic.check_records([each for each in columns[1:] if each.null_count < rows], topic.config.max_record_bytes)
-    return pa.Table.from_arrays(columns, schema=pa.schema([*SYSTEM_FIELDS, *user.schema]))
+        now = pa.scalar(topic._source.now_us(), pa.int64())
+        stamps = pa.repeat(now, rows).cast(TIMESTAMP)
+    key_array = pa.nulls(rows, pa.binary()) if keys is None else key_bytes(keys)
+    header_array = null_headers(rows) if headers is None else header_column(headers)
+    columns = [key_array, header_array, *user.columns]
+    with_values = [column for column in columns if column.null_count < rows]
+    topic.check_records(with_values, topic.config.max_record_bytes)
+    return pa.Table.from_arrays([stamps, *columns], schema=pa.schema([*SYSTEM_FIELDS, *user.schema]))
+
+
+def _timestamp_column(timestamps: Any) -> Any:
+    """Converts an array of times or microseconds to record timestamps. Raises InvalidArgument for a null."""
+    if pa.types.is_integer(timestamps.type):
+        stamps = cast(timestamps, pa.int64(), "timestamp").cast(TIMESTAMP)
+    else:
+        stamps = cast(timestamps, TIMESTAMP, "timestamp")
+    if stamps.null_count:
+        raise InvalidArgument("a timestamp is null; give every record one, or leave the column out")
+    return stamps
 
 
 def with_declared_keys(topic: TopicState, user: pa.Table, given: Any) -> tuple[Any, pa.Table]:
@@ -125,25 +135,28 @@ def split(topic: TopicState, table: pa.Table, partition: int | None, default: in
     keys = table.column("_key")
     if topic.partitions == 1 or keys.null_count == len(keys):
         return [(default, batch) for batch in table.to_batches()]
-    found: list[tuple[int, pa.RecordBatch]] = []
+    parts: list[tuple[int, pa.RecordBatch]] = []
     for batch in table.to_batches():
-        chosen = partition_of_each(batch.column(1), topic.partitions, default)
-        # a stable counting sort
-        order = pc.sort_indices(chosen)
-        at = 0
-        counts = chosen.value_counts()
-        for index, count in sorted(zip(*(each.to_pylist() for each in counts.flatten()), strict=True)):
+        routing = partition_of_each(batch.column(1), topic.partitions, default)
+        order = pc.sort_indices(routing)  # a stable counting sort
+        partitions, counts = routing.value_counts().flatten()
+        start = 0
+        for chosen, count in sorted(zip(partitions.to_pylist(), counts.to_pylist(), strict=True)):
             # A copy, because a writer that buffers a slice would keep the rows of all partitions in memory.
-            found.append((index, batch if count == len(batch) else batch.take(order.slice(at, count))))
-            at += count
-    return found
+            rows = batch if count == len(batch) else batch.take(order.slice(start, count))
+            parts.append((chosen, rows))
+            start += count
+    return parts
 
 
 def partition_of_each(keys: pa.Array, partitions: int, default: int) -> pa.Array:
-    """`partition_of` for each key, without a Python call for any of them. A null key goes to `default`."""
+    """Returns `partition_of` for each key, hashing each distinct key once. A null key goes to `default`."""
     encoded = keys.dictionary_encode()
     checksums = array("I", map(crc32c, encoded.dictionary.to_pylist()))
     hashes = pa.Array.from_buffers(pa.uint32(), len(checksums), [None, pa.py_buffer(checksums)])
     count = pa.scalar(partitions, pa.uint32())
-    routing = pc.subtract(hashes, pc.multiply(pc.divide(hashes, count), count)).cast(pa.int32())
+    # Compute `hashes % count` by integer division.
+    quotients = pc.divide(hashes, count)
+    remainders = pc.subtract(hashes, pc.multiply(quotients, count))
+    routing = remainders.cast(pa.int32())
     return routing.take(encoded.indices).fill_null(default)

@@ -48,8 +48,9 @@ class ReadPoint:
 
     @classmethod
     def _at(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> ReadPoint:
-        places = tuple((each.end, each.lineage) for each in offsets)
-        removed = sum(each.start for each in offsets)
+        """Returns the point for a definition and offsets that the caller has already read."""
+        places = tuple((partition.end, partition.lineage) for partition in offsets)
+        removed = sum(partition.start for partition in offsets)
         return cls(row.id, row.name, places, last_emptied(row), removed=removed, redacted_at=last_redacted(row))
 
     @property
@@ -58,11 +59,13 @@ class ReadPoint:
         return {partition: end for partition, (end, _) in enumerate(self.places)}
 
     def to_json(self) -> str:
-        values = [getattr(self, each.name) for each in fields(self) if each.compare]
+        values = [getattr(self, member.name) for member in fields(self) if member.compare]
         extra = {"redacted_at": self.redacted_at or 0}
         if isinstance(self, OverwritePoint) and self.removed is not None:
             return json.dumps([*values, extra | {"removed": self.removed}])
-        return json.dumps([*values, extra] if self.redacted_at else values)
+        if self.redacted_at:
+            return json.dumps([*values, extra])
+        return json.dumps(values)
 
     @classmethod
     def from_json(cls, text: str) -> ReadPoint:
@@ -73,11 +76,14 @@ class ReadPoint:
                 raise ValueError("malformed topic ID or name")
             checked = tuple((check_int(end, "offset"), check_int(lineage, "lineage")) for end, lineage in places)
             values = topic_id, name, checked, check_int(emptied_at, "emptied_at")
-            extra = rest.pop() if rest and isinstance(rest[-1], dict) else {"redacted_at": 0}
+            # `rest` may have the `compared` offsets of an OverwritePoint, and then an object with further fields.
+            has_extra = bool(rest) and isinstance(rest[-1], dict)
+            extra = rest.pop() if has_extra else {"redacted_at": 0}
             redacted_at = check_int(extra.get("redacted_at"), "redacted_at")
             if not rest:
                 return ReadPoint(*values, redacted_at=redacted_at)
-            compared = tuple(check_int(n, "offset") for _, n in zip(checked, *rest, strict=True))
+            by_partition = zip(checked, *rest, strict=True)  # requires one offset for each partition
+            compared = tuple(check_int(offset, "offset") for _, offset in by_partition)
             removed = check_int(extra["removed"], "removed") if "removed" in extra else None
             return OverwritePoint(*values, compared, removed=removed, redacted_at=redacted_at)
         except (TypeError, ValueError, RecursionError) as error:
@@ -96,6 +102,7 @@ class OverwritePoint(ReadPoint):
 
 
 def last_redacted(row: TopicRow) -> int:
+    """Returns the time of the topic's last redaction, or 0."""
     return int(row.config.get("redacted", {}).get("at", 0))
 
 
@@ -105,10 +112,13 @@ def table_redacted_at(row: TopicRow) -> int:
 
 
 def inherit_redaction_time(old: TopicRow, new: TopicRow) -> TopicRow:
-    """Keeps a replacement from hiding a redaction from those who have copied the table."""
-    at = table_redacted_at(old)
-    return replace(new, config=new.config | {"predecessor_redacted_at": at}) if at > table_redacted_at(new) else new
+    """Gives a new topic the redaction time of the one it replaces, so that copies of the table still notice it."""
+    redacted_at = table_redacted_at(old)
+    if redacted_at <= table_redacted_at(new):
+        return new
+    return replace(new, config=new.config | {"predecessor_redacted_at": redacted_at})
 
 
 def last_emptied(row: TopicRow) -> int:
+    """Returns the time of the last `Topic.empty`, or 0."""
     return int((row.config.get(EMPTIED) or {}).get("at", 0))

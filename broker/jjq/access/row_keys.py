@@ -23,7 +23,7 @@ from jjq.errors import InvalidArgument
 
 
 def listed(topic: TopicState, keys: Any, single: str) -> Iterable[Any]:
-    """The keys in the argument of a method for many. `single` names the method for one."""
+    """Returns the keys given to a method such as `get_many`. `single` names its form for one key, for errors."""
     if isinstance(keys, (pa.Array, pa.ChunkedArray)):
         return list(keys.to_pylist())
     if topic.key and (is_frame(keys) or isinstance(keys, pa.RecordBatchReader)):
@@ -48,16 +48,20 @@ def as_row(topic: TopicState, key: Any) -> Mapping[str, Any]:
 
 
 def from_text(topic: TopicState, text: str) -> Any:
-    """A key that a person has typed: the text itself for a column of text or times, and otherwise JSON."""
+    """Parses a key that a person has entered. One column of bytes, text or times is literal; other keys are JSON."""
     data = text.encode(errors="surrogateescape")
     if not topic.key or topic.schema is None:
-        return _typed_bytes(data)
-    kind = topic.schema.field(topic.key[0]).type if len(topic.key) == 1 else pa.null()
-    if kind == pa.binary():
-        return _typed_bytes(data)
+        return _parse_binary_key(data)
+    is_literal = False
+    if len(topic.key) == 1:
+        key_type = topic.schema.field(topic.key[0]).type
+        if key_type == pa.binary():
+            return _parse_binary_key(data)
+        is_integer = text.lstrip("-").isdecimal()
+        is_literal = key_type == pa.string() or (pa.types.is_temporal(key_type) and not is_integer)
     try:
-        is_text = kind == pa.string() or (pa.types.is_temporal(kind) and not text.lstrip("-").isdecimal())
-        return fit_row(dict(as_row(topic, text if is_text else decode_json(data, exact=True))), topic.schema)
+        key = text if is_literal else decode_json(data, exact=True)
+        return fit_row(dict(as_row(topic, key)), topic.schema)
     except ValueError as error:
         advice = "; give the values as a JSON array" if len(topic.key) > 1 else ""
         raise InvalidArgument(
@@ -65,12 +69,13 @@ def from_text(topic: TopicState, text: str) -> Any:
         ) from error
 
 
-def _typed_bytes(data: bytes) -> bytes:
-    """The text itself, unless it is the JSON in which bytes that are not UTF-8 are printed."""
+def _parse_binary_key(data: bytes) -> bytes:
+    """Returns the entered bytes, but decodes the base64 JSON in which jjq prints a key that is not UTF-8."""
     with contextlib.suppress(ValueError):
         if data.startswith(b"{"):
             decoded = decode_base64(decode_json(data))
-            if decoded.decode(errors="ignore").encode() != decoded:
+            is_utf8 = decoded.decode(errors="ignore").encode() == decoded
+            if not is_utf8:
                 return decoded
     return data
 
@@ -82,28 +87,33 @@ def _is_struct_key(topic: TopicState, row: Mapping[str, Any]) -> bool:
     name, *others = topic.key
     if others or not pa.types.is_struct(topic.schema.field(name).type):
         return False
-    return name.lower() not in (str(each).lower() for each in row)
+    return name.lower() not in (str(column).lower() for column in row)
 
 
 def record_keys(topic: TopicState, keys: Iterable[Any]) -> list[bytes]:
     """The distinct record keys, in order of first appearance. Raises SchemaMismatch for a value of the wrong type."""
-    if not (names := topic.key):
+    names = topic.key
+    if not names:
         return list(dict.fromkeys(map(key_to_bytes, keys)))
     rows = [_key_columns(as_row(topic, key), names) for key in keys]
 
     def encode() -> list[bytes]:
         assert topic.schema is not None
-        key_format = _key_format(tuple(topic.schema.field(n).remove_metadata() for n in (*names, DELETED)), names)
+        fields = tuple(topic.schema.field(name).remove_metadata() for name in (*names, DELETED))
+        key_format = _key_format(fields, names)
         assert key_format.key is not None
-        return list(dict.fromkeys(key_format.key.of_row(key_format.check(row)[0]) for row in rows))
+        encoded = (key_format.key.of_row(row) for row, _size in map(key_format.check, rows))
+        return list(dict.fromkeys(encoded))
 
     found: list[bytes] = topic.retry_schema(encode)
     return found
 
 
 def _key_columns(row: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
+    """Returns only the columns `names` of a row, allowing for other spellings. A missing one is None."""
     if not all(name in row for name in names):
-        row = dict(zip(match_names(list(map(str, row)), names), row.values(), strict=True))
+        matched_names = match_names(list(map(str, row)), names)
+        row = dict(zip(matched_names, row.values(), strict=True))
     return {name: row.get(name) for name in names}
 
 

@@ -28,8 +28,9 @@ class _BackendDispatch(ABCMeta):
     def __call__(
         cls, store: Any, default_partition: int = 0, owner: tuple[str, int] | None = None, **options: Any
     ) -> Any:
-        create = store.stage if cls is Stage else functools.partial(super().__call__, store)
-        return create(default_partition=default_partition, owner=owner, **options)
+        if cls is Stage:
+            return store.stage(default_partition=default_partition, owner=owner, **options)
+        return super().__call__(store, default_partition=default_partition, owner=owner, **options)
 
 
 class Stage(metaclass=_BackendDispatch):
@@ -42,7 +43,8 @@ class Stage(metaclass=_BackendDispatch):
         store.check_open(write=True)
         self._default = check_int(default_partition, "default_partition")
         self._owner = None if owner is None else _check_owner(owner)
-        self._finished = self._broken = False
+        self._finished = False
+        self._broken = False
 
     def __enter__(self) -> Stage:
         return self
@@ -97,7 +99,11 @@ class Stage(metaclass=_BackendDispatch):
         try:
             self._write(topic_id, table, partition, default, key, extra, merge)
         except TopicDeleted:
-            if not isinstance(topic, TopicState) or not (switch and switch()) or self._broken:
+            # A handle can go on in the successor of a corrected topic.
+            if not isinstance(topic, TopicState) or switch is None:
+                raise
+            has_successor = switch()
+            if not has_successor or self._broken:
                 raise
             self._write(topic.id, table, partition, default, key, extra, merge)
 
@@ -166,6 +172,7 @@ def check_commit(
     read_at: object = (),
     change: object = None,
 ) -> CommitRequest:
+    """Checks the arguments of `Store.commit`, and returns them as a request."""
     if (writer_id is None) != (batch_id is None):
         raise InvalidArgument("writer_id and batch_id must be given together")
     ids: dict[str, object] = {"run_id": run_id, "query_id": query_id}
@@ -174,12 +181,22 @@ def check_commit(
             raise InvalidArgument(f"{name} requires writer_id and batch_id")
         if value is not None and not (isinstance(value, str) and value.isprintable()):
             raise InvalidArgument(f"{name} must be a printable str, not {short_repr(value)}")
-    writer = None if writer_id is None else (*_check_owner((writer_id, batch_id)), query_id)
+    writer = None
+    if writer_id is not None:
+        writer_id, batch_id = _check_owner((writer_id, batch_id))
+        writer = (writer_id, batch_id, query_id)
     points = list_of(read_at, ReadPoint, "read_at must be a list of points from ReadPoint.of")
-    if len({each.topic_id for each in points}) < len(points):
+    if len({point.topic_id for point in points}) < len(points):
         raise InvalidArgument("read_at has two points of one topic; pass only the earlier one")
     may_differ = flag(rows_may_differ, "rows_may_differ")
-    return CommitRequest(check_staged(staged), writer, run_id, may_differ, points, change=check_change(change))
+    return CommitRequest(
+        check_staged(staged),
+        writer=writer,
+        run_id=run_id,
+        rows_may_differ=may_differ,
+        read_at=points,
+        change=check_change(change),
+    )
 
 
 def check_staged(staged: object) -> list[StagedFile]:
@@ -189,4 +206,5 @@ def check_staged(staged: object) -> list[StagedFile]:
 def _check_owner(owner: object) -> tuple[str, int]:
     if not isinstance(owner, tuple) or len(owner) != 2:
         raise InvalidArgument(f"owner must be (writer_id, batch_id), not {short_repr(owner)}")
-    return check_name(owner[0], "writer"), check_int(owner[1], "batch_id")
+    writer_id, batch_id = owner
+    return check_name(writer_id, "writer"), check_int(batch_id, "batch_id")

@@ -14,13 +14,18 @@ from jjq.format.requests import Append
 def _resume(
     topic: TopicState, log: TopicLog, requests: Sequence[tuple[int, Append]], partition_count: int, error: TopicDeleted
 ) -> None:
-    """Appends the requests that `log` has refused with `error`, or raises that. A successor has the same schemas."""
+    """Appends the unwritten requests to the topic's successor, which has the same schemas.
+
+    Raises `error`, with which `log` refused them, if there is no successor or the error reports an outcome.
+    """
     if error.outcome is not None or not topic._switch(log):
         raise error
     unwritten = [(partition, request) for partition, request in requests if request.offset < 0]
     for _, request in unwritten:
         request.error = None
-    append_all(topic, cast(TopicLog, topic._source), unwritten, partition_count * (len(unwritten) == len(requests)))
+    if len(unwritten) < len(requests):
+        partition_count = 0  # part of the push is written, so it must not be routed again for new partitions
+    append_all(topic, cast(TopicLog, topic._source), unwritten, partition_count)
 
 
 def append_all(topic: TopicState, log: TopicLog, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:

@@ -57,12 +57,15 @@ class TopicState:
         self._set_row(row)
 
     def _set_row(self, row: TopicRow) -> None:
-        if row.config != self._settings:  # every lookup refreshes, and checking them is slow
-            self.config, self._settings = TopicConfig.from_dict(row.config), row.config
+        """Adopts a definition of the topic, and derives its row format and push limits."""
+        if row.config != self._settings:  # every lookup refreshes, and parsing the settings is slow
+            self.config = TopicConfig.from_dict(row.config)
+            self._settings = row.config
         if row.id != self._row.id:  # another thread has moved the handle to a successor
             return
         self._row = row
-        if row.schema is not None and (self._row_format is None or self._row_format.version != row.schema_version):
+        needs_format = self._row_format is None or self._row_format.version != row.schema_version
+        if row.schema is not None and needs_format:
             self._row_format = RowFormat(row.schema, row.schema_version, self.config.key, self.config.sequence_by)
         bounded = self.config.ephemeral and self.config.when_full != "drop_oldest"
         self.most_at_once = self.config.max_records if bounded else None  # the record limit of one push
@@ -83,7 +86,9 @@ class TopicState:
             if self._switches != "to consume" or not self._switch(source):
                 raise
         else:
-            self._set_row(current if current.name == row.name else replace(current, name=row.name))
+            if current.name != row.name:  # the handle keeps the name by which it was opened
+                current = replace(current, name=row.name)
+            self._set_row(current)
 
     def catch_up(self) -> None:
         """Refreshes the handle if partitions were added. Raises TopicDeleted."""
@@ -109,19 +114,25 @@ class TopicState:
     follow = _switch  # its released name
 
     def _move_to_successor(self) -> None:
-        """Only a handle with a log can find it."""
+        """Points the handle at the topic's successor, if any. Subclasses that have a log implement this."""
 
     def refresh_for_write(self, *, if_stale: bool = False) -> None:
         """`refresh`, or `catch_up` with `if_stale`, that switches to the successor of a corrected topic."""
         source = self._source
         try:
-            self.catch_up() if if_stale else self.refresh()
+            if if_stale:
+                self.catch_up()
+            else:
+                self.refresh()
         except TopicDeleted:
             if not self._switch(source):
                 raise
 
     def refresh_before_rounding(self) -> None:
-        """Refreshes the handle if it has a `float` column, which another writer may have widened."""
+        """Refreshes the handle if a write would round numbers to fit a `float` column.
+
+        Another writer may have widened that column, and the numbers must then keep their precision.
+        """
         if self._row_format is not None and self._row_format.rounds:
             self.refresh_for_write()
 
@@ -130,7 +141,7 @@ class TopicState:
 
         Without `new_columns`, it does so only if the type of a known column has changed.
         """
-        if any(each.segment is not None and each.segment.schema_version > self.schema_version for each in slices):
+        if any(piece.segment is not None and piece.segment.schema_version > self.schema_version for piece in slices):
             row = self._source.row()
             known = list(self.schema or ())
             if new_columns or list(row.schema or ())[: len(known)] != known:
@@ -177,9 +188,13 @@ class TopicState:
         return self.config.key
 
     def check_partition(self, partition: object, *, for_write: bool = False) -> int:
+        """Returns a valid partition number, after looking for new partitions if needed. Raises InvalidArgument."""
         if isinstance(partition, int) and not isinstance(partition, bool) and partition >= 0:
             if partition >= self.partitions:
-                self.refresh_for_write(if_stale=True) if for_write else self.catch_up()
+                if for_write:
+                    self.refresh_for_write(if_stale=True)
+                else:
+                    self.catch_up()
             if partition < self.partitions:
                 return partition
         raise InvalidArgument(
@@ -187,9 +202,8 @@ class TopicState:
         )
 
     def check_partitions(self, partitions: object) -> list[int]:
-        chosen = [
-            self.check_partition(each) for each in list_of(partitions, int, "partitions must be a list of numbers")
-        ]
+        numbers = list_of(partitions, int, "partitions must be a list of numbers")
+        chosen = [self.check_partition(number) for number in numbers]
         if len(set(chosen)) != len(chosen):
             raise InvalidArgument("a partition is named twice")
         return chosen
@@ -215,26 +229,32 @@ class TopicState:
         rows = pa.Table.from_arrays(list(columns), names=[str(i) for i in range(len(columns))])
         found = first_larger(rows, limit)
         if found is not None:
-            (check or self.check_size)(
-                found[1], limit, "the record" if rows.num_rows == 1 else f"record {found[0]}", record=found[0]
-            )
+            index, size = found
+            what = "the record" if rows.num_rows == 1 else f"record {index}"
+            check_size = check or self.check_size
+            check_size(size, limit, what, record=index)
 
     def choose(self, partition: int | None, key: bytes | None) -> tuple[int, int]:
         """A record's partition, and the partition count used to choose it (0 if the caller chose)."""
         if partition is not None:
             self.check_partition(partition, for_write=True)
-            if key is not None and self.config.key and (own := partition_of(key, self.partitions)) != partition:
-                raise InvalidArgument(
-                    f"topic {self.name!r} is keyed, and the key {short_repr(key)} belongs in partition {own}, not "
-                    f"{partition}; leave the partition out"
-                )
+            if key is not None and self.config.key:
+                expected = partition_of(key, self.partitions)
+                if expected != partition:
+                    raise InvalidArgument(
+                        f"topic {self.name!r} is keyed, and the key {short_repr(key)} belongs in partition {expected}, "
+                        f"not {partition}; leave the partition out"
+                    )
             return partition, 0
         count = self.partitions
         if count == 1:
             return 0, 1
-        return next(self._next_partition) % count if key is None else partition_of(key, count), count
+        if key is None:
+            return next(self._next_partition) % count, count
+        return partition_of(key, count), count
 
     def plain(self, value: object) -> bytes | None:
+        """Converts a value for a topic without a schema to bytes. A null Arrow scalar becomes None."""
         if isinstance(value, pa.Scalar):  # accepted here because pyarrow accepts them in the bulk path
             value = value.as_py()
             if value is None:
@@ -272,12 +292,17 @@ class TopicState:
     def stamps(
         self, timestamps: Sequence[Timestamp] | None, rows: int, check: Callable[[Any], int] = stamp_us
     ) -> list[int] | None:
+        """Returns each row's timestamp in microseconds, using the current time where none is given.
+
+        If the topic assigns its own timestamps, it returns None, or raises InvalidArgument if any is given.
+        """
         if self.config.timestamps == "broker":
-            if timestamps is not None and any(each is not None for each in timestamps):
-                self.check_producer_timestamps()
+            if timestamps is not None and any(stamp is not None for stamp in timestamps):
+                self.check_producer_timestamps()  # always raises here
             return None
         now = self._source.now_us()
-        return [now if each is None else check(each) for each in (timestamps or [None] * rows)]
+        given = timestamps or [None] * rows
+        return [now if stamp is None else check(stamp) for stamp in given]
 
     def select(self, columns: Sequence[str] | None) -> pa.Schema:
         """The schema of the chosen columns of the topic, in the order given."""

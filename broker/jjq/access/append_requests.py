@@ -1,0 +1,265 @@
+"""Checks pushed records against a topic's schema and limits, and builds the request that appends them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Sequence
+from types import NoneType
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.access.topic_state import Timestamp, TopicState
+from jjq.columns.frames import longest
+from jjq.columns.headers import headers_array, headers_size, null_headers
+from jjq.columns.json_bulk import parse_objects
+from jjq.columns.json_rows import JsonRow, rows_from_json
+from jjq.columns.row_format import Row, RowFormat
+from jjq.columns.rows import rows_to_columns
+from jjq.columns.schema import PLAIN
+from jjq.errors import SchemaMismatch
+from jjq.format.requests import OVERHEAD_BYTES, TEMPLATE_ROWS, Append, keys_of
+from jjq.format.row_codec import FEW_ROWS
+
+_MAX_MESSAGE_BYTES = (1 << 31) - (1 << 20)  # per message, since Arrow offsets have 32 bits
+_SAMPLE_ROWS = 8  # used to estimate the size of a push
+_LARGE_BYTES = 4 << 10
+_DATA_BUFFER = 2  # in a binary array, it follows the validity and offset buffers
+
+
+def _check_early(topic: TopicState, values: Sequence[Any]) -> None:
+    """Rejects an oversized batch before copying it.
+
+    The exact check runs only if a sample looks large, since measuring small rows costs as much as copying them.
+    """
+    measure = _least_bytes if topic.schema is None else _least_bytes_of_rows
+    step = len(values) // _SAMPLE_ROWS + 1
+    sample = values[::step]
+    if measure(sample) > _LARGE_BYTES * len(sample):
+        topic.check_size(measure(values), _batch_limit(topic), "the batch")
+
+
+def _least_bytes(values: Iterable[Any]) -> int:
+    """Returns a lower bound of the values' size, which counts only bytes and text."""
+    return sum([len(value) for value in values if type(value) is bytes or type(value) is str])
+
+
+def _least_bytes_of_rows(rows: Iterable[Any]) -> int:
+    return sum([_least_bytes(row.values()) for row in rows if type(row) is dict])
+
+
+def _batch_limit(topic: TopicState) -> int:
+    return min(topic.config.max_batch_bytes, _MAX_MESSAGE_BYTES)
+
+
+def _plain_columns(
+    values: Sequence[Any], keys: Sequence[bytes | None] | None, limit: int
+) -> tuple[pa.Array, pa.Array | None, int] | None:
+    """Builds the value and key arrays in one pass, and returns them with their size.
+
+    Returns None if a record may be invalid or too large; the slow path then identifies it.
+    """
+    try:
+        column = pa.array(values, pa.binary())
+        key_column = None if keys is None else pa.array(keys, pa.binary())
+    except (pa.ArrowException, ValueError):
+        return None
+    built = [column] if key_column is None else [column, key_column]
+    if any(isinstance(array, pa.ChunkedArray) for array in built):  # too large for one message
+        return None
+    size = sum([array.buffers()[_DATA_BUFFER].size for array in built])
+    if size > limit and sum(map(longest, built)) > limit:
+        return None
+    return column, key_column, size
+
+
+def single_request(
+    topic: TopicState, value: Any, key: bytes | None, headers: list[Any] | None, timestamp: Timestamp
+) -> Append:
+    """Builds the request for one record, like `request` but with less fixed cost.
+
+    As there, `headers` has a list of pairs for each record, so here it has at most one list.
+    """
+    row_format = None
+    checked = value
+    size = None
+    if topic._row_format is not None:
+        row_format, checked, size = topic._check_row(value)
+        if row_format.key is not None:
+            key = row_format.key.of_row(checked, key)
+    elif type(value) is bytes:
+        size = len(value)
+    if size is not None:
+        size += len(key or b"")
+        if headers:
+            size += headers_size(headers[0])
+    timestamps = None if timestamp is None else [timestamp]
+    if size is None or size > topic._record_bytes:  # a row's size is only an upper bound
+        topic.refresh_before_rounding()
+        return request(topic, [value], [key], headers, timestamps)
+    version = topic.schema_version if row_format is None else row_format.version
+    stamps = topic.stamps(timestamps, 1)
+    return Append(version, [key], [checked], headers, None, stamps, size + OVERHEAD_BYTES, row_format=row_format)
+
+
+def key_in(request: Append) -> bytes | None:
+    """The key of a request's first record."""
+    return keys_of(request)[0]
+
+
+def request(
+    topic: TopicState,
+    values: Sequence[Any],
+    keys: Sequence[bytes | None] | None,
+    headers: list[Any] | None,
+    timestamps: Sequence[Timestamp] | None,
+) -> Append:
+    """Checks records and builds the request that appends them to one partition.
+
+    `keys`, `headers` and `timestamps` each have an entry for every value, or are None.
+    """
+    stamps = topic.stamps(timestamps, len(values))
+    limit = topic.config.max_record_bytes
+    if topic.schema is not None:
+        if len(values) > 1:
+            _check_early(topic, values)
+        return _rows_request(topic, values, keys, headers, stamps)
+    plain = None
+    if len(values) > TEMPLATE_ROWS:
+        _check_early(topic, values)
+        if headers is None:
+            plain = _plain_columns(values, keys, limit)
+    if plain is not None:
+        column, key_column, size = plain
+        topic.check_size(size, _batch_limit(topic), "the batch")
+        return Append(topic.schema_version, key_column, column, stamps=stamps, size=size + OVERHEAD_BYTES)
+    if keys is None:
+        keys = [None] * len(values)
+    # Use passes over the entire list, since a Python loop would cost as much as the write.
+    kinds = set(map(type, values))
+    if not kinds <= {bytes, NoneType}:
+        values = [value if value is None else topic.plain(value) for value in values]
+        kinds.add(NoneType)  # null scalars have become None
+    present = filter(None, values) if NoneType in kinds else values
+    size = sum(map(len, present))
+    if any(keys):
+        size += sum(map(len, filter(None, keys)))
+    if size > limit:  # otherwise no record can exceed it
+        for i, (value, key) in enumerate(zip(values, keys, strict=True)):
+            what = "the record" if len(values) == 1 else f"record {i}"
+            topic.check_size(len(value or b"") + len(key or b""), limit, what, record=i)
+    if headers is not None:
+        header_sizes = [headers_size(pairs or ()) for pairs in headers]
+        topic.check_size(max(header_sizes), limit, "the headers of a record")
+        size += sum(header_sizes)
+    topic.check_size(size, _batch_limit(topic), "the batch")
+    return Append(topic.schema_version, keys, values, headers, stamps=stamps, size=size + OVERHEAD_BYTES)
+
+
+def _rows_request(
+    topic: TopicState,
+    values: Sequence[Any],
+    keys: Sequence[bytes | None] | None,
+    headers: list[Any] | None,
+    stamps: list[int] | None,
+) -> Append:
+    """`request` for a topic with a schema."""
+    row_format = topic._row_format
+    if row_format is not None and 0 < len(values) <= FEW_ROWS:
+        with contextlib.suppress(SchemaMismatch):  # the conversion below names the record, or finds a newer schema
+            rows = _as_rows(values, row_format)
+            if rows:
+                checked = list(map(row_format.check, rows))
+                small_request = checked_request(row_format, checked, keys, headers, stamps)
+                if small_request.size <= topic._record_bytes:
+                    return small_request
+
+    def build() -> tuple[list[Any], RowFormat]:
+        row_format = topic._row_format
+        assert row_format is not None
+        return rows_to_columns(values, row_format.schema), row_format
+
+    columns, used_format = topic.retry_schema(build)
+    key_column = None if keys is None else pa.array(keys, pa.binary())
+    header_column = None if headers is None else headers_array(headers)
+    return _columns_request(topic, used_format, columns, key_column, header_column, stamps)
+
+
+def _as_rows(values: Sequence[Any], row_format: RowFormat) -> Sequence[Any] | None:
+    """The input of `RowFormat.check`, or None if the values are better converted to columns."""
+    if type(values[0]) is JsonRow:
+        if sum(map(len, values)) > row_format.max_small_bytes:
+            return None
+        return rows_from_json(values, row_format.types)
+    if len(values) == 1:
+        return values
+    _, first_row_bytes = row_format.check(values[0])
+    is_small = len(values) * first_row_bytes <= row_format.max_small_bytes
+    return values if is_small else None
+
+
+def checked_request(
+    row_format: RowFormat,
+    checked: Sequence[tuple[Row, int]],
+    keys: Sequence[bytes | None] | None,
+    headers: list[Any] | None,
+    stamps: list[int] | None,
+) -> Append:
+    """The request for results of `RowFormat.check`. The caller compares its size, an upper bound, with the limits."""
+    rows, sizes = zip(*checked, strict=True)
+    if row_format.key is not None:
+        given_keys = keys or [None] * len(rows)
+        keys = list(map(row_format.key.of_row, rows, given_keys))
+    key_bytes = sum(map(len, filter(None, keys or ())))
+    header_bytes = sum(map(headers_size, filter(None, headers or ())))
+    size = sum(sizes) + key_bytes + header_bytes
+    return Append(row_format.version, keys, rows, headers, None, stamps, size + OVERHEAD_BYTES, row_format=row_format)
+
+
+def _columns_request(
+    topic: TopicState,
+    row_format: RowFormat,
+    columns: list[Any],
+    keys: pa.Array | None,
+    headers: pa.Array | None,
+    stamps: list[int] | None,
+) -> Append:
+    """Checks the size of rows that are already in the topic's Arrow columns, and builds their request."""
+    rows = len(columns[0])
+    limit = topic.config.max_record_bytes
+    size = sum([column.get_total_buffer_size() for column in columns])  # a fast upper bound of `nbytes`
+    batch_limit = _batch_limit(topic)
+    if size > batch_limit:
+        topic.check_size(sum([column.nbytes for column in columns]), batch_limit, "the batch")
+    if row_format.key is not None:
+        keys, columns = row_format.key.apply(columns, keys)
+    if keys is None:
+        keys = pa.nulls(rows, pa.binary())
+    if headers is None:
+        headers = null_headers(rows)
+    batch = pa.RecordBatch.from_arrays([keys, headers, *columns], schema=row_format.pushed)
+    size = batch.get_total_buffer_size()
+    if size > limit:  # otherwise no record can exceed it
+        topic.check_records([column for column in batch.columns if column.null_count < rows], limit)
+    return Append(row_format.version, batch=batch, stamps=stamps, size=size + OVERHEAD_BYTES)
+
+
+def array_request(topic: TopicState, values: pa.Array, keys: pa.Array, headers: pa.Array) -> Append | None:
+    """`request` for binary arrays and a column of headers. With a schema, the values are JSON objects.
+
+    The caller sets any producer timestamps. Returns None if a record may be invalid or too large; `request` then decides.
+    """
+    row_format = topic._row_format
+    if row_format is not None:
+        columns = parse_objects(values, row_format.schema)
+        if columns is None:
+            return None
+        return _columns_request(topic, row_format, columns, keys, headers, stamps=None)
+    batch = pa.RecordBatch.from_arrays([keys, headers, values], schema=PLAIN)
+    size = batch.get_total_buffer_size()
+    limit = topic.config.max_record_bytes
+    if size > _batch_limit(topic):
+        return None
+    if size > limit and (longest(keys) + longest(values) > limit or headers.get_total_buffer_size() > limit):
+        return None
+    return Append(topic.schema_version, batch=batch, size=size + OVERHEAD_BYTES)

@@ -215,3 +215,22 @@ def test_repeat_is_skipped_after_its_dead_letter_topic_has_gone(store, change):
     micro_batch(sink(store, deadLetter="dead"), [rows])
     assert values(store, "t") == [b"good"]
     assert values(store, "dead") == []
+
+
+def test_letters_that_match_the_source_pattern_never_reach_the_target(store, tmp_path):
+    def run(pattern, checkpoint):
+        source = {"subscribePattern": pattern, "startingOffsets": "earliest", "resumeWriter": "job"}
+        Query(store, tmp_path / checkpoint, [source], writerId="job", deadLetter="in-dead").finish()
+
+    store.create_topic("out", partitions=1)
+    events = store.create_topic("in-events", partitions=2)
+    events.push(b"good", partition=0)
+    events.push(b"bad", partition=1)  # its letter is in partition 0, which the target would accept
+    with pytest.raises(jjq.InvalidArgument):
+        run("in-.*", "first")
+    assert values(store, "out") == [b"good"]
+
+    events.push(b"later", partition=0)
+    run("in-e.*", "second")
+    assert values(store, "out") == [b"good", b"later"]
+    assert values(store, "in-dead") == [b"bad"]

@@ -11,10 +11,10 @@ from pyspark import TaskContext
 from pyspark.sql import SparkSession
 
 from jjq import InvalidArgument, StagedFile, StoreNotFound, Topic
-from jjq.integration import QueryInfo, QueryRecord, WrittenTopic
+from jjq.integration import QueryInfo, QueryRecord, WrittenTopic, topics_in, unselected_in
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.resume_marks import ResumeMark, mark_in, position_in
-from pyspark_jjq.stores import open_store
+from pyspark_jjq.stores import find_topic, open_store
 from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
 
 log = logging.getLogger("jjq.spark")
@@ -108,22 +108,39 @@ def _warn_cannot_resume(obstacle: str) -> None:
     log.warning("this query cannot recover from a lost checkpoint: resumeWriter %s", obstacle)
 
 
+def _check_letters_unread(info: QueryInfo, options: SinkOptions) -> None:
+    """Raise InvalidArgument if the query reads its dead-letter topic, which a pattern can match once it exists."""
+    name = options.dead_letter
+    if name is None:
+        return
+    read_ids = set()
+    for offsets in info.source_offsets:
+        for source in topics_in(offsets) or ():
+            if source.name == name and name not in unselected_in(offsets):
+                read_ids.add(source.id)
+    if not read_ids:
+        return
+    topic = find_topic(open_store(options.path), name)
+    if topic is not None and topic.id in read_ids:  # a source in another store may have the same name
+        raise InvalidArgument(
+            f"this query reads its own deadLetter topic {name!r}, so its letters would circle; nothing was written. "
+            "Name a topic that the query does not read. If a pattern matches it by accident, narrow the pattern "
+            "instead, and continue from a new checkpoint with resumeWriter",
+            option="deadLetter",
+        )
+
+
 def with_output(
     record: QueryRecord, options: SinkOptions, topics: Mapping[str, WrittenTopic], files: list[StagedFile]
 ) -> QueryRecord:
     """Add the dead letters, and the topics that rows have named. `topics` has those of the files by name."""
     info = record.info
+    _check_letters_unread(info, options)
     if options.topic is None:
         targets = tuple(topic for name, topic in sorted(topics.items()) if name != options.dead_letter)
         info = replace(info, targets=targets)
     if options.dead_letter is not None and options.dead_letter in topics:
         dead_letter = topics[options.dead_letter]
-        if any(source.id == dead_letter.id for source in info.sources):
-            raise InvalidArgument(
-                f"this query reads its own deadLetter topic {dead_letter.name!r}, so its letters would circle; nothing "
-                "was written. Name a topic that the query does not read",
-                option="deadLetter",
-            )
         count = sum(file.rows for file in files if file.topic == options.dead_letter)
         info = replace(info, dead_letter=dead_letter, dead_letters=count)
     return replace(record, info=info)

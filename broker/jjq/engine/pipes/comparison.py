@@ -26,6 +26,7 @@ from jjq.config import EMPTIED
 from jjq.decoding.names import RESCUED, SOURCE, column_name
 from jjq.decoding.rescue import has_inexact_time
 from jjq.decoding.values import as_number, json_text, parse_time
+from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_POSITION
 from jjq.engine.pipes.stored import has_origins, stored_rows
 from jjq.engine.pipes.target import declared_columns, with_origins
 from jjq.format.spill import Spill, group_by_hash
@@ -33,7 +34,6 @@ from jjq.pipe_settings import PipeSettings
 from jjq.scans.history import numbered_from
 from jjq.storage.context import Context
 
-_PARTITION, _OFFSET = _POSITION = SOURCE.names[1:]
 _OFFSET_BITS = 48
 _ZONE_DAYS = 2  # UTC offsets differ by up to 26 hours, which can move a date this far
 
@@ -47,14 +47,15 @@ class Output(NamedTuple):
 
     @property
     def columns(self) -> dict[str, pa.DataType]:
-        fields = () if self.table is None else self.table.schema or ()
+        """The table's columns and their types, without those that a pipe adds itself."""
+        if self.table is None:
+            return {}
+        fields = self.table.schema or ()
         return {field.name: field.type for field in fields if field.name not in (*SOURCE.names, DELETED, RESCUED.name)}
 
     def summary(self) -> dict[str, Any]:
-        rows, dead = (
-            0 if topic is None else sum(map(len, _current(topic, columns=[], metadata=["_offset"])))
-            for topic in (self.table, self.letters)
-        )
+        rows = _count_current(self.table)
+        dead = _count_current(self.letters)
         return {"rows": rows, "dead": dead, "columns": {name: str(kind) for name, kind in self.columns.items()}}
 
 
@@ -66,8 +67,10 @@ class _Requested(NamedTuple):
     unit: bool
 
     def explains(self, old: Any, new: Any) -> bool:
+        """Returns whether the changed settings account for the difference between two values."""
         if self.unit and isinstance(old, date | timedelta) and isinstance(new, date | timedelta):
-            small, large = sorted(abs(_seconds(each)) for each in (old, new))
+            # Another epoch unit scales a time by a power of 1,000.
+            small, large = sorted(abs(_seconds(value)) for value in (old, new))
             if any(abs(large / factor - small) <= _ZONE_DAYS * 86_400 for factor in (1e3, 1e6, 1e9)):
                 return True
         if isinstance(old, date) and isinstance(new, date):
@@ -82,7 +85,9 @@ class _Requested(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """`progress` is that of the pipe that wrote `old`. The `new` output has reached it, and may be ahead.
+    """Finds what would be lost if the output of a rebuild replaced that of the present pipe.
+
+    `progress` is that of the pipe that wrote `old`. The `new` output has reached it, and may be ahead.
 
     `was_replaced` is true if a correction replaced the table after an earlier pipe had written to it. `retried` is
     the offset up to which the dead letters had been retried before such a correction. `described` has the columns
@@ -105,49 +110,65 @@ class Comparison:
         if self.old.table is not None and self.new.table is not None and has_origins(self.old.table.schema):
             waiting = self._letters(self.old.letters, self.retried) if self.retried else letters
             found += self._row_losses(self.old.table, self.new.table, waiting["origin"].combine_chunks())
-        if lost := self._lost_letters(letters):
+        lost = self._lost_letters(letters)
+        if lost:
             found.append(f"remove {counted(lost, 'dead letter')} that the source lacks")
         return found
 
     def _row_losses(self, old: Topic, new: Topic, letters: pa.Array) -> Iterator[str]:
+        """Describes the rows that the new table removes, brings back or changes.
+
+        `letters` has the origins of the old dead letters, which may become rows.
+        """
         changed = Counter[str]()
         missing = []
         revived = 0
-        copies = 0
+        copies = 0  # old rows that share an origin, and so become one
         for before, after in _in_parts(old, new):
             origins = _origins(before)
             new_origins = _origins(after)
             matches = pc.index_in(origins, new_origins)
-            missing.append(before.select([*_POSITION, "_key"]).filter(matches.is_null()))
+            missing.append(before.select([*SOURCE_POSITION, "_key"]).filter(matches.is_null()))
             matched = matches.drop_null()
             copies += len(matched) - len(pc.unique(matched))
             changed += self._changed(before.filter(matches.is_valid()), after.take(matched))
-            revived += len(after) - _count(pc.or_(pc.is_in(new_origins, origins), self._is_new(after, letters)))
-        if lost := copies + self._lost_rows(old, new, pa.concat_tables(missing), letters):
+            is_expected = pc.or_(pc.is_in(new_origins, origins), self._is_new(after, letters))
+            revived += len(after) - _count(is_expected)
+        lost = copies + self._lost_rows(old, new, pa.concat_tables(missing), letters)
+        if lost:
             yield f"remove {counted(lost, 'row')}"
         if revived and (old.key != new.key or self._may_have_removed_rows(old)):
             yield f"bring back {counted(revived, 'row')} that the table no longer has"
-        yield from (f"change {counted(count, 'value')} of {name!r}" for name, count in changed.items())
+        for name, count in changed.items():
+            yield f"change {counted(count, 'value')} of {name!r}"
 
     def _is_new(self, rows: pa.Table | pa.RecordBatch, letters: pa.Array) -> pa.Array:
         """Whether each row is from a record that the old pipe has rejected or not yet read."""
-        partitions = pc.index_in(rows[_PARTITION], pa.array(self.progress, pa.int32()))
-        ends = pa.array([at.offset for at in self.progress.values()], pa.int64()).take(partitions).fill_null(0)
-        return pc.or_(pc.greater_equal(rows[_OFFSET], ends), pc.is_in(_origins(rows), letters))
+        partitions = pc.index_in(rows[SOURCE_PARTITION], pa.array(self.progress, pa.int32()))
+        reached = pa.array([progress.offset for progress in self.progress.values()], pa.int64())
+        is_unread = pc.greater_equal(rows[SOURCE_OFFSET], reached.take(partitions).fill_null(0))
+        was_rejected = pc.is_in(_origins(rows), letters)
+        return pc.or_(is_unread, was_rejected)
 
     def _may_have_removed_rows(self, old: Topic) -> bool:
-        """If not, further rows are from before the pipe's `start`. Expired rows would get a new lifetime."""
+        """Returns whether anything but the pipe may have removed rows from the old table.
+
+        If not, the new table's extra rows are from before the pipe's `start`, and are no loss. Expired rows count as
+        removed, because a rebuild would give them a new lifetime.
+        """
         offsets = old.offsets()
         first = sum(numbered_from(old.row))
-        is_trimmed = EMPTIED in old.row.config or (not old.key and sum(each.start for each in offsets) > first)
-        written = sum(at.rows for at in self.progress.values())
-        return self.was_replaced or is_trimmed or sum(each.end for each in offsets) - first != written
+        was_emptied = EMPTIED in old.row.config
+        was_trimmed = not old.key and sum(partition.start for partition in offsets) > first
+        written_by_pipe = sum(progress.rows for progress in self.progress.values())
+        written_in_all = sum(partition.end for partition in offsets) - first
+        return self.was_replaced or was_emptied or was_trimmed or written_in_all != written_by_pipe
 
     def _lost_rows(self, old: Topic, new: Topic, missing: pa.Table, letters: pa.Array) -> int:
-        """A row is not lost if a new record, or a new `sequence_by`, has replaced it under the same key."""
+        """Counts the `missing` rows, except those that a new record or a new `sequence_by` replaced under their key."""
         if not len(missing) or not new.key or old.key != new.key:
             return len(missing)
-        records = stored_rows(self.context, new, _POSITION, ["_key"])
+        records = stored_rows(self.context, new, SOURCE_POSITION, ["_key"])
         keys = [batch["_key"].filter(self._is_new(batch, letters)) for batch in records]
         if old.config.sequence_by != new.config.sequence_by:
             keys += [batch["_key"] for batch in _current(new, columns=[], metadata=["_key"])]
@@ -162,32 +183,40 @@ class Comparison:
         has_new_unit = old.epoch_unit not in (None, new.epoch_unit)
         declared = {field.name.lower(): field.type for field in declared_columns(new)}
         names = {name.lower(): name for name in self.old.columns}
-        rescued, new_rescued = (
-            rows[RESCUED.name].to_pylist() if RESCUED.name in rows.column_names else [None] * len(rows)
-            for rows in (before, after)
-        )
-        if differing := [index for index, text in enumerate(rescued) if text != new_rescued[index]]:
+        rescued = _rescued_values(before)
+        new_rescued = _rescued_values(after)
+        differing = [index for index, text in enumerate(rescued) if text != new_rescued[index]]
+        if differing:
             pairs = zip(before.take(differing).to_pylist(), after.take(differing).to_pylist(), strict=True)
-            found[RESCUED.name] = sum(not _keeps_rescued(*pair, bool(self.described)) for pair in pairs)
+            has_new_fields = bool(self.described)
+            found[RESCUED.name] = sum(
+                1 for old_row, new_row in pairs if not _keeps_rescued(old_row, new_row, has_new_fields)
+            )
         paths = [list(_by_path(text)) if text else () for text in rescued]
         for name in self.new.columns:
             values = after[name]
-            earlier = (
-                before[names[name.lower()]]
-                if name.lower() in names
-                else pa.chunked_array([pa.nulls(len(before), values.type)])
-            )
+            if name.lower() in names:
+                earlier = before[names[name.lower()]]
+            else:
+                earlier = pa.chunked_array([pa.nulls(len(before), values.type)])
             if earlier.equals(values):
                 continue
             kind = earlier.type
             is_retyped = kind != values.type and declared.get(name.lower(), kind) != kind
-            requested = _Requested(is_retyped, old.timezone != new.timezone, has_new_unit)
-            were_rescued = (name in self.described or any(_is_in(path, name) for path in each) for each in paths)
+            requested = _Requested(retyped=is_retyped, zone=old.timezone != new.timezone, unit=has_new_unit)
+            were_rescued = (
+                name in self.described or any(_is_in(path, name) for path in row_paths) for row_paths in paths
+            )
             rows = zip(earlier.to_pylist(), values.to_pylist(), were_rescued, strict=True)
-            found[name] = sum(not _is_kept(*row, requested) for row in rows)
+            found[name] = sum(
+                1
+                for old_value, new_value, was_rescued in rows
+                if not _is_kept(old_value, new_value, was_rescued, requested)
+            )
         return found
 
     def _letters(self, topic: Topic | None, start: int = 0) -> pa.Table:
+        """Returns the `_identities` of a topic's dead letters from the offset `start` on."""
         metadata = ["_partition", "_timestamp", "_headers"]
         batches = () if topic is None else stored_rows(self.context, topic, ["value"], metadata)
         return _identities(
@@ -195,19 +224,42 @@ class Comparison:
         )
 
     def _lost_letters(self, letters: pa.Table) -> int:
-        """A dead letter must be one again, or have become a row. Its timestamp tells it from a record that reuses its offset."""
-        if self.old.letters is None or not len(letters := letters.filter(letters["has_value"])):
+        """Counts the old dead letters with a value that are neither dead letters nor rows after the rebuild.
+
+        The timestamp tells a letter from a later record that reuses its offset.
+        """
+        if self.old.letters is None:
             return 0
-        rows = () if self.new.table is None else stored_rows(self.context, self.new.table, _POSITION, ["_timestamp"])
+        letters = letters.filter(letters["has_value"])
+        if not len(letters):
+            return 0
+        rows = (
+            () if self.new.table is None else stored_rows(self.context, self.new.table, SOURCE_POSITION, ["_timestamp"])
+        )
         known = pa.concat_tables([self._letters(self.new.letters), _identities(rows)])
         known = known.filter(pc.is_in(known["origin"], letters["origin"]))
         times = known["time"].take(pc.index_in(letters["origin"], known["origin"]))
         has_times = self.old.letters.config.timestamps == "producer"
-        return len(letters) - _count(pc.equal(times, letters["time"]) if has_times else times.is_valid())
+        is_kept = pc.equal(times, letters["time"]) if has_times else times.is_valid()
+        return len(letters) - _count(is_kept)
 
 
 def _current(topic: Topic, **options: Any) -> pa.RecordBatchReader:
+    """Reads a topic as a table: the latest row of each key, or every row if it has no key."""
     return topic.read(latest_by_key=bool(topic.key), **options)
+
+
+def _count_current(topic: Topic | None) -> int:
+    if topic is None:
+        return 0
+    return sum(len(batch) for batch in _current(topic, columns=[], metadata=["_offset"]))
+
+
+def _rescued_values(rows: pa.Table) -> list[Any]:
+    if RESCUED.name not in rows.column_names:
+        return [None] * len(rows)
+    values: list[Any] = rows[RESCUED.name].to_pylist()
+    return values
 
 
 def _count(mask: pa.Array) -> int:
@@ -216,13 +268,17 @@ def _count(mask: pa.Array) -> int:
 
 def _origins(rows: pa.Table | pa.RecordBatch) -> pa.Array:
     """Each row's source partition and offset as one number."""
-    return pc.add(pc.shift_left(rows[_PARTITION].cast(pa.int64()), _OFFSET_BITS), rows[_OFFSET])
+    return pc.add(pc.shift_left(rows[SOURCE_PARTITION].cast(pa.int64()), _OFFSET_BITS), rows[SOURCE_OFFSET])
 
 
 def _identities(batches: Iterable[pa.RecordBatch]) -> pa.Table:
+    """Returns each record's origin and timestamp, and whether its first column has a value."""
     schema = pa.schema({"origin": pa.int64(), "time": pa.int64(), "has_value": pa.bool_()})
-    columns = ([_origins(batch), batch["_timestamp"].cast(pa.int64()), batch[0].is_valid()] for batch in batches)
-    return pa.Table.from_batches((pa.record_batch(each, schema=schema) for each in columns), schema)
+    identities = []
+    for batch in batches:
+        columns = [_origins(batch), batch["_timestamp"].cast(pa.int64()), batch[0].is_valid()]
+        identities.append(pa.record_batch(columns, schema=schema))
+    return pa.Table.from_batches(identities, schema)
 
 
 def _in_parts(*topics: Topic) -> Iterator[list[pa.Table]]:
@@ -240,56 +296,83 @@ def _in_parts(*topics: Topic) -> Iterator[list[pa.Table]]:
 
 
 def _keeps_rescued(old: dict[str, Any], new: dict[str, Any], has_new_fields: bool) -> bool:
-    """A rescued value may only move to or from its column. An inexact time may also appear beside its column's value."""
-    old, new = ({name.lower(): value for name, value in row.items()} for row in (old, new))
-    before, after = (_by_path(row.pop(RESCUED.name, None)) for row in (old, new))
-    moved = [name for name in old | new if old.get(name) != new.get(name)]
-    return all(
-        before.get(path) == after.get(path)
-        or any(_is_in(path, name) for name in moved)
-        or (has_new_fields and path.startswith("#") and path in before)  # an unknown Protobuf field, by its number
-        or (path not in before and has_inexact_time(after[path]))
-        for path in before | after
-    )
+    """Returns whether the rebuilt row has the same rescued values as the old one, apart from harmless differences.
+
+    A rescued value may move to or from its column. An inexact time may also appear beside its column's value.
+    """
+    old = {name.lower(): value for name, value in old.items()}
+    new = {name.lower(): value for name, value in new.items()}
+    before = _by_path(old.pop(RESCUED.name, None))
+    after = _by_path(new.pop(RESCUED.name, None))
+    changed_columns = [name for name in old | new if old.get(name) != new.get(name)]
+    for path in before | after:
+        if before.get(path) == after.get(path):
+            continue
+        if any(_is_in(path, name) for name in changed_columns):
+            continue
+        if has_new_fields and path.startswith("#") and path in before:  # an unknown Protobuf field, by its number
+            continue
+        if path not in before and has_inexact_time(after[path]):
+            continue
+        return False
+    return True
 
 
 def _is_in(path: str, column: str) -> bool:
     """Whether a rescued value belongs to a column."""
-    if (field := re.split(r"[.\[]", path)[0]) and column_name(field).lower() == column.lower():
+    field = re.split(r"[.\[]", path)[0]
+    if field and column_name(field).lower() == column.lower():
         return True
-    starts = column.lower(), f"[{json_text(column.lower())}]"
-    return f"{path.lower()}.".startswith(tuple(start + end for start in starts for end in ".["))
+    # The name may itself contain "." or "[", and the path may quote it, as in `["a.b"].c`.
+    plain = column.lower()
+    quoted = f"[{json_text(plain)}]"
+    prefixes = (f"{plain}.", f"{plain}[", f"{quoted}.", f"{quoted}[")
+    return f"{path.lower()}.".startswith(prefixes)
 
 
 def _by_path(rescued: Any) -> dict[str, Any]:
-    """Without `rescue`, the column can have any value of the source."""
+    """Parses a row's rescued values, which are a JSON object with paths as its keys.
+
+    Anything else is returned under the empty path: without `rescue`, the column can have any value of the source.
+    """
     with contextlib.suppress(ValueError, TypeError, RecursionError):
-        if type(values := json.loads(rescued, parse_float=Decimal, parse_constant=str)) is dict:
+        values = json.loads(rescued, parse_float=Decimal, parse_constant=str)
+        if type(values) is dict:
             return values
     return {"": rescued}
 
 
 def _is_kept(old: Any, new: Any, was_rescued: bool, requested: _Requested) -> bool:
-    """A null may only be filled in a column that had a rescued value."""
-    if old is None or new is None:
-        return old is None and (new is None or was_rescued)
-    if requested.retyped and (type(old) is str) != (type(new) is str):
+    """Returns whether the rebuilt value equals the old one, or differs only as the new settings request.
+
+    A null may only be filled in a column that had a rescued value.
+    """
+    if old is None:
+        return new is None or was_rescued
+    if new is None:
+        return False
+    if requested.retyped:
         try:
-            old, new = (_parsed(old, new), new) if type(old) is str else (old, _parsed(new, old))
+            if type(old) is str and type(new) is not str:
+                old = _parsed(old, like=new)
+            elif type(new) is str and type(old) is not str:
+                new = _parsed(new, like=old)
         except (ValueError, ArithmeticError, RecursionError):
             return False
     if old == new or requested.explains(old, new):
         return True
     if dict in (type(old), type(new)):  # an object can be a struct in one table and a map in the other
         try:
-            old, new = ({name.lower(): value for name, value in dict(each).items()} for each in (old, new))
+            old = {name.lower(): value for name, value in dict(old).items()}
+            new = {name.lower(): value for name, value in dict(new).items()}
         except (TypeError, ValueError, AttributeError):
             return False
         return all(_is_kept(old.get(name), new.get(name), was_rescued, requested) for name in old | new)
     if isinstance(old, list | tuple) and isinstance(new, list | tuple):
-        return len(old) == len(new) and all(
-            _is_kept(*pair, was_rescued, requested) for pair in zip(old, new, strict=True)
-        )
+        if len(old) != len(new):
+            return False
+        pairs = zip(old, new, strict=True)
+        return all(_is_kept(old_item, new_item, was_rescued, requested) for old_item, new_item in pairs)
     if {type(old), type(new)} <= {float, Decimal}:
         return str(old) == str(new) or Decimal(str(old)) == Decimal(str(new))  # NaN equals only as text
     return False
@@ -298,27 +381,37 @@ def _is_kept(old: Any, new: Any, was_rescued: bool, requested: _Requested) -> bo
 def _parsed(text: str, like: Any) -> Any:
     """Reads text as the kind of value that the other table has. Only dates in ISO form are compared, not other times."""
     if isinstance(like, date | time | timedelta):
-        return like if not isinstance(like, date) or as_number(text) is not None else parse_time(text) or text
+        if not isinstance(like, date) or as_number(text) is not None:
+            return like  # counts as equal
+        return parse_time(text) or text
     if isinstance(like, bytes):
         if text.encode() in (like, base64.b64encode(like)):
             return like
-        return decode_base64(value) if type(value := json.loads(text)) is dict else str(value).encode()
-    if isinstance(like, bool | dict | list | tuple):
-        return json.loads(text.lower() if type(like) is bool else text, parse_float=Decimal)
+        value = json.loads(text)
+        if type(value) is dict:
+            return decode_base64(value)
+        return str(value).encode()
+    if isinstance(like, bool):
+        return json.loads(text.lower(), parse_float=Decimal)
+    if isinstance(like, dict | list | tuple):
+        return json.loads(text, parse_float=Decimal)
     return Decimal(text)
 
 
 def _seconds(value: date | timedelta) -> float:
+    """Returns the length of a duration, or the seconds from 1970 to the start of a date."""
     if isinstance(value, timedelta):
         return value.total_seconds()
     return (value.toordinal() - date(1970, 1, 1).toordinal()) * 86_400.0
 
 
 def _is_same_number(old: float | Decimal, new: float | Decimal) -> bool:
-    """One may be the other after rounding to a double or a float."""
+    """Returns whether two numbers are equal, or one is the other after rounding to a double or a float."""
     if float not in (type(old), type(new)):
         return old == new
-    doubles = [float(old), float(new)]
-    floats = array("f", doubles)
-    is_rounded = int not in (type(old), type(new)) and floats[0] == floats[1] and floats[0] in doubles
-    return is_rounded or repr(doubles[0]) == repr(doubles[1])  # NaN equals only as text
+    old_double = float(old)
+    new_double = float(new)
+    old_float, new_float = array("f", [old_double, new_double])  # rounds to 32 bits
+    has_integer = int in (type(old), type(new))
+    is_rounded = not has_integer and old_float == new_float and old_float in (old_double, new_double)
+    return is_rounded or repr(old_double) == repr(new_double)  # NaN equals only as text

@@ -1,4 +1,8 @@
-"""A row that has missed a change, as a dead letter or a lost record, cannot fill Debezium's placeholders."""
+"""Finds the rows of a Debezium pipe that have missed a change, because its event was rejected or lost.
+
+An update can have a placeholder instead of an unchanged value, which the pipe then takes from the stored row. After such
+a gap in the row's changes, the stored value may be out of date.
+"""
 
 from __future__ import annotations
 
@@ -18,27 +22,29 @@ Losses = Mapping[str, tuple[int, Sequence[int]]]
 
 
 def digest(key: Key | None) -> str:
-    """Stands for a key, also in the catalog, which must not hold the values of rows."""
+    """Returns a hash that identifies a key. The catalog stores this, because it must not hold the values of rows."""
     return hashlib.blake2b(repr(key).encode(), digest_size=8).hexdigest()
 
 
 def after_gaps(
     events: Sequence[Event], rejected: Mapping[int, str], earlier: Mapping[str, Sequence[int]], target: Topic | None
 ) -> Iterator[Event]:
-    """The deletes, and the updates with a placeholder, whose row has missed its last change.
+    """Yields the deletes, and the updates with a placeholder, whose row has missed its last change.
 
     `rejected` has the key digests of the batch's other records by index, and `earlier` the source partition and offset
     of each key's last gap before the batch.
     """
-    by_index = {each.index: each for each in events if each.op != TRUNCATE}
-    is_behind = dict[str, bool]()
+    by_index = {event.index: event for event in events if event.op != TRUNCATE}
+    is_behind = dict[str, bool]()  # by key digest, whether the row has missed its last change within this batch
     for index in sorted([*by_index, *rejected]):
-        if (event := by_index.get(index)) is None:
+        event = by_index.get(index)
+        if event is None:
             is_behind[rejected[index]] = True
             continue
         old = digest(key_of(event.old_key or event.row, event.key_names))
         is_affected = False
-        if event.is_delete or (event.unchanged and event.op != CREATE):
+        needs_stored_row = event.is_delete or (event.unchanged and event.op != CREATE)
+        if needs_stored_row:
             is_affected = is_behind.get(old, False)
             if old not in is_behind and old in earlier:
                 is_affected = _has_missed(target, event, *earlier[old])
@@ -48,6 +54,7 @@ def after_gaps(
 
 
 def _has_missed(target: Topic | None, event: Event, partition: int, offset: int) -> bool:
+    """Returns whether the stored row that an event needs is absent, or older than the gap at this source position."""
     if event.partition == partition and event.offset <= offset:  # the source is being read again
         return False
     _, stored_partition, stored_offset = _origin(target, event.old_key or event.row, event.key_names)
@@ -59,13 +66,19 @@ def mark_after_losses(events: Sequence[Event], losses: Mapping[str, Losses], tar
 
     `losses` are by source topic.
     """
-    affected = [
-        (e, loss) for e in events if e.op != TRUNCATE and (loss := losses.get(e.topic, {}).get(str(e.partition)))
+    affected = []
+    for event in events:
+        if event.op == TRUNCATE:
+            continue
+        loss = losses.get(event.topic, {}).get(str(event.partition))
+        if loss:
+            affected.append((event, loss))
+    needed = [
+        event.old_key or event.moved_from or event.row for event, _ in affected if event.unchanged or event.is_delete
     ]
-    needed = [e.old_key or e.moved_from or e.row for e, _ in affected if e.unchanged or e.is_delete]
     names = target.key or ()
     stored = []
-    is_current = dict[Key, bool]()
+    is_current = dict[Key, bool]()  # whether a key's last event in this batch is from after the loss
     if not needed:
         return
     with contextlib.suppress(SchemaMismatch):  # a key can be wider than the table's so far
@@ -76,30 +89,44 @@ def mark_after_losses(events: Sequence[Event], losses: Mapping[str, Losses], tar
         old = key_of(event.old_key or event.moved_from or event.row, names)
         if old in is_current:
             is_stale = not is_current[old]
-        elif (row := rows.get(old)) is None:
+        elif old not in rows:
             is_stale = event.op not in (CREATE, TOMBSTONE)  # these can follow the row's delete
-        else:  # after a power cut, the source reuses offsets; a retry or correction writes an old row late
-            _, partition, origin = map(row.get, SOURCE.names)
-            was_stored = bool(ends) and row["_offset"] < ends[row["_partition"]]
-            is_stale = was_stored or (partition == event.partition and (origin or 0) < offset)
-        event.is_stale |= is_stale and bool(event.unchanged or event.is_delete)
+        else:
+            # Both tests are needed: a source reuses offsets after a power cut, and a retry or correction can store
+            # an old row late.
+            row = rows[old]
+            _, source_partition, source_offset = map(row.get, SOURCE.names)
+            was_stored_before_loss = bool(ends) and row["_offset"] < ends[row["_partition"]]
+            was_sent_before_loss = source_partition == event.partition and (source_offset or 0) < offset
+            is_stale = was_stored_before_loss or was_sent_before_loss
+        if is_stale and (event.unchanged or event.is_delete):
+            event.is_stale = True
         is_current[event.key] = event.offset >= offset
 
 
 def without_outdated(events: Sequence[Event], target: Topic | None, source: str) -> list[Event]:
     """Leaves out the retried events that would hide a newer stored row from a placeholder."""
-    needed = {key_of(e.old_key or e.moved_from or e.row, e.key_names) for e in events if e.unchanged}
+    needed = {
+        key_of(event.old_key or event.moved_from or event.row, event.key_names) for event in events if event.unchanged
+    }
 
     def is_outdated(event: Event) -> bool:
         topic, partition, offset = _origin(target, event.row, event.key_names)
         return (topic, partition) == (event.topic, event.partition) and (offset or 0) >= event.offset
 
-    return [e for e in events if e.topic == source or e.old_key or e.key not in needed or not is_outdated(e)]
+    kept = []
+    for event in events:
+        is_retry = event.topic != source
+        if is_retry and not event.old_key and event.key in needed and is_outdated(event):
+            continue
+        kept.append(event)
+    return kept
 
 
 def _origin(target: Topic | None, values: Mapping[str, Any], key_names: Sequence[str]) -> list[Any]:
     """The `SOURCE` columns of a key's stored row, or nulls."""
     row = None
     with contextlib.suppress(SchemaMismatch):  # a key can be wider than the table's so far
-        row = target.get({name: values[name] for name in key_names}) if target else None
+        if target:
+            row = target.get({name: values[name] for name in key_names})
     return [(row or {}).get(name) for name in SOURCE.names]

@@ -34,6 +34,7 @@ from jjq.decoding.registry import Registry
 from jjq.decoding.rows import Decoded
 from jjq.decoding.values import json_text, reason_of
 from jjq.engine.pipes import gaps
+from jjq.engine.pipes.origin_columns import SOURCE_POSITION, SOURCE_TOPIC
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.pipe_settings import PipeSettings
 
@@ -54,7 +55,10 @@ class Blocked(Exception):
 
 
 class Mirrored(NamedTuple):
-    """A record can give any number of `rows`, whose last column is `_headers`. The next batch needs the `state`."""
+    """The result of a batch of change events.
+
+    A record can give any number of `rows`, whose last column is `_headers`. The next batch needs the `state`.
+    """
 
     rows: Decoded
     key: tuple[str, ...]
@@ -63,11 +67,14 @@ class Mirrored(NamedTuple):
 
 
 class Mirror:
+    """Decodes the change events of one pipe, so that its target follows a database table."""
+
     def __init__(self, settings: PipeSettings, registry_wait_s: float | None) -> None:
         self._settings = settings
         self._rescues = settings.on_error == "rescue"
         self._avro = None if settings.registry is None else AvroRecords(Registry(settings.registry, registry_wait_s))
-        self._decoder: tuple[pa.Schema, RecordDecoder] | None = None  # with the columns that it was given
+        self._decoder: RecordDecoder | None = None
+        self._declared: pa.Schema | None = None  # the columns that the decoder was given
 
     def end_batch(self) -> None:
         if self._avro is not None:
@@ -85,31 +92,42 @@ class Mirror:
         letters: Callable[[], _Letters],
         losses: Mapping[str, gaps.Losses],
     ) -> Mirrored:
-        """`records` have the `SOURCE` columns, and are ordered if their topic has one partition. Raises Blocked."""
-        if self._decoder is None or self._decoder[0] != declared:
-            self._decoder = declared, RecordDecoder(self._settings, declared, changes.key_schema(target), self._avro)
-        self._decoder[1].use_table(None if target is None else target.schema)
-        tables = state.get("tables", {})
+        """Turns change events into rows and deletes. Raises Blocked at an event that would make the table wrong.
+
+        `records` have the `SOURCE` columns, and are ordered if their topic has one partition. `refused` has the reasons
+        for those that are rejected already, by index. `state` is from the previous batch. `letters` and `losses` show
+        which rows may have missed a change; see `gaps`.
+        """
+        if self._decoder is None or self._declared != declared:
+            self._decoder = RecordDecoder(self._settings, declared, changes.key_schema(target), self._avro)
+            self._declared = declared
+        target_schema = None if target is None else target.schema
+        self._decoder.use_table(target_schema)
         truncates = dict(state.get("truncates", {}))
         rejected = dict(refused)
         notes = Notes()
-        events = list(self._events(self._decoder[1], records, rejected))
+        events = list(self._events(self._decoder, records, rejected))
         events = gaps.without_outdated(events, target, self._settings.source)
         skipped = self._check_gaps(records, events, rejected, target, state.get("skipped", {}), letters)
-        events = [each for each in events if each.index not in rejected]
-        key = (target.key if target else self._settings.key) or next((e.key_names for e in events if e.key_names), ())
-        stored = target if tables or (target and any(each.end for each in target.offsets())) else None
+        events = [event for event in events if event.index not in rejected]
+        key = target.key if target else self._settings.key
+        if not key:
+            key = next((event.key_names for event in events if event.key_names), ())
+        may_have_rows = state.get("tables") or (target and any(offsets.end for offsets in target.offsets()))
+        stored = target if may_have_rows else None
         allowed = bool(self._settings.allow_new_columns)
-        described = [each for each in events if each.sent_columns]
+        described = [event for event in events if event.sent_columns]
         known = _last_columns(state, described, stored, declared)
         types = types_from_json(state.get("types", {}))
-        type_changes = TypeChanges(types, None if stored is None else stored.schema, declared, notes, allowed=allowed)
+        stored_schema = None if stored is None else stored.schema
+        type_changes = TypeChanges(types, stored_schema, declared, notes, allowed=allowed)
         alterations = Alterations(stored, known, notes, allowed=allowed, ignored=_OWN_COLUMNS)
         try:
             changes.check_key(self._settings.target, key, events)
             if target is not None and losses:
                 gaps.mark_after_losses(events, losses, target)
-            schema = self._schema(declared if target is None else target.schema, events)
+            present = declared if target is None else target.schema
+            schema = self._schema(present, events)
             alterations.check(described, is_ordered=is_ordered)
             type_changes.check(described, is_ordered=is_ordered)
             queues = [deque(events)] if is_ordered else _queues(events, truncates)
@@ -121,25 +139,22 @@ class Mirror:
                 allow_new_columns=allowed,
                 truncates=[lsn for lsn, _ in truncates.values()],
             )
-            if target is None and all(each.is_delete for each in found):
+            if target is None and all(event.is_delete for event in found):
                 # Deletes alone create no table, but rows that a truncate has removed do.
-                found = [replace(each, op=DELETE) for each in described if not each.is_delete][:1]
+                found = [replace(event, op=DELETE) for event in described if not event.is_delete][:1]
             rows = _rows(schema, found, records, self._rescued(events, notes), alterations)
         except SchemaMismatch as error:
             if "pipe_reason" not in error.details:
                 raise
             raise Blocked(error.details["index"], _reason(error)) from None
         state = {
-            "tables": {table: [list(names), at and at.number] for table, (names, at) in known.items()},
-            "times": {table: each.position.time_ms for table, each in known.items() if each.position},
-            "sent": {table: each.position.sent_ms for table, each in known.items() if each.position},
+            **_columns_as_state(known),
             "types": types_to_json(types),
             "truncates": truncates,
             "skipped": skipped,
         }
-        return Mirrored(
-            rows._replace(rejected=rejected), key, state, [f"{text} ({at})" for text, at in notes.summary()]
-        )
+        warnings = [f"{text} ({where})" for text, where in notes.summary()]
+        return Mirrored(rows._replace(rejected=rejected), key, state, warnings)
 
     def _check_gaps(
         self,
@@ -150,42 +165,48 @@ class Mirror:
         skipped: dict[str, list[int]],
         letters: Callable[[], _Letters],
     ) -> dict[str, list[int]]:
-        """Rejects the updates that need a stale row, and marks its deletes, which can be half of a changed key.
+        """Finds the events whose stored row has missed a change. Adds such updates to `rejected`, and marks deletes.
 
-        Returns `skipped` with this batch's records. It outlasts their dead letters; see `gaps.after_gaps`.
+        A delete matters because it can be half of a changed key. `skipped` has the source partition and offset of each
+        key's last skipped record, and outlasts the dead letters. Returns it with this batch's records added.
         """
 
         def digest(key: bytes | None) -> str:
             assert self._decoder is not None
-            return gaps.digest(self._decoder[1].letter_key(key, records[SOURCE.names[0]][0].as_py()))
+            topic = records[SOURCE_TOPIC][0].as_py()
+            return gaps.digest(self._decoder.letter_key(key, topic))
 
         def rejected_keys() -> dict[int, str]:
-            keys = framed(records["_key"], records["_headers"] if self._avro else None, KEY_HEADER)
+            headers = records["_headers"] if self._avro else None
+            keys = framed(records["_key"], headers, KEY_HEADER)
             return {index: digest(keys[index].as_py()) for index in sorted(rejected)}
 
-        if any(each.unchanged or each.is_delete for each in events):
-            known = [*skipped.items(), *((digest(key), list(at)) for key, at in letters().items())]
-            for event in (
-                gaps.after_gaps(events, rejected_keys(), dict(sorted(known)), target) if known or rejected else ()
-            ):
-                if event.is_delete:
-                    event.is_stale = True
-                else:
-                    rejected[event.index] = _AFTER_LETTER
-        added = rejected_keys() if self._settings.on_rejection == "stop" else {}
-        return skipped | {
-            key: [records[name][index].as_py() for name in SOURCE.names[1:]] for index, key in added.items()
-        }
+        if any(event.unchanged or event.is_delete for event in events):
+            known = list(skipped.items())
+            known += [(digest(key), list(position)) for key, position in letters().items()]
+            if known or rejected:
+                last_gaps = dict(sorted(known))  # keeps the highest position of each key
+                for event in gaps.after_gaps(events, rejected_keys(), last_gaps, target):
+                    if event.is_delete:
+                        event.is_stale = True
+                    else:
+                        rejected[event.index] = _AFTER_LETTER
+        added = {}
+        if self._settings.on_rejection == "stop":
+            for index, key_digest in rejected_keys().items():
+                added[key_digest] = [records[name][index].as_py() for name in SOURCE_POSITION]
+        return skipped | added
 
     def _events(self, decoder: RecordDecoder, records: pa.RecordBatch, rejected: dict[int, str]) -> Iterator[Event]:
+        """Yields the event of each record that is not `rejected`, and adds to that the records that do not decode."""
         ids = records["_headers"] if self._avro else None
         columns = [framed(records["_key"], ids, KEY_HEADER), framed(records["value"], ids, VALUE_HEADER)]
         columns += records.select(SOURCE.names).columns
         rows = list(zip(*(column.to_pylist() for column in columns), strict=True))
         if self._avro is not None:
             require("avro")
-            for column, part in enumerate(("key", "value")):
-                self._avro.registry.expect((row[column], f"{row[2]}-{part}") for row in rows if row[column])
+            self._avro.registry.expect((key, f"{topic}-key") for key, _, topic, _, _ in rows if key)
+            self._avro.registry.expect((value, f"{topic}-value") for _, value, topic, _, _ in rows if value)
         for index, row in enumerate(rows):
             if index in rejected:
                 continue
@@ -195,9 +216,11 @@ class Mirror:
                 rejected[index] = _reason(error)
                 continue
             event.index = index
-            headers = records["_headers"][index].as_py() if event.is_flattened and event.unchanged else None
-            if headers and (old := header({"_headers": headers}, OLD_KEY_HEADER)):
-                decoder.note_old_key(event, old)
+            if event.is_flattened and event.unchanged:
+                headers = records["_headers"][index].as_py()
+                old_key = header({"_headers": headers}, OLD_KEY_HEADER) if headers else None
+                if old_key:
+                    decoder.note_old_key(event, old_key)
             yield event
 
     def _schema(self, present: pa.Schema, events: Sequence[Event]) -> pa.Schema:
@@ -210,26 +233,32 @@ class Mirror:
                 continue
             seen.add(event.layout)
             try:
-                if reserved := [
-                    name for name in event.layout.names if name != column_name(name) or name == RESCUED.name
-                ]:
-                    raise SchemaMismatch(f"the name {reserved[0]!r} is reserved")
+                for name in event.layout.names:
+                    if name != column_name(name) or name == RESCUED.name:
+                        raise SchemaMismatch(f"the name {name!r} is reserved")
                 schema = merge_schemas(schema, event.layout.schema)
             except InvalidArgument as error:
                 raise event.error(f"{error.message}; add the column to the connector's column.exclude.list") from None
             types = {field.name.lower(): field.type for field in schema}
             for field in event.layout.schema:
-                if not holds(kind := types[field.name.lower()], field.type):
+                kind = types[field.name.lower()]
+                if not holds(kind, field.type):
                     raise event.error(
                         f"column {field.name!r} is {field.type} in the event, but {kind} in the table; rebuild the pipe "
                         "with a declared type that takes both"
                     )
             if width(schema) > limit:
                 raise event.error(f"its new fields would exceed the limit of {limit:,} columns; raise max_columns")
-        return pa.schema([*schema, (DELETED, pa.bool_()), *[RESCUED] * self._rescues, *SOURCE])
+        fields = [*schema, pa.field(DELETED, pa.bool_())]
+        if self._rescues:
+            fields.append(RESCUED)
+        return pa.schema([*fields, *SOURCE])
 
     def _rescued(self, events: Sequence[Event], notes: Notes) -> dict[int, str] | None:
-        """The values that became null, as JSON, by the index of their record."""
+        """Returns the values that became null, as JSON by record index, or None if the pipe does not rescue.
+
+        It also adds a note for each value that an event skipped, and raises an error for a delete that matches no row.
+        """
         found: dict[int, dict[str | None, Any]] = {}
         for note in notes.all:
             if note.kind == "event":  # a delete that matches no row
@@ -241,7 +270,9 @@ class Mirror:
                 notes.add("value", event, problem, column)
                 if value is not None:
                     found.setdefault(event.index, {})[column] = value
-        return {index: json_text(values) for index, values in found.items()} if self._rescues else None
+        if not self._rescues:
+            return None
+        return {index: json_text(values) for index, values in found.items()}
 
 
 def without_placeholders(decoded: Decoded, placeholder: Placeholder) -> Decoded:
@@ -253,8 +284,9 @@ def without_placeholders(decoded: Decoded, placeholder: Placeholder) -> Decoded:
         else:
             rows = placeholder.rows_in(column)
         if rows:
+            has_placeholder = pc.is_in(pc.arange(0, len(column)), pa.array(rows, pa.int64()))
             decoded = decoded.only(
-                pc.invert(pc.is_in(pc.arange(0, len(column)), pa.array(rows, pa.int64()))),
+                pc.invert(has_placeholder),
                 f"column {name!r} has Debezium's placeholder for an unchanged value; to keep the stored value, alter "
                 "the pipe to the format debezium",
             )
@@ -262,52 +294,82 @@ def without_placeholders(decoded: Decoded, placeholder: Placeholder) -> Decoded:
 
 
 def _reason(error: SchemaMismatch) -> str:
+    """Returns the text that a dead letter or a stopped pipe shows for an error."""
     return reason_of(ValueError(error.details.get("pipe_reason", error.message)))
+
+
+def _columns_as_state(known: Mapping[str, Columns]) -> dict[str, Any]:
+    """Returns the last columns of each source table in the stored form that `_last_columns` reads."""
+    tables: dict[str, list[Any]] = {}
+    times = {}
+    sent = {}
+    for table, (names, position) in known.items():
+        if position is None:
+            tables[table] = [list(names), None]
+        else:
+            tables[table] = [list(names), position.number]
+            times[table] = position.time_ms
+            sent[table] = position.sent_ms
+    return {"tables": tables, "times": times, "sent": sent}
 
 
 def _last_columns(
     state: Mapping[str, Any], events: Sequence[Event], stored: Topic | None, declared: pa.Schema
 ) -> dict[str, Columns]:
-    """For a source table that is new to the pipe, the target shows which columns it had, but not their order."""
+    """Returns the columns that each source table had before this batch.
+
+    For a source table that is new to the pipe, the target shows which columns it had, but not their order.
+    """
     times = state.get("times", {})
-    sent = state.get("sent", {})
-    known = {
-        table: Columns(names, None if number is None else Position(number, times.get(table), sent.get(table)))
-        for table, (names, number) in state.get("tables", {}).items()
-    }
-    for event in (event for event in events if event.table not in known):
+    sent_times = state.get("sent", {})
+    known: dict[str, Columns] = {}
+    for table, (names, number) in state.get("tables", {}).items():
+        position = None if number is None else Position(number, times.get(table), sent_times.get(table))
+        known[table] = Columns(names, position)
+    for event in events:
+        if event.table in known:
+            continue
         sent = event.sent_columns
         had = sent if stored is None else pa.schema(stored.schema).names
         others = [name for name in had if name not in (*sent, *declared.names, *_OWN_COLUMNS, SOFT_DELETE)]
-        known[event.table] = Columns([*(name for name in sent if name in had), *others])
+        still_sent = [name for name in sent if name in had]
+        known[event.table] = Columns([*still_sent, *others])
     return known
 
 
 def _queues(events: Sequence[Event], truncates: dict[str, list[int]]) -> list[deque[Event]]:
-    """The truncates, and then the events of each of several partitions that no truncate has removed.
+    """Splits the events of several partitions into queues: first the truncates, and then one for each partition.
 
+    Events that a truncate has removed are left out. A key that is in several partitions stays in one queue.
     `truncates` has the log position and time of each table's last one, and is updated. The time tells an earlier event
-    from one of a new server, whose log starts again. A key that is in several partitions stays in one queue.
+    from one of a new server, whose log starts again.
     """
-    queues = {-1: deque(event for event in events if event.op == TRUNCATE)}
-    for event in queues[-1]:
+    truncate_queue = deque(event for event in events if event.op == TRUNCATE)
+    for event in truncate_queue:
         lsn, time = truncates.get(event.table, (0, 0))
         if event.lsn is None or (event.lsn < lsn and _time(event) > time):
             raise changes.unordered(event)
         truncates[event.table] = max([lsn, time], [event.lsn, _time(event)])
-    partitions: dict[Key, int] = {}
-    for event in (event for event in events if event.op != TRUNCATE):
+    queues: dict[int, deque[Event]] = {}
+    first_partitions: dict[Key, int] = {}
+    for event in events:
+        if event.op == TRUNCATE:
+            continue
         lsn, time = truncates.get(event.table, (0, -1))
         if event.old_key or (event.lsn is None and _time(event) <= time):
             raise changes.unordered(event)
         event.moved_from = None  # the old key's partition may be ahead or behind
-        if (event.lsn or 0) > lsn or _time(event) > time:
-            queues.setdefault(partitions.setdefault(event.key, event.partition), deque()).append(event)
-    return list(queues.values())
+        follows_truncate = (event.lsn or 0) > lsn or _time(event) > time
+        if follows_truncate:
+            partition = first_partitions.setdefault(event.key, event.partition)
+            queues.setdefault(partition, deque()).append(event)
+    return [truncate_queue, *queues.values()]
 
 
 def _time(event: Event) -> int:
-    return time if type(time := event.source.get("ts_ms")) is int else 0
+    """Returns the time of the change in the database, in milliseconds, or 0 if the event has none."""
+    time = event.source.get("ts_ms")
+    return time if type(time) is int else 0
 
 
 def _rows(
@@ -317,6 +379,7 @@ def _rows(
     rescued: Mapping[int, str] | None,
     alterations: Alterations,
 ) -> Decoded:
+    """Builds the rows to commit: stored rows that an altered source table corrects, and then one for each event."""
     tables = [schema.empty_table()]
     headers = [pa.array([], HEADERS)]
     indices = []
@@ -335,15 +398,17 @@ def _rows(
         if rescued is not None:
             table = table.append_column(RESCUED, pa.array([rescued.get(event.index) for event in run], RESCUED.type))
         tables.append(table)
-        headers.append(_joined(pa.array(map(headers_of, run), HEADERS), sources["_headers"]))
+        event_headers = pa.array(map(headers_of, run), HEADERS)
+        headers.append(_joined(event_headers, sources["_headers"]))
         indices += [event.index for event in run]
-    table = pa.concat_tables(conform(each, schema) for each in tables)
+    table = pa.concat_tables(conform(piece, schema) for piece in tables)
     columns = [*(column.combine_chunks() for column in table.columns), pa.concat_arrays(headers)]
     return Decoded(schema.append(pa.field("_headers", HEADERS)), columns, pa.array(indices, pa.int64()), {})
 
 
 def _joined(first: pa.Array, second: pa.Array) -> pa.Array:
     """Concatenates two lists in each row. Both arrays start at offset 0, and have no items under a null."""
-    order = pc.sort_indices(pa.concat_arrays([pc.list_parent_indices(each) for each in (first, second)]))
+    row_of_item = pa.concat_arrays([pc.list_parent_indices(first), pc.list_parent_indices(second)])
+    order = pc.sort_indices(row_of_item)
     items = pa.concat_arrays([first.flatten(), second.flatten()]).take(order)
     return pa.ListArray.from_arrays(pc.add(first.offsets, second.offsets), items, first.type)

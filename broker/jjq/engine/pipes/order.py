@@ -28,14 +28,17 @@ class Batch(NamedTuple):
     ends: Mapping[int, Place]
 
     def first(self, count: int) -> Batch:
-        """Leaves the records after the first `count` to a later batch."""
+        """Returns a batch of the first `count` records, whose ends leave the others to a later batch."""
         if count >= len(self.records):
             return self
         rest = self.records.slice(count)
         partitions = pc.unique(rest["_partition"])
         offsets = rest["_offset"].take(pc.index_in(partitions, rest["_partition"]))
-        heads = zip(partitions.to_pylist(), offsets.to_pylist(), strict=True)
-        return Batch(self.records.slice(0, count), {**self.ends, **{p: (at, self.ends[p][1]) for p, at in heads}})
+        ends = dict(self.ends)
+        for partition, next_offset in zip(partitions.to_pylist(), offsets.to_pylist(), strict=True):
+            _, lineage = ends[partition]
+            ends[partition] = (next_offset, lineage)
+        return Batch(self.records.slice(0, count), ends)
 
 
 def merged(batch: Batch, unfinished: Collection[int], earlier_ends: Mapping[int, int] | None) -> Batch:
@@ -52,19 +55,32 @@ def merged(batch: Batch, unfinished: Collection[int], earlier_ends: Mapping[int,
             return batch
     runs = pc.run_end_encode(records["_partition"])
     bounds = list(itertools.pairwise([0, *runs.run_ends.to_pylist()]))
+    # By partition, the range of indices that its records have in the batch.
     spans = dict(zip(runs.values.to_pylist(), bounds, strict=True))
-    if any(each not in spans for each in unfinished):
+    if any(partition not in spans for partition in unfinished):
         return batch.first(0)
     times = records["_timestamp"].cast(pa.int64())
-    order = pc.sort_indices(pa.concat_arrays([_rising(times[start:end]) for start, end in bounds]))
-    records, count = records.take(order) if len(spans) > 1 else records, len(records)
+    adjusted_times = pa.concat_arrays([_rising(times[start:end]) for start, end in bounds])
+    order = pc.sort_indices(adjusted_times)
+    count = len(records)
+    if len(spans) > 1:
+        records = records.take(order)
     if unfinished:
-        last = [end - 1 - (end - start) // _LOOKAHEAD for start, end in map(spans.__getitem__, unfinished)]
-        count = pc.index(pc.is_in(order, pa.array(last, order.type)), True).as_py() + 1
+        # End the batch where the first unfinished partition runs out, since its next record could follow at once.
+        last_usable = []
+        for partition in unfinished:
+            start, end = spans[partition]
+            held_back = (end - start) // _LOOKAHEAD
+            last_usable.append(end - 1 - held_back)
+        is_last_usable = pc.is_in(order, pa.array(last_usable, order.type))
+        count = pc.index(is_last_usable, True).as_py() + 1
     if earlier_ends is not None:
-        limits = pa.array([earlier_ends[each] for each in range(len(earlier_ends))], pa.int64())
-        earlier = pc.indices_nonzero(pc.less(records["_offset"], limits.take(records["_partition"])))
-        count = min(count, earlier[-1].as_py() + 1 if len(earlier) else 0)
+        # Go no further than the last record that already existed at the previous pass.
+        limits = pa.array([earlier_ends[partition] for partition in range(len(earlier_ends))], pa.int64())
+        existed = pc.less(records["_offset"], limits.take(records["_partition"]))
+        earlier = pc.indices_nonzero(existed)
+        safe_count = earlier[-1].as_py() + 1 if len(earlier) else 0
+        count = min(count, safe_count)
     return Batch(records, batch.ends).first(count)
 
 
@@ -82,20 +98,22 @@ def _rising(times: pa.Array) -> pa.Array:
     start = 0
     for index, following in itertools.pairwise([*ordinary, ordinary[-1]]):
         limit = values[following] + _DISORDER_US  # a single earlier record may itself be the wrong one
-        for each in range(start, index):
-            if values[each] > limit:
-                values[each] = values[index]
+        for outlier in range(start, index):
+            if values[outlier] > limit:
+                values[outlier] = values[index]
         start = index + 1
     return pc.cumulative_max(pa.array(values, pa.int64()))
 
 
 def _longest_rising(values: list[int]) -> list[int]:
     """The indices of a longest subsequence that never falls."""
-    lowest_ends: list[int] = []  # of the subsequences of each length
-    lengths = []
+    lowest_ends: list[int] = []  # item n is the lowest value that ends a subsequence of n + 1 values
+    lengths = []  # for each value, the length of the longest subsequence that it can extend
     for value in values:
-        lengths.append(length := bisect.bisect_right(lowest_ends, value))
-        lowest_ends[length : length + 1] = [value]
+        length = bisect.bisect_right(lowest_ends, value)
+        lengths.append(length)
+        lowest_ends[length : length + 1] = [value]  # replaces the item, or appends it
+    # Walk backwards, taking one value for each length.
     found: list[int] = []
     for index in reversed(range(len(values))):
         if lengths[index] == len(lowest_ends) - 1 - len(found):
@@ -104,7 +122,8 @@ def _longest_rising(values: list[int]) -> list[int]:
 
 
 def counts(records: pa.RecordBatch) -> Counter[int]:
-    """By partition, in order of appearance."""
+    """Counts the records of each partition, in order of appearance."""
     if len(records) <= _FEW_RECORDS:
         return Counter(records["_partition"].to_pylist())
-    return Counter({each["values"]: each["counts"] for each in pc.value_counts(records["_partition"]).to_pylist()})
+    groups = pc.value_counts(records["_partition"]).to_pylist()
+    return Counter({group["values"]: group["counts"] for group in groups})

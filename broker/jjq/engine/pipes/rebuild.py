@@ -9,7 +9,7 @@ import contextlib
 import functools
 import logging
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -28,6 +28,7 @@ from jjq.engine import topics
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.comparison import Comparison, Output
 from jjq.engine.pipes.gaps import LOST
+from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_TOPIC
 from jjq.engine.pipes.source import start_positions
 from jjq.engine.pipes.stored import has_origins, stored_rows, updated_rows
 from jjq.engine.redaction_state import REDACTED
@@ -49,19 +50,18 @@ from jjq.storage.context import Context
 _log = logging.getLogger("jjq.pipes")
 _GAPS = 0, 0, 10**3, 10**5, 10**7  # offsets that each attempt leaves for writes to the present table during its copy
 _ACCEPT = Hint(
-    *(
-        f"to rebuild without them, {how}"
-        for how in ("pass accept_loss=True", "add --accept-loss", 'set "accept_loss": true')
-    )
+    "to rebuild without them, pass accept_loss=True",
+    "to rebuild without them, add --accept-loss",
+    'to rebuild without them, set "accept_loss": true',
 )
 
 
 def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss: bool) -> None:
-    """See `Store.rebuild_pipe`."""
+    """Checks that a pipe can be rebuilt, and stores the hidden pipe that does it. See `Store.rebuild_pipe`."""
     catalog = PipeCatalog(context.catalog.driver)
     settings = _new_settings(context, pipe, changes)
     source = targets.find_source(context, settings)
-    identity = uuid.uuid4().hex
+    hidden_id = uuid.uuid4().hex
     dead = str(settings.dead_letter)
     targets.check_settings(context, settings, replacing=True)
     for name in (settings.target, dead):
@@ -71,16 +71,20 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
         _check_not_corrected(context, pipe)
         _check_only_writer(context, pipe.name, pipe.settings)
     given = {} if context.catalog.topic(dead) else targets.dead_letter_settings(source.row)
-    letters = swap.draft(context, dead, "overwrite", None, None, given, pipes=[pipe.id, identity])
-    row = {"id": identity, "name": REBUILD + pipe.name, "source_id": source.id, "target_id": None}
+    letters = swap.draft(
+        context, dead, mode="overwrite", partitions=None, schema=None, settings=given, pipes=[pipe.id, hidden_id]
+    )
+    row = {"id": hidden_id, "name": REBUILD + pipe.name, "source_id": source.id, "target_id": None}
     try:
-        while True:  # retention does not wait for the rebuild yet
+        # Retention does not wait for the rebuild yet. If it passes the start, `add` raises Overtaken.
+        while True:
             earliest = catalog.earliest(source.id)
-            starts = {p: Progress(*place) for p, place in start_positions(source, "earliest").items()}
+            starts = {partition: Progress(*place) for partition, place in start_positions(source, "earliest").items()}
             if not accept_loss:
-                _check_source(
-                    context, pipe, source, {p: at.offset for p, at in starts.items()} if settings.key else earliest
-                )
+                first_offsets = earliest
+                if settings.key:  # the source's bases, with the last record of each key, are enough for such a table
+                    first_offsets = {partition: progress.offset for partition, progress in starts.items()}
+                _check_source(context, pipe, source, first_offsets)
             with contextlib.suppress(Overtaken):
                 rebuild = Rebuild(pipe.id, letters.id, accept_loss)
                 if catalog.add(row | {"created_at": context.now_us()}, settings, starts, earliest, rebuild):
@@ -95,27 +99,38 @@ def _newly_described(pipe: PipeRow, hidden: PipeRow) -> set[str]:
     """The columns with a field that only the rebuild's `proto` has. See `protobuf_columns.Layout` for the tags."""
     old = pipe.notes.get("fields", {})
     new = hidden.notes.get("fields", {})
-    added = new.keys() - old.keys() if old and pipe.settings.proto != hidden.settings.proto else ()
-    return {column_name(new["/".join(tag.split("/")[:2])]) for tag in added}
+    if not old or pipe.settings.proto == hidden.settings.proto:
+        return set()
+    added_tags = new.keys() - old.keys()
+    return {column_name(new[_top_level_tag(tag)]) for tag in added_tags}
+
+
+def _top_level_tag(tag: str) -> str:
+    """Returns the tag of the outermost field that contains a Protobuf field."""
+    return "/".join(tag.split("/")[:2])
 
 
 def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> PipeSettings:
-    """The new table keeps what was declared for the present one, also outside the pipe."""
+    """Returns the rebuild's settings. They keep what was declared for the present table, also outside the pipe."""
     if "dead_letter" in changes:
         raise InvalidArgument("a rebuild replaces the pipe's dead letters; to use another topic, alter the pipe first")
     settings = pipe.settings
-    if (target := context.catalog.topic(settings.target)) is not None:
+    target = context.catalog.topic(settings.target)
+    if target is not None:
         declared = targets.declared_in(context, settings, target.id)
         settings = targets.as_stored(settings, target)
-        settings = replace(settings, schema=schema_to_text(declared) if len(declared) else None)
+        schema = schema_to_text(declared) if len(declared) else None
+        settings = replace(settings, schema=schema)
     if "key" in changes and not changes["key"]:
         settings = replace(settings, sequence_by=None, history=None)
     return targets.changed(settings, changes)
 
 
 def _check_source(context: Context, pipe: PipeRow, source: Topic, starts: dict[int, int]) -> None:
+    """Raises DataLoss if the source lacks records that it once had. `starts` has its first readable offsets."""
     first = dict(enumerate(numbered_from(source.row)))
-    starts = {p: 0 if start == first.get(p) else start for p, start in starts.items()}
+    # A partition that still starts at the first offset that it ever had has lost nothing.
+    starts = {partition: 0 if start == first.get(partition) else start for partition, start in starts.items()}
     if source.id != pipe.source_id:
         problem = "was deleted and created again, so it lacks the earlier records"
     elif any(starts.values()) and source.row.earlier_ids:
@@ -127,12 +142,14 @@ def _check_source(context: Context, pipe: PipeRow, source: Topic, starts: dict[i
     else:
         return
     partition = max(starts, key=starts.__getitem__)
-    where = {"partition": partition, "asked": 0, "earliest": starts[partition], "lost": sum(starts.values())}
     raise DataLoss(
         f"the source {source.name!r} {problem}, whose rows a rebuild would remove",
         hint=_ACCEPT,
         topic=source.name,
-        **where,
+        partition=partition,
+        asked=0,
+        earliest=starts[partition],
+        lost=sum(starts.values()),
     )
 
 
@@ -140,11 +157,23 @@ def _has_moved_back(context: Context, pipe: PipeRow, source: Topic) -> bool:
     """Whether the end of the source has fallen below records that the pipe had decoded."""
     offsets = source.offsets()
     reader = context.reader(source.id, source.name)
-    return any(
-        (at.rows + at.dead > at.offset and not pipe.settings.mirrors)  # the pipe was told to skip such a loss
-        or (at.lineage != offsets[p].lineage and reader.check_lineage(p, at.offset, at.lineage) is not None)
-        for p, at in PipeCatalog(context.catalog.driver).progress().get(pipe.id, {}).items()
-    )
+    reached = PipeCatalog(context.catalog.driver).progress().get(pipe.id, {})
+    for partition, progress in reached.items():
+        # A pipe with more results than offsets was told to skip such a loss, unless one event can give several rows.
+        if progress.rows + progress.dead > progress.offset and not pipe.settings.mirrors:
+            return True
+        has_new_lineage = progress.lineage != offsets[partition].lineage
+        if has_new_lineage and reader.check_lineage(partition, progress.offset, progress.lineage) is not None:
+            return True
+    return False
+
+
+def _output_topics(context: Context, settings: PipeSettings) -> Iterator[TopicRow]:
+    """Yields a pipe's target and its dead-letter topic, if they exist."""
+    for name in (settings.target, str(settings.dead_letter)):
+        row = context.catalog.topic(name)
+        if row is not None:
+            yield row
 
 
 def _check_not_redacted(context: Context, pipe: PipeRow, accept_loss: bool) -> None:
@@ -154,7 +183,7 @@ def _check_not_redacted(context: Context, pipe: PipeRow, accept_loss: bool) -> N
     """
     settings = pipe.settings
     rebuilt_at = pipe.created_at if "rebuilt" in pipe.notes else 0
-    for row in filter(None, map(context.catalog.topic, (settings.target, str(settings.dead_letter)))):
+    for row in _output_topics(context, settings):
         if REDACTED in row.config or table_redacted_at(row) > rebuilt_at:  # it may be a copy of a redacted topic
             problem = (
                 f"topic {row.name!r} was redacted, and a rebuild brings back the values that {settings.source!r} has"
@@ -165,7 +194,8 @@ def _check_not_redacted(context: Context, pipe: PipeRow, accept_loss: bool) -> N
 
 
 def _check_not_corrected(context: Context, pipe: PipeRow) -> None:
-    for row in filter(None, map(context.catalog.topic, (pipe.settings.target, str(pipe.settings.dead_letter)))):
+    """Raises InvalidArgument if a correction has replaced the table or the dead letters during the pipe's life."""
+    for row in _output_topics(context, pipe.settings):
         if row.earlier_ids and row.named_at > pipe.created_at:
             message = f"topic {row.name!r} has had corrections, which rebuilding pipe {pipe.name!r} would undo"
             raise InvalidArgument(message, hint=_ACCEPT)
@@ -173,17 +203,16 @@ def _check_not_corrected(context: Context, pipe: PipeRow) -> None:
 
 def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> None:
     """Raises InvalidArgument if the table or the dead letters have records that the source cannot give again."""
-    origin = SOURCE.names[0]
-    for row in filter(None, map(context.catalog.topic, (settings.target, str(settings.dead_letter)))):
+    for row in _output_topics(context, settings):
         topic = open_topic(context, row)
         if row.schema is None:
             batches = stored_rows(context, topic, [], ["_partition", "_headers"])
-            origins = (targets.with_origins(each, "")[origin] for each in batches)
+            origins = (targets.with_origins(batch, "")[SOURCE_TOPIC] for batch in batches)
         elif has_origins(row.schema):
-            origins = (each[origin] for each in stored_rows(context, topic, [origin]))
+            origins = (batch[SOURCE_TOPIC] for batch in stored_rows(context, topic, [SOURCE_TOPIC]))
         else:
-            origins = (pa.nulls(len(each), pa.string()) for each in stored_rows(context, topic, []))
-        others = sum(len(each) - pc.equal(each, settings.source).true_count for each in origins)
+            origins = (pa.nulls(len(batch), pa.string()) for batch in stored_rows(context, topic, []))
+        others = sum(len(column) - pc.equal(column, settings.source).true_count for column in origins)
         if not (others or settings.mirrors):  # one of Debezium's events can give several records
             others = updated_rows(context, topic)
         if others:
@@ -195,21 +224,23 @@ def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> N
 
 
 def were_skipped(context: Context, hidden: PipeRow, records: pa.RecordBatch) -> list[bool]:
-    """Whether the present pipe, which stops at a misfit, has passed each record and left it without a row.
+    """Returns, for each record, whether the user told the present pipe to skip it and no retry has made it a row.
 
     Such a record does not stop the rebuild, which could otherwise never finish. `records` have the `SOURCE` columns.
     """
     assert hidden.rebuild is not None
-    pipe = next((each for each in PipeCatalog(context.catalog.driver).all() if each.id == hidden.rebuild.pipe_id), None)
-    dead, target = map(context.catalog.topic, (str(hidden.settings.dead_letter), hidden.settings.target))
-    if pipe is None or not (pipe.settings.on_rejection == "stop" or pipe.settings.mirrors) or dead is None:
+    pipe = _pipe_by_id(context, hidden.rebuild.pipe_id)
+    dead = context.catalog.topic(str(hidden.settings.dead_letter))
+    target = context.catalog.topic(hidden.settings.target)
+    can_stop = pipe is not None and (pipe.settings.on_rejection == "stop" or pipe.settings.mirrors)
+    if not can_stop or dead is None:
         return [False] * len(records)
-    offset = SOURCE.names[2]
     identity = [*SOURCE.names, "value"]
 
     def similar(batch: pa.RecordBatch, names: list[str]) -> list[tuple[Any, ...]]:
-        found = batch.select(names).filter(pc.is_in(batch[offset], records[offset]))
-        return [tuple(each.values()) for each in found.to_pylist()]
+        """Returns the named values of each row that has the source offset of one of the `records`."""
+        found = batch.select(names).filter(pc.is_in(batch[SOURCE_OFFSET], records[SOURCE_OFFSET]))
+        return [tuple(row.values()) for row in found.to_pylist()]
 
     letters = set[tuple[Any, ...]]()
     retried = set[tuple[Any, ...]]()
@@ -218,7 +249,15 @@ def were_skipped(context: Context, hidden: PipeRow, records: pa.RecordBatch) -> 
     if letters and target is not None and has_origins(target.schema):
         for batch in stored_rows(context, open_topic(context, target), SOURCE.names):
             retried.update(similar(batch, SOURCE.names))
-    return [each in letters and each[:-1] not in retried for each in similar(records, identity)]
+    skipped = []
+    for record in similar(records, identity):
+        origin = record[:-1]  # without the value
+        skipped.append(record in letters and origin not in retried)
+    return skipped
+
+
+def _pipe_by_id(context: Context, pipe_id: str) -> PipeRow | None:
+    return next((pipe for pipe in PipeCatalog(context.catalog.driver).all() if pipe.id == pipe_id), None)
 
 
 def create_draft(context: Context, hidden: PipeRow, schema: pa.Schema) -> TopicRow:
@@ -229,13 +268,20 @@ def create_draft(context: Context, hidden: PipeRow, schema: pa.Schema) -> TopicR
     given = {"key": settings.key or None, "sequence_by": settings.sequence_by, "history": settings.history}
     partitions = settings.partitions or hidden.partitions
     users = [rebuild.pipe_id, hidden.id]
-    if (
-        old := context.catalog.topic(settings.target)
-    ) is not None:  # declared columns would otherwise move to the front
-        order = {field.name: index for index, field in enumerate(old.schema or ()) if field.name not in SOURCE.names}
-        schema = pa.schema(sorted(schema, key=lambda field: order.get(field.name, len(old.schema or ()))))
+    old = context.catalog.topic(settings.target)
+    if old is not None:
+        # Keep the present order of the columns. Declared ones would otherwise move to the front.
+        old_fields = old.schema or ()
+        order = {field.name: index for index, field in enumerate(old_fields) if field.name not in SOURCE.names}
+        schema = pa.schema(sorted(schema, key=lambda field: order.get(field.name, len(old_fields))))
     row = swap.draft(
-        context, settings.target, "overwrite", partitions, schema, given | {"timestamps": "producer"}, pipes=users
+        context,
+        settings.target,
+        mode="overwrite",
+        partitions=partitions,
+        schema=schema,
+        settings=given | {"timestamps": "producer"},
+        pipes=users,
     )
     if not PipeCatalog(context.catalog.driver).set_target(hidden, row.id):
         _discard(context, row.id)
@@ -251,17 +297,26 @@ def finish(context: Context, hidden: PipeRow) -> None:
     if hidden.target_id is None and context.catalog.topic(settings.target):
         raise InvalidArgument("no record of the source became a row, so the present table is kept")
     letters = open_topic(context, context.topic_row(rebuild.dead_id))
-    drafts = [context.topic_row(each) for each in filter(None, [hidden.target_id])]
-    if not drafts or context.catalog.topic(str(settings.dead_letter)) or any(each.end for each in letters.offsets()):
+    drafts = []
+    if hidden.target_id:
+        drafts.append(context.topic_row(hidden.target_id))
+    # Beside a table, an empty draft of dead letters is swapped in only to replace an existing topic.
+    swaps_letters = (
+        not drafts
+        or context.catalog.topic(str(settings.dead_letter))
+        or any(offsets.end for offsets in letters.offsets())
+    )
+    if swaps_letters:
         drafts.append(letters.row)
-    if not all(is_hidden(each.name) for each in drafts):
+    if not all(is_hidden(draft.name) for draft in drafts):
         raise Overtaken  # another process has finished the rebuild
     hand_over = _compare(context, hidden, letters)
     for gap in _GAPS:
         try:
             with contextlib.ExitStack() as copies:
                 moved = {row.id: _after_used_offsets(context, row, gap, copies) for row in drafts}
-                also = functools.partial(hand_over, hidden.target_id and moved[hidden.target_id].id)
+                table_id = moved[hidden.target_id].id if hidden.target_id else None
+                also = functools.partial(hand_over, table_id)
                 swap.swap(
                     context, [*moved.values()], pipes=[rebuild.pipe_id, hidden.id], check_unchanged=False, also=also
                 )
@@ -275,7 +330,8 @@ def finish(context: Context, hidden: PipeRow) -> None:
 
 def _after_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup: contextlib.ExitStack) -> TopicRow:
     """Returns the draft, or a copy with later offsets if the present topic's readers may have passed the draft's start."""
-    old = context.catalog.topic(name := visible_name(draft.name))
+    name = visible_name(draft.name)
+    old = context.catalog.topic(name)
     ends = used_ends(context.catalog.driver, old, open_topic(context, old).offsets()) if old else []
     if not reuses_offsets(draft, ends):
         return draft
@@ -283,25 +339,34 @@ def _after_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup: co
     state = {SWAP: draft.swap._replace(pipes=()).stored()}  # so that maintenance removes it after a crash
     schema = without_deleted(source.schema) if source.key else source.schema
     copy = topics.create(
-        context, draft_name(name), draft.partitions, schema, False, {}, defaults=source.config, stored=state
+        context,
+        draft_name(name),
+        draft.partitions,
+        schema,
+        exist_ok=False,
+        settings={},
+        defaults=source.config,
+        stored=state,
     )
     cleanup.callback(_discard, context, copy.id)
     copy = start_at(context, copy, [end + gap for end in ends])
     records = Records(source, dict(enumerate(ReadPoint.of(source).places)))
     files = list[StagedFile]()
-    if source._bases():  # which are not segments
+    if source._bases():  # a base is no segment that the copy could take over, so the records are written again
         stage_records(lambda: EngineStage(context), open_topic(context, copy), records.read_whole(), files)
-    if pieces := [piece for part in records.plan() for piece in part.pieces]:
+    pieces = [piece for part in records.plan() for piece in part.pieces]
+    if pieces:
         fill(context, open_topic, copy.id, draft.id, files or pieces)
         objects.share(context, [draft.id], copy.id)
     return copy
 
 
 def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str | None, Statements], None]:
-    """Raises InvalidArgument if the swap would lose something. Returns the pipe's part of the swap's transaction.
+    """Compares the drafts with the present topics, and raises InvalidArgument if the swap would lose something.
 
-    That takes the new table's ID. Both raise Overtaken if the present pipe is ahead, or if its topics or the drafts
-    change after the comparison has begun.
+    Returns a function for the swap's transaction, which takes the new table's ID and hands the rebuild's state over to
+    the pipe. Both functions raise Overtaken if the present pipe is ahead, or if its topics or the drafts change after
+    the comparison has begun.
     """
     catalog = PipeCatalog(context.catalog.driver)
     settings = hidden.settings
@@ -310,16 +375,23 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str
     names = settings.target, str(settings.dead_letter)
 
     def present() -> list[Topic | None]:
+        """Opens the present table and dead-letter topic. Each is None if it does not exist."""
         return [None if row is None else open_topic(context, row) for row in map(context.catalog.topic, names)]
 
     opened = present()
     versions = list(map(_version, opened))
     progress = catalog.progress()
-    if (pipe := next((each for each in catalog.all() if each.id == rebuild.pipe_id), None)) is None:
+    pipe = _pipe_by_id(context, rebuild.pipe_id)
+    if pipe is None:
         raise Overtaken
     reached = progress.get(pipe.id, {})
-    ends = {each.partition: each.end for each in open_topic(context, context.topic_row(hidden.source_id)).offsets()}
-    unreachable = {p for p, at in reached.items() if pipe.source_id != hidden.source_id or at.offset > ends[p]}
+    source = open_topic(context, context.topic_row(hidden.source_id))
+    ends = {offsets.partition: offsets.end for offsets in source.offsets()}
+    # The rebuild cannot reach a position in a deleted source, or one beyond the end after a loss.
+    has_new_source = pipe.source_id != hidden.source_id
+    unreachable = {
+        partition for partition, position in reached.items() if has_new_source or position.offset > ends[partition]
+    }
     check_reached(context.catalog.driver, hidden, unreachable)
     table = None if hidden.target_id is None else open_topic(context, context.topic_row(hidden.target_id))
     old = Output(pipe.settings, *opened)
@@ -330,8 +402,11 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str
     retries = catalog.inherited(old.letters.id, old.table.id) if old.letters and old.table else {}
     retried = retries.get(0, Progress()).offset
     described = _newly_described(pipe, hidden)
-    comparison = Comparison(context, old, new, reached, was_replaced, retried, described)
-    if not rebuild.accepts_loss and (losses := comparison.losses()):
+    comparison = Comparison(
+        context, old, new, progress=reached, was_replaced=was_replaced, retried=retried, described=described
+    )
+    losses = [] if rebuild.accepts_loss else comparison.losses()
+    if losses:
         if list(map(_version, present())) != versions:
             raise Overtaken
         raise InvalidArgument(
@@ -346,41 +421,47 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str
         take_over(tx, hidden, progress.get(hidden.id, {}), target_id, report)
 
     if not rebuild.accepts_loss:
-        _check_not_redacted(context, pipe, False)
+        _check_not_redacted(context, pipe, accept_loss=False)
         _check_only_writer(context, pipe.name, pipe.settings)
     return hand_over
 
 
 def _version(topic: Topic | None) -> object:
-    """Changes with every write, new column and `empty`."""
+    """Returns a value that changes whenever the topic is written to, altered or emptied."""
     if topic is None:
         return None
-    return topic.id, topic.schema_version, topic.row.config, sum(each.end for each in topic.offsets())
+    return topic.id, topic.schema_version, topic.row.config, sum(offsets.end for offsets in topic.offsets())
 
 
 def _locked_version(tx: Statements, name: str) -> object:
-    if (found := tx.row("topic_by_name", name=name)) is None:
+    """Returns the same value as `_version`, read within the swap's transaction."""
+    found = tx.row("topic_by_name", name=name)
+    if found is None:
         return None
     row = topic_row(found)
-    ends = (PartitionRow(*each).end_offset for each in tx.rows("partitions", topic_id=row.id))
+    ends = (PartitionRow(*values).end_offset for values in tx.rows("partitions", topic_id=row.id))
     return row.id, row.schema_version, row.config, sum(ends)
 
 
 def cancel(context: Context, hidden: PipeRow) -> None:
+    """Deletes the hidden pipe of a rebuild, and its drafts."""
     assert hidden.rebuild is not None
     PipeCatalog(context.catalog.driver).drop(hidden)
-    for each in filter(None, (hidden.target_id, hidden.rebuild.dead_id)):
-        _discard(context, each)
+    for draft_id in (hidden.target_id, hidden.rebuild.dead_id):
+        if draft_id:
+            _discard(context, draft_id)
 
 
 def _discard(context: Context, topic_id: str) -> None:
     """Deletes a draft, unless it has been swapped in."""
-    if (row := context.catalog.topic_by_id(topic_id)) is not None and is_hidden(row.name):
+    row = context.catalog.topic_by_id(topic_id)
+    if row is not None and is_hidden(row.name):
         with contextlib.suppress(TopicDeleted):
             topics.delete(context, row)
 
 
 def in_progress(name: str) -> InvalidArgument:
+    """Returns the error for a change to a pipe that is being rebuilt."""
     ways = "cancel_rebuild", f"`jjq pipe rebuild {name} --cancel`", f"DELETE /api/pipes/{name}/rebuild"
     return InvalidArgument(
         f"pipe {name!r} is being rebuilt", hint=Hint(*(f"let that finish, or end it with {way}" for way in ways))

@@ -14,6 +14,7 @@ from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.decoding.framing import KEY_HEADER, framed
 from jjq.decoding.names import SOURCE
 from jjq.decoding.rows import Decoded
+from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
 from jjq.engine.pipes.stored import has_origins, stored_rows
 from jjq.engine.pipes.target import with_origins
 from jjq.storage.context import Context
@@ -29,12 +30,16 @@ def without_superseded(
 
     With `sequence_by`, two rows with different values in that column are not compared, because the column orders them.
     """
-    is_retry = pc.not_equal(records[SOURCE.names[0]], pa.scalar(source, pa.string()))
-    if not is_retry.true_count or not (is_retry := is_retry.take(decoded.indices)).true_count:
+    is_retry = pc.not_equal(records[SOURCE_TOPIC], pa.scalar(source, pa.string()))
+    if not is_retry.true_count:
+        return decoded
+    is_retry = is_retry.take(decoded.indices)  # now by row instead of by record
+    if not is_retry.true_count:
         return decoded
     letters = records.select([*SOURCE.names, "_timestamp"]).take(decoded.indices)
     if not target.key:
-        return decoded.only(pc.or_(pc.invert(is_retry), _are_new(context, target, letters)), None)
+        keep = pc.or_(pc.invert(is_retry), _are_new(context, target, letters))
+        return decoded.only(keep, reason=None)
     if not has_origins(target.schema):
         return decoded
     sequence = target.config.sequence_by
@@ -42,46 +47,53 @@ def without_superseded(
     for name in own:
         letters = letters.append_column(name, decoded.columns[decoded.schema.names.index(name)])
     keys, _ = KeyFormat(decoded.schema, target.key).apply(decoded.columns)
-    changes: dict[bytes, list[dict[str, Any]]] = {}
+    changes: dict[bytes, list[dict[str, Any]]] = {}  # the target's records with the keys of this batch
     for batch in stored_rows(context, target, [*SOURCE.names, *own], ["_key", "_timestamp"]):
         for change in _with_microseconds(batch.filter(pc.is_in(batch["_key"], keys))):
             changes.setdefault(change["_key"], []).append(change)
     horizon = _history_start(target)
-    is_current = []
-    is_known = []
+    is_current = []  # no stored change supersedes the row
+    is_known = []  # no delete that the target has forgotten can supersede it
     for key, letter, retried in zip(keys.to_pylist(), _with_microseconds(letters), is_retry.to_pylist(), strict=True):
         is_delete = letter[DELETED]
         rivals = (
-            each
-            for each in changes.get(key, ())
-            if is_delete or each[DELETED] or not sequence or each[sequence] == letter[sequence]
+            change
+            for change in changes.get(key, ())
+            if is_delete or change[DELETED] or not sequence or change[sequence] == letter[sequence]
         )
-        is_current.append(not (retried and any(_follows(each, letter) for each in rivals)))
-        is_known.append(not retried or is_delete or key in changes or horizon is None or letter["_timestamp"] > horizon)
-    decoded = decoded.only(pa.array(is_current), None)
-    return decoded.only(pa.array(itertools.compress(is_known, is_current), pa.bool_()), _FORGOTTEN)
+        is_superseded = retried and any(_follows(rival, letter) for rival in rivals)
+        is_current.append(not is_superseded)
+        adds_row = retried and not is_delete and key not in changes
+        may_revive = adds_row and horizon is not None and letter["_timestamp"] <= horizon
+        is_known.append(not may_revive)
+    decoded = decoded.only(pa.array(is_current), reason=None)
+    remaining_are_known = pa.array(itertools.compress(is_known, is_current), pa.bool_())
+    return decoded.only(remaining_are_known, reason=_FORGOTTEN)
 
 
 def _are_new(context: Context, target: Topic, letters: pa.RecordBatch) -> pa.Array:
-    """Whether each letter is the first with its origin and timestamp, counting the target's rows."""
+    """Marks the dead letters that are neither in the target nor earlier in this batch, by origin and timestamp."""
     seen = set[tuple[Any, ...]]()
     found = []
-    offset = SOURCE.names[2]
-    for batch in stored_rows(context, target, SOURCE.names, ["_timestamp"]) if has_origins(target.schema) else ():
-        similar = batch.select(letters.schema.names).filter(pc.is_in(batch[offset], letters[offset]))
-        seen.update(tuple(each.values()) for each in _with_microseconds(similar))
-    for identity in (tuple(each.values()) for each in _with_microseconds(letters)):
+    if has_origins(target.schema):
+        for batch in stored_rows(context, target, SOURCE.names, ["_timestamp"]):
+            similar = batch.select(letters.schema.names).filter(pc.is_in(batch[SOURCE_OFFSET], letters[SOURCE_OFFSET]))
+            seen.update(tuple(row.values()) for row in _with_microseconds(similar))
+    for letter in _with_microseconds(letters):
+        identity = tuple(letter.values())
         found.append(identity not in seen)
         seen.add(identity)
     return pa.array(found, pa.bool_())
 
 
 def _with_microseconds(batch: pa.RecordBatch) -> list[dict[str, Any]]:
+    """Returns the rows as dictionaries, with `_timestamp` as an integer."""
     index = batch.schema.get_field_index("_timestamp")
     return list(batch.set_column(index, "_timestamp", batch[index].cast(pa.int64())).to_pylist())
 
 
 def _follows(change: dict[str, Any], letter: dict[str, Any]) -> bool:
+    """Returns whether a stored change supersedes a letter: by offset in one source partition, and otherwise by time."""
     topic, partition, offset = SOURCE.names
     if (change[topic], change[partition]) == (letter[topic], letter[partition]):
         return bool((change[offset] or 0) >= letter[offset])
@@ -90,7 +102,7 @@ def _follows(change: dict[str, Any], letter: dict[str, Any]) -> bool:
 
 def _history_start(target: Topic) -> int | None:
     """The latest timestamp that a delete can have had if the target has forgotten it."""
-    return max((each.max_ts for each in target.table_snapshots() if each.is_base), default=None)
+    return max((snapshot.max_ts for snapshot in target.table_snapshots() if snapshot.is_base), default=None)
 
 
 class LetterKeys:
@@ -102,17 +114,22 @@ class LetterKeys:
         self._ends: dict[tuple[str, int], int] = {}
 
     def _keys_of(self, records: pa.RecordBatch) -> pa.Array:
+        """Returns the records' keys, with their schema IDs if those are wanted."""
         return framed(records["_key"], records["_headers"] if self._with_ids else None, KEY_HEADER)
 
     def latest(self, dead: Topic) -> Mapping[bytes | None, tuple[int, int]]:
-        """The source partition and offset of each key's last letter."""
+        """Reads the letters since the last call, and returns the source partition and offset of each key's last one."""
         offsets = dead.offsets()
-        start = {p.partition: min(max(p.start, self._ends.get((dead.id, p.partition), 0)), p.end) for p in offsets}
+        start = {}
+        for span in offsets:
+            read_until = self._ends.get((dead.id, span.partition), 0)
+            start[span.partition] = min(max(span.start, read_until), span.end)
         for batch in dead._fixed().read(start, columns=[], metadata=["_key", "_partition", "_offset", "_headers"]):
             keys = self._keys_of(batch).to_pylist()
-            positions = with_origins(batch, "").select(SOURCE.names[1:]).to_pydict().values()
-            self._keys.update(zip(keys, zip(*positions, strict=True), strict=True))
-        self._ends = {(dead.id, each.partition): each.end for each in offsets}
+            origins = with_origins(batch, "")
+            positions = zip(origins[SOURCE_PARTITION].to_pylist(), origins[SOURCE_OFFSET].to_pylist(), strict=True)
+            self._keys.update(zip(keys, positions, strict=True))
+        self._ends = {(dead.id, span.partition): span.end for span in offsets}
         return self._keys
 
     def deletes_to_keep(
@@ -130,6 +147,9 @@ class LetterKeys:
             key = keys[index].as_py()
             if index in rejected:
                 earlier.add(key)
-            elif any(key in each or None in each for each in (earlier, stored)):
+                continue
+            has_letter = key in earlier or key in stored
+            has_keyless_letter = None in earlier or None in stored  # which could be for any row
+            if has_letter or has_keyless_letter:
                 kept[index] = _FOLLOWS
         return kept

@@ -31,28 +31,40 @@ from jjq.storage.space import draining
 log = logging.getLogger("jjq.pipes")
 
 _REFRESH_S = 1.0
-_PIPE_BYTES, _MIN_PARTITION_BYTES, _READ_BYTES = 8 << 20, 256 << 10, 32 << 20
+_PIPE_BYTES = 8 << 20  # one pipe's batch, shared among its partitions
+_MIN_PARTITION_BYTES = 256 << 10
+_READ_BYTES = 32 << 20  # one read for all pipes
 _REGISTRY_WAIT_S = 0.1  # after this, the other pipes have their turn
 # A pipe that has caught up rests for a multiple of its last batch's time, so that a trickle gives few commits.
-_REST_FACTOR, _MIN_REST_S, _MAX_REST_S = 4, 0.1, 2.0
+_REST_FACTOR = 4
+_MIN_REST_S = 0.1
+_MAX_REST_S = 2.0
 
 
 class _Active:
     """A running pipe. One process decodes all its partitions, so that it can merge their records by timestamp."""
 
     def __init__(self, context: Context, worker: Worker) -> None:
-        self.worker, self.source = worker, open_topic(context, context.topic_row(worker.pipe.source_id))
+        self.worker = worker
+        self.source = open_topic(context, context.topic_row(worker.pipe.source_id))
         self.partitions: list[int] = []
         self.shares = Counter[int]()  # records by partition in the last batch of a pipe with a backlog
-        self.due_at, self.failed, self.backoff = 0.0, False, Backoff(0.2, 10.0)
+        self.due_at = 0.0
+        self.failed = False
+        self.backoff = Backoff(0.2, 10.0)
 
     def wanted(self) -> list[Wanted]:
+        """Returns what to read from each partition. During a backlog, busier partitions get more bytes."""
         shares = self.shares or Counter(self.partitions)
-        unit = _PIPE_BYTES / shares.total()
-        sizes = {p: max(int(unit * shares[p]), _MIN_PARTITION_BYTES) for p in self.partitions}
-        return [
-            Wanted(self.source, p, *self.worker.at(p)[:2], max_bytes=size, with_base=True) for p, size in sizes.items()
-        ]
+        bytes_per_share = _PIPE_BYTES / shares.total()
+        wanted = []
+        for partition in self.partitions:
+            progress = self.worker.at(partition)
+            size = max(int(bytes_per_share * shares[partition]), _MIN_PARTITION_BYTES)
+            wanted.append(
+                Wanted(self.source, partition, progress.offset, progress.lineage, max_bytes=size, with_base=True)
+            )
+        return wanted
 
 
 class Runner:
@@ -62,34 +74,39 @@ class Runner:
     """
 
     def __init__(self, context: Context, owns: Callable[[PipeRow], bool], *, patient: bool = False) -> None:
-        self._context, self._owns, self._catalog = context, owns, PipeCatalog(context.catalog.driver)
+        self._context = context
+        self._owns = owns
+        self._catalog = PipeCatalog(context.catalog.driver)
         self._registry_wait_s = None if patient else _REGISTRY_WAIT_S
-        # Surrounds each batch.
+        # A context manager around each batch. The caller can replace it to measure the work of each pipe.
         self.measured: Callable[[PipeRow], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
         self._active: dict[str, _Active] = {}
-        self._refresh_at, self._is_stale = 0.0, False
+        self._refresh_at = 0.0
+        self._is_stale = False  # whether the next refresh must reload the workers' progress
         self._stopping = threading.Event()
         self._read: WaitingRead | None = None
         # Keeps the sources followed between reads, and while a pipe rests.
-        self._sources = context.listen(lambda: [each.source for each in self._active.values()])
+        self._sources = context.listen(lambda: [active.source for active in self._active.values()])
 
     def catch_up(self) -> None:
         """Runs until each pipe has reached its source's present end, or has stopped or failed once."""
         ends = None
         while ends is None:
             self._refresh()
-            with contextlib.suppress(TopicDeleted):  # a correction gives a source another ID, but keeps its offsets
-                ends = {each.source.row.numbered_by: each.source.offsets() for each in self._active.values()}
+            # A correction gives a source another ID but keeps its offsets, so the key is `numbered_by`, which stays.
+            with contextlib.suppress(TopicDeleted):
+                ends = {active.source.row.numbered_by: active.source.offsets() for active in self._active.values()}
 
-        def is_behind(each: _Active) -> bool:
-            is_live = not each.failed and each.worker.pipe.state == "running"
-            own_ends = ends.get(each.source.row.numbered_by, ())
-            is_before_end = any(each.worker.at(at.partition).offset < at.end for at in own_ends)
-            return is_live and (is_before_end or each.worker.pipe.rebuild is not None)
+        def is_behind(active: _Active) -> bool:
+            is_live = not active.failed and active.worker.pipe.state == "running"
+            own_ends = ends.get(active.source.row.numbered_by, ())
+            is_before_end = any(active.worker.at(offsets.partition).offset < offsets.end for offsets in own_ends)
+            return is_live and (is_before_end or active.worker.pipe.rebuild is not None)
 
-        behind = list(self._active.values())  # all at first, since a position beyond the end is a loss
+        # Every pipe reads at least once. One whose position is beyond the end is not behind, but must report a loss.
+        behind = list(self._active.values())
         while behind:
-            self._round(behind, 0)
+            self._round(behind, 0)  # does not wait for new records
             if time.monotonic() >= self._refresh_at:
                 self._refresh()
             behind = list(filter(is_behind, self._active.values()))
@@ -103,9 +120,10 @@ class Runner:
                     self._refresh()
                     self._sources.arm()
                 now = time.monotonic()
-                live = [each for each in self._active.values() if each.worker.pipe.state == "running"]
-                until = min([self._refresh_at, *(each.due_at for each in live if each.due_at > now)])
-                if ready := [each for each in live if each.due_at <= now]:
+                live = [active for active in self._active.values() if active.worker.pipe.state == "running"]
+                until = min([self._refresh_at, *(active.due_at for active in live if active.due_at > now)])
+                ready = [active for active in live if active.due_at <= now]
+                if ready:
                     self._round(ready, until - now)
                 else:
                     self._stopping.wait(until - now)
@@ -113,73 +131,96 @@ class Runner:
             except Exception as error:
                 if not self._context.closed:
                     log.warning("cannot run pipes: %s", error, exc_info=not isinstance(error, JjqError))
-                    self._refresh_at, self._is_stale = 0.0, True
+                    self._mark_stale()
                     self._stopping.wait(backoff.next())
 
     def stop(self) -> None:
         self._stopping.set()
         self._sources.close()
-        if (waiting := self._read) is not None:
+        waiting = self._read
+        if waiting is not None:
             waiting.stop()
 
+    def _mark_stale(self) -> None:
+        """Has the pipes and their progress reloaded from the catalog before the next round."""
+        self._refresh_at = 0.0
+        self._is_stale = True
+
     def _refresh(self) -> None:
-        """One statement, unless something has changed."""
-        active, pipes = {}, self._catalog.all()
+        """Starts, replaces and drops workers, so that they match the running pipes that this runner owns.
+
+        It costs one catalog statement unless something has changed.
+        """
+        running = {}
+        pipes = self._catalog.all()
         for pipe in pipes:
-            if pipe.rebuild and all(each.id != pipe.rebuild.pipe_id for each in pipes):  # deleted by an older version
+            # An older version can delete a pipe and leave its rebuild behind.
+            if pipe.rebuild and all(other.id != pipe.rebuild.pipe_id for other in pipes):
                 rebuild.cancel(self._context, pipe)
                 continue
             if pipe.state != "running" or not self._owns(pipe):
                 continue
-            each = self._active.get(pipe.id)
-            if each is None or each.worker.pipe.revision != pipe.revision or pipe.partitions is None:
+            active = self._active.get(pipe.id)
+            if active is None or active.worker.pipe.revision != pipe.revision or pipe.partitions is None:
                 worker = Worker(self._context, pipe, self._registry_wait_s)
                 try:
-                    each = _Active(self._context, worker)
+                    active = _Active(self._context, worker)
                 except TopicDeleted:
                     try:
-                        worker.move({}, f"the source {pipe.settings.source!r} was deleted")
+                        worker.stop_pipe(f"the source {pipe.settings.source!r} was deleted")
                     except Overtaken:  # a correction has moved the pipe to another topic
                         self._refresh()
                         return
                     continue
             partitions = list(range(pipe.partitions or 1))
-            self._is_stale |= each.partitions != partitions
-            each.worker.pipe, each.partitions, active[pipe.id] = pipe, partitions, each
-        if self._is_stale and active:
+            if active.partitions != partitions:  # always true for a new worker
+                self._is_stale = True
+            active.worker.pipe = pipe
+            active.partitions = partitions
+            running[pipe.id] = active
+        if self._is_stale and running:
             progress = self._catalog.progress()
-            for key, each in active.items():
-                each.worker.progress = progress.get(key, {})
-        self._active, self._is_stale, self._refresh_at = active, False, time.monotonic() + _REFRESH_S
+            for pipe_id, active in running.items():
+                active.worker.progress = progress.get(pipe_id, {})
+        self._active = running
+        self._is_stale = False
+        self._refresh_at = time.monotonic() + _REFRESH_S
 
     def _round(self, ready: Sequence[_Active], seconds: float) -> None:
+        """Waits up to `seconds` for records in any source, and then runs one batch of each pipe that has work."""
         with WaitingRead(self._context, seconds) as self._read:
-            parts = iter(self._read.parts([one for each in ready for one in each.wanted()], _READ_BYTES))
-        for each in ready:
-            own = list(itertools.islice(parts, len(each.partitions)))
-            if (each.worker.pipe.rebuild or any(part.has_news() for part in own)) and not self._stopping.is_set():
+            all_wanted = [wanted for active in ready for wanted in active.wanted()]
+            parts = iter(self._read.parts(all_wanted, _READ_BYTES))
+        for active in ready:
+            own_parts = list(itertools.islice(parts, len(active.partitions)))
+            has_work = active.worker.pipe.rebuild or any(part.has_news() for part in own_parts)
+            if has_work and not self._stopping.is_set():
                 try:
-                    with self.measured(each.worker.pipe), draining():
-                        self._advance(each, own)
+                    with self.measured(active.worker.pipe), draining():
+                        self._advance(active, own_parts)
                 except Overtaken:
-                    self._refresh_at, self._is_stale = 0.0, True
+                    self._mark_stale()
 
     def _advance(self, active: _Active, parts: list[Part]) -> None:
-        worker, began = active.worker, time.monotonic()
+        """Runs one batch of a pipe, finishes a rebuild that has caught up, and schedules the next batch."""
+        worker = active.worker
+        began = time.monotonic()
         try:
             is_caught_up = _decode(self._context, active, parts)
             if is_caught_up and worker.pipe.rebuild and worker.pipe.state == "running":
                 rebuild.finish(self._context, worker.pipe)
-                self._refresh_at, self._is_stale = 0.0, True
+                self._mark_stale()
         except Overtaken:
             raise
         except SchemaPending:
             active.due_at = time.monotonic() + _REGISTRY_WAIT_S
         except Exception as error:  # noqa: BLE001 - one pipe's failure must not end the others
             self._context.check_open(write=True)
-            self._fail(active, [part for part in parts if part.has_news()] or parts, error)
+            failed_parts = [part for part in parts if part.has_news()] or parts
+            self._fail(active, failed_parts, error)
         else:
-            rest = min(max(_REST_FACTOR * (time.monotonic() - began), _MIN_REST_S), _MAX_REST_S)
+            elapsed = time.monotonic() - began
+            rest = min(max(_REST_FACTOR * elapsed, _MIN_REST_S), _MAX_REST_S)
             active.due_at = time.monotonic() + rest if is_caught_up else 0.0
             active.backoff.reset()
         if worker.pipe.problem is not None:
@@ -187,27 +228,32 @@ class Runner:
 
     def _fail(self, active: _Active, parts: list[Part], error: Exception) -> None:
         """Stops the pipe if trying again cannot help, and otherwise delays it."""
-        worker, reason = active.worker, reason_of(error)
-        active.failed, active.due_at = True, time.monotonic() + active.backoff.next()
+        worker = active.worker
+        reason = reason_of(error)
+        active.failed = True
+        active.due_at = time.monotonic() + active.backoff.next()
         before = {part.wanted.partition: worker.at(part.wanted.partition) for part in parts}
         if isinstance(error, TopicDeleted) and self._context.catalog.topic_by_id(worker.pipe.source_id) is None:
-            self._refresh_at = 0.0  # which stops the pipe
+            self._refresh_at = 0.0  # the next refresh finds the source deleted, and stops the pipe
         elif isinstance(error, (InvalidArgument, TopicDeleted, TopicInUse)) and not isinstance(error, MissingExtra):
-            worker.move(before, reason)
-        elif any(each.delay != reason for each in before.values()):
+            worker.move(before, problem=reason)
+        elif any(progress.delay != reason for progress in before.values()):
             log.warning("%s is delayed: %s", _label(worker.pipe), reason, exc_info=not isinstance(error, JjqError))
-            worker.move({partition: each._replace(delay=reason) for partition, each in before.items()})
+            worker.move({partition: progress._replace(delay=reason) for partition, progress in before.items()})
 
 
 def _label(pipe: PipeRow) -> str:
-    return f"{'the rebuild of pipe' if pipe.rebuild else 'pipe'} {pipe.visible_name!r}"
+    kind = "the rebuild of pipe" if pipe.rebuild else "pipe"
+    return f"{kind} {pipe.visible_name!r}"
 
 
 def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
     """Commits the parts' records, or handles their losses. Returns whether it has reached their ends."""
-    worker, earlier_ends = active.worker, None
+    worker = active.worker
+    earlier_ends = None
     is_one_moment = parts[0].reader.is_remote and not any(part.is_live for part in parts)
-    if len(parts) > 1 and (active.shares or (worker.pipe.is_keyed and not is_one_moment)):
+    has_backlog = bool(active.shares)
+    if len(parts) > 1 and (has_backlog or (worker.pipe.is_keyed and not is_one_moment)):
         # A second read is needed for two reasons. Unless the partitions were read at one moment, the first read can
         # include a newer record and miss an older one that arrived in a partition it had already read. The first read
         # also gives every partition the same byte limit, which is too small for a busy partition with a backlog.
@@ -222,9 +268,14 @@ def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
     if losses:
         _handle_losses(worker, losses)
         return False
-    unfinished = [each.wanted.partition for each in parts if ends[each.wanted.partition][0] < each.offsets.end]
+    reached = {partition: offset for partition, (offset, _) in ends.items()}
+    unfinished = [part.wanted.partition for part in parts if reached[part.wanted.partition] < part.offsets.end]
     if not batches:
-        worker.move({p: worker.at(p)._replace(offset=at[0], lineage=at[1], delay=None) for p, at in ends.items()})
+        after = {
+            partition: worker.at(partition)._replace(offset=offset, lineage=lineage, delay=None)
+            for partition, (offset, lineage) in ends.items()
+        }
+        worker.move(after)
         return not unfinished
     batch = Batch(pa.concat_batches(batches), ends)
     if len(active.partitions) > 1:
@@ -235,7 +286,7 @@ def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
 
 
 def _read_records(parts: list[Part]) -> tuple[list[pa.RecordBatch], dict[int, Place], dict[Part, Loss]]:
-    """The parts' records, the positions after them, and the losses of the others."""
+    """Returns the records of the readable parts, the positions after them, and the loss of each unreadable part."""
     batches: list[pa.RecordBatch] = []
     ends: dict[int, Place] = {}
     losses: dict[Part, Loss] = {}
@@ -248,14 +299,17 @@ def _read_records(parts: list[Part]) -> tuple[list[pa.RecordBatch], dict[int, Pl
         size = 0
         for batch in found:
             batches.append(batch)
-            if (size := size + batch.nbytes) >= part.max_bytes:
+            size += batch.nbytes
+            if size >= part.max_bytes:
                 break
         ends[part.wanted.partition] = part.position, part.offsets.lineage
     return batches, ends, losses
 
 
 def _handle_losses(worker: Worker, losses: dict[Part, Loss]) -> None:
-    after, problems = {}, []
+    """Skips lost records where the user has allowed that, and otherwise stops the pipe."""
+    after = {}
+    problems = []
     for part, loss in losses.items():
         partition = part.wanted.partition
         before = worker.at(partition)._replace(delay=None)
@@ -264,6 +318,10 @@ def _handle_losses(worker: Worker, losses: dict[Part, Loss]) -> None:
         else:
             after[partition] = before._replace(blocked=BLOCKED)
             problems.append(loss.error.message)
-    more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
-    skipped = [partition for partition, at in after.items() if not at.blocked]
-    worker.move(after, f"the source has lost records: {problems[0]}{more}" if problems else None, skipped)
+    problem = None
+    if problems:
+        problem = f"the source has lost records: {problems[0]}"
+        if len(problems) > 1:
+            problem += f" (and {len(problems) - 1} more)"
+    skipped = [partition for partition, progress in after.items() if not progress.blocked]
+    worker.move(after, problem, skipped)

@@ -13,12 +13,16 @@ from jjq.storage.context import Context
 
 
 def start_positions(source: Topic, start: Any) -> dict[int, Place]:
+    """Resolves a pipe's `start` to an offset and lineage in each partition of its source."""
     return resolve_positions(source, start, "error", with_base=True)
 
 
 def source_offsets(context: Context, names: set[str]) -> dict[str, TopicOffsets]:
-    """By topic ID. A damaged source is left out, so that it does not hide the other pipes."""
+    """Returns the offsets of topics by ID. A damaged one is left out, so that it does not hide the other pipes."""
     try:
-        return {each.id: each for each in context.storage.topics.offsets(sorted(names), None).values()}
+        return {topic.id: topic for topic in context.storage.topics.offsets(sorted(names), None).values()}
     except DamagedSegment:
-        return {} if len(names) == 1 else dict(ChainMap(*(source_offsets(context, {each}) for each in names)))
+        if len(names) == 1:
+            return {}
+        one_by_one = [source_offsets(context, {name}) for name in names]
+        return dict(ChainMap(*one_by_one))

@@ -14,6 +14,7 @@ from jjq.columns.provisional import Path, can_replace, replaced
 from jjq.columns.schema import check_schema
 from jjq.decoding.names import SOURCE
 from jjq.engine.early_closes import close_early
+from jjq.engine.pipes.origin_columns import SOURCE_POSITION
 from jjq.engine.snapshots.files import SnapshotFile
 from jjq.storage.context import Context
 
@@ -21,14 +22,18 @@ from jjq.storage.context import Context
 def stored_rows(
     context: Context, topic: Topic, columns: Sequence[str], metadata: Sequence[str] = ()
 ) -> Iterator[pa.RecordBatch]:
-    """Every record, including replaced rows and deletes. The bases come last, since records move there from the log."""
+    """Yields every record of a topic, including replaced rows and deletes.
+
+    The bases come last, since records can move there from the log during the read.
+    """
     metadata = [*metadata, "_offset"]
-    starts = {each.partition: each.start for each in topic.offsets()}  # `earliest` would warn that it omits the bases
+    # Explicit offsets, because a read from `earliest` would warn that it omits the bases.
+    starts = {offsets.partition: offsets.start for offsets in topic.offsets()}
     yield from topic._fixed().read(starts, columns=columns, metadata=metadata)
-    for base in (each for each in topic.table_snapshots() if each.is_base):
-        yield from SnapshotFile(context, topic.name, base).rows(
-            [(base.start, base.end)], topic.select(columns), metadata
-        )
+    for snapshot in topic.table_snapshots():
+        if snapshot.is_base:
+            file = SnapshotFile(context, topic.name, snapshot)
+            yield from file.rows([(snapshot.start, snapshot.end)], topic.select(columns), metadata)
 
 
 def replace_types(context: Context, topic: Topic, wanted: Mapping[Path, pa.Field]) -> None:
@@ -42,45 +47,53 @@ def replace_types(context: Context, topic: Topic, wanted: Mapping[Path, pa.Field
     changes: dict[Path, pa.Field | None] = dict(wanted)
 
     def check(batches: Iterable[pa.RecordBatch]) -> None:
-        for rows in (each.to_struct_array() for each in batches):
+        """Sets the change to None, which makes the present type final, where these rows need that type."""
+        for batch in batches:
+            rows = batch.to_struct_array()
             changes.update({path: None for path in wanted if not can_replace(rows, path)})
 
     def change() -> None:
         with context.storage.topics.lock(topic.id) as lock:
-            if (row := context.topic_row(topic.id)).schema_version != version:
+            row = context.topic_row(topic.id)
+            if row.schema_version != version:
                 return
             row = close_early(context, lock, row)
-            if {each.partition: each.end_offset for each in context.catalog.partitions(topic.id)} != ends:
+            locked_ends = {state.partition: state.end_offset for state in context.catalog.partitions(topic.id)}
+            if locked_ends != ends:  # rows have arrived since the first check
                 check(topic._fixed().read(ends, columns=columns))
-            lock.save(
-                replace(row, schema=check_schema(replaced(row.schema or (), changes)), schema_version=version + 1)
-            )
+            schema = check_schema(replaced(row.schema or (), changes))
+            lock.save(replace(row, schema=schema, schema_version=version + 1))
             PipeCatalog(context.catalog.driver).overtake(topic.id)
 
-    ends = {each.partition: each.end for each in topic.offsets()}
+    ends = {offsets.partition: offsets.end for offsets in topic.offsets()}
     check(stored_rows(context, topic, columns))
     context.catalog.retry(change)
 
 
 def source_ends(context: Context, target: Topic, source: str) -> dict[int, int]:
     """By partition of a source, the offset after the last record that has a row in the target."""
+    if not has_origins(target.schema):
+        return {}
     ends: dict[int, int] = {}
     topic, partition, offset = SOURCE.names
-    for batch in stored_rows(context, target, SOURCE.names) if has_origins(target.schema) else ():
-        own = pa.table(batch.select(SOURCE.names).filter(pc.equal(batch[topic], source)).drop_null())
+    for batch in stored_rows(context, target, SOURCE.names):
+        is_from_source = pc.equal(batch[topic], source)
+        own = pa.table(batch.select(SOURCE.names).filter(is_from_source).drop_null())
         for row in own.group_by(partition, use_threads=False).aggregate([(offset, "max")]).to_pylist():
             ends[row[partition]] = max(ends.get(row[partition], 0), row[f"{offset}_max"] + 1)
     return ends
 
 
 def updated_rows(context: Context, target: Topic) -> int:
-    """The records of a keyed target that repeat another's source position, as a row does after SQL's UPDATE."""
+    """Counts the source positions that several records of a keyed target share, as they do after SQL's UPDATE."""
     if not (target.key and has_origins(target.schema)):
         return 0
-    names = SOURCE.names[1:]
+    names = SOURCE_POSITION
     parts = dict[int, list[pa.RecordBatch]]()
-    for batch in filter(len, stored_rows(context, target, names, ["_partition"])):
-        parts.setdefault(batch["_partition"][0].as_py(), []).append(batch.select([*names, "_offset"]))
+    for batch in stored_rows(context, target, names, ["_partition"]):
+        if len(batch):
+            partition = batch["_partition"][0].as_py()
+            parts.setdefault(partition, []).append(batch.select([*names, "_offset"]))
     repeats = 0
     for batches in parts.values():
         groups = pa.Table.from_batches(batches).group_by(names, use_threads=False)

@@ -36,7 +36,7 @@ from jjq.model import TopicRow
 from jjq.pipe_settings import PROTOBUF, PipeSettings
 from jjq.storage.context import Context
 
-_ORIGIN = tuple(PREFIX + each for each in ("topic", "partition", "offset"))
+_ORIGIN = (PREFIX + "topic", PREFIX + "partition", PREFIX + "offset")
 _OWN_HEADERS = (*_ORIGIN, PREFIX + "pipe", PREFIX + "reason")
 _HEADER_BYTES = 1 << 16  # room for those headers
 # Rows count as mostly null if they exceed this size, and are this many times as large as their source records.
@@ -45,43 +45,60 @@ _SPARSE_FACTOR = 4
 
 
 def _table_settings(settings: PipeSettings) -> dict[str, Any]:
+    """Returns the topic settings that a pipe specifies for its target."""
     given = {"key": settings.key, "sequence_by": settings.sequence_by, "history": settings.history}
     return {name: value for name, value in given.items() if value not in (None, ())}
 
 
 def declared_columns(settings: PipeSettings) -> pa.Schema:
+    """Returns the columns of the pipe's `schema` setting, marked as declared."""
     fields = () if settings.schema is None else schema_from_text(settings.schema)
     return pa.schema(map(as_declared, fields))
 
 
 def _overridden(old: pa.Schema, new: pa.Schema) -> pa.Schema:
-    return pa.schema({each.name.lower(): each for each in (*old, *new)}.values())
+    """Joins two schemas. A field of `new` replaces one with the same name, ignoring case."""
+    return pa.schema({field.name.lower(): field for field in (*old, *new)}.values())
 
 
 def declared_in(context: Context, settings: PipeSettings, target_id: str) -> pa.Schema:
     """The columns that pipes or users have declared, and those that the target had before any pipe wrote to it."""
-    schemas = [each for _, each in sorted(context.catalog.schemas(target_id).items())]
-    versions = [each for each in schemas if not has_origins(each)]
-    own = [each for each in (versions[-1] if versions else None) or () if each.name not in (DELETED, RESCUED.name)]
-    # The oldest version comes last, since later ones may have inferred fields inside a declared column.
-    own += [each for schema in reversed(schemas) for each in schema or () if DECLARED in (each.metadata or ())]
+    schemas = [schema for _, schema in sorted(context.catalog.schemas(target_id).items())]
+    before_pipes = [schema for schema in schemas if not has_origins(schema)]
+    own = []
+    if before_pipes:
+        own = [field for field in before_pipes[-1] or () if field.name not in (DELETED, RESCUED.name)]
+    # The oldest version comes last and wins, since later ones may have inferred fields inside a declared column.
+    for schema in reversed(schemas):
+        own += [field for field in schema or () if DECLARED in (field.metadata or ())]
     fields = _overridden(pa.schema(own), declared_columns(settings))
+    # A column that is not nested takes its present type, which may have been widened since it was declared.
     widened = {field.name: field for field in schemas[-1] or () if not field.type.num_fields}
     return pa.schema(field.with_type(widened.get(field.name, field).type) for field in fields)
 
 
 def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
-    """None restores a setting's default. The columns of a `schema` join those that are declared already."""
-    if fixed := sorted({"source", "target", "name", "start"} & changes.keys()):
+    """Returns a pipe's settings with the `changes` applied.
+
+    None restores a setting's default. The columns of a `schema` join those that are declared already.
+    """
+    fixed = sorted({"source", "target", "name", "start"} & changes.keys())
+    if fixed:
         raise InvalidArgument(f"a pipe's {fixed[0]} cannot change; create another pipe")
     new = PipeSettings.of(asdict(settings) | dict(changes))
     if changes.get("schema") is not None:
-        new = replace(new, schema=schema_to_text(_overridden(declared_columns(settings), declared_columns(new))))
-    return with_compiled_proto(new, declared_columns(new)) if {"proto", "message"} & changes.keys() else new
+        columns = _overridden(declared_columns(settings), declared_columns(new))
+        new = replace(new, schema=schema_to_text(columns))
+    if "proto" in changes or "message" in changes:
+        return with_compiled_proto(new, declared_columns(new))
+    return new
 
 
 def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeSettings:
-    """A pipe that retries dead letters reads times and rescues as the original does, and would create the same table."""
+    """Fills in the settings of a pipe that retries dead letters from those of the pipe that wrote them.
+
+    The retry then reads times and rescues values as the original does, and would create the same table.
+    """
     names = ["epoch_unit", "timezone", "placeholder"]
     parent = original.settings
     if parent.mirrors:
@@ -92,15 +109,20 @@ def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeS
     if context.catalog.topic(retry.target) is None:
         names += ["key", "sequence_by", "history", "partitions"]
         parent = replace(parent, partitions=parent.partitions or original.partitions)
-        retry = replace(retry, schema=changed(parent, {"schema": retry.schema}).schema or parent.schema)
+        combined = changed(parent, {"schema": retry.schema})
+        retry = replace(retry, schema=combined.schema or parent.schema)
     return replace(retry, **{name: getattr(retry, name) or getattr(parent, name) for name in names})
 
 
 def check_may_leave_letters(context: Context, settings: PipeSettings) -> None:
     """Raises InvalidArgument if a pipe needs its present dead-letter topic; see `LetterKeys.deletes_to_keep`."""
-    target, dead = map(context.catalog.topic, (settings.target, str(settings.dead_letter)))
+    target = context.catalog.topic(settings.target)
+    dead = context.catalog.topic(str(settings.dead_letter))
     skips_deletes = settings.key if target is None else target.config.get("sequence_by")
-    if skips_deletes and dead and any(each.end > each.start for each in find_topic(context, dead.name).offsets()):
+    if not skips_deletes or dead is None:
+        return
+    has_letters = any(offsets.end > offsets.start for offsets in find_topic(context, dead.name).offsets())
+    if has_letters:
         raise InvalidArgument(
             f"later deletes must be able to follow the dead letters in {dead.name!r}; retry those first, and then empty "
             "that topic, which discards them"
@@ -119,12 +141,11 @@ def as_stored(settings: PipeSettings, target: TopicRow) -> PipeSettings:
 
 
 def find_source(context: Context, settings: PipeSettings) -> Topic:
+    """Opens a pipe's source. Raises SchemaMismatch unless it is a durable topic without a schema."""
     source = find_topic(context, settings.source)
     if source.schema is not None or source.config.ephemeral:
-        raise SchemaMismatch(
-            f"topic {source.name!r} {'is ephemeral' if source.schema is None else 'already has columns'}; a pipe "
-            "decodes a durable topic without a schema"
-        )
+        problem = "is ephemeral" if source.schema is None else "already has columns"
+        raise SchemaMismatch(f"topic {source.name!r} {problem}; a pipe decodes a durable topic without a schema")
     return source
 
 
@@ -132,34 +153,49 @@ def own_columns(settings: PipeSettings, target: Topic | None) -> pa.Schema:
     """The columns to decode. One that this pipe declares no longer counts as inferred, if another pipe added it."""
     declared = {field.name: field for field in declared_columns(settings)}
     fields = declared.values() if target is None else target.schema or ()
-    own = (field for field in fields if field.name not in SOURCE.names)
-    return pa.schema([given if (given := declared.get(each.name, each)).type == each.type else each for each in own])
+    own = []
+    for field in fields:
+        if field.name in SOURCE.names:
+            continue
+        given = declared.get(field.name, field)
+        if given.type == field.type:
+            own.append(given)
+        else:
+            own.append(field)
+    return pa.schema(own)
 
 
 def with_inferred_times(columns: pa.Schema, declared: pa.Schema) -> pa.Schema:
     """Marks the timestamps that nobody declared, since versions up to 0.5.0 inferred them without a mark."""
-    chosen = {tuple(map(str.lower, path)) for path in leaves(declared)}
-    changes = {
-        path: marked(field, True)
-        for path, field in leaves(columns).items()
-        if innermost(field.type) == TIMESTAMP and not is_inferred(field) and tuple(map(str.lower, path)) not in chosen
-    }
+    declared_paths = {tuple(map(str.lower, path)) for path in leaves(declared)}
+    changes = {}
+    for path, field in leaves(columns).items():
+        is_unmarked_time = innermost(field.type) == TIMESTAMP and not is_inferred(field)
+        if is_unmarked_time and tuple(map(str.lower, path)) not in declared_paths:
+            changes[path] = marked(field, True)
     return replaced(columns, changes) if changes else columns
 
 
 def check_settings(context: Context, settings: PipeSettings, *, replacing: bool = False) -> TopicRow | None:
-    """Returns the target, if it exists. Raises InvalidArgument if a new pipe could not write its topics."""
+    """Raises InvalidArgument if a new pipe could not write its topics. Returns the target, if it exists.
+
+    With `replacing`, an existing target is ignored, because a rebuild creates another.
+    """
     if settings.registry is not None:
-        require(PROTOBUF if settings.format == PROTOBUF else "avro")
-    Placeholder(settings.placeholder)
+        extra = PROTOBUF if settings.format == PROTOBUF else "avro"
+        require(extra)
+    Placeholder(settings.placeholder)  # raises if it is invalid
     if settings.partitions is not None:
         check_partitions(settings.partitions)
-    if (dead := context.catalog.topic(str(settings.dead_letter))) is not None:
+    dead = context.catalog.topic(str(settings.dead_letter))
+    if dead is not None:
         _check_dead_letter_topic(dead)
     _check_rescued(settings, declared_columns(settings))
-    if not replacing and (target := context.catalog.topic(settings.target)) is not None:
+    target = None if replacing else context.catalog.topic(settings.target)
+    if target is not None:
         check_target(context, settings, target)
         return target
+    # The target is created with its first row. Check now what its creation would check.
     later = {"key": "unknown"} if settings.mirrors else {}  # the first event gives the key
     TopicConfig().changed(later | _table_settings(settings))
     declared = declared_columns(settings)
@@ -173,9 +209,11 @@ def check_settings(context: Context, settings: PipeSettings, *, replacing: bool 
 
 
 def check_target(context: Context, settings: PipeSettings, target: TopicRow) -> None:
+    """Raises an error if an existing topic does not fit the pipe's settings."""
     if target.schema is None or target.config.get("ephemeral"):
+        problem = "has no schema" if target.schema is None else "is ephemeral"
         raise SchemaMismatch(
-            f"topic {target.name!r} {'has no schema' if target.schema is None else 'is ephemeral'}, so it cannot be a "
+            f"topic {target.name!r} {problem}, so it cannot be a "
             "pipe's target; choose a new name, or a topic with columns"
         )
     if settings.mirrors and (not target.config.get("key") or target.config.get("sequence_by")):
@@ -185,37 +223,48 @@ def check_target(context: Context, settings: PipeSettings, target: TopicRow) -> 
     wanted["key"] = match_names(settings.key, target.schema.names) or target.config.get("key")
     if settings.sequence_by:
         wanted["sequence_by"] = match_names([settings.sequence_by], target.schema.names)[0]
-    topics.create(context, target.name, settings.partitions, None, True, wanted)  # only compares
+    # The topic exists, so this only compares its settings with the wanted ones.
+    topics.create(context, target.name, settings.partitions, schema=None, exist_ok=True, settings=wanted)
 
 
 def alter_target(context: Context, pipe: str, settings: PipeSettings, given: Collection[str]) -> None:
     """Checks a pipe's new settings, and applies the `given` ones that belong to its target."""
-    if (target := context.catalog.topic(settings.target)) is None:
+    target = context.catalog.topic(settings.target)
+    if target is None:
         check_settings(context, settings)
         return
     stored = as_stored(settings, target)
     added = declared_columns(settings)
     check_settings(context, stored)
-    types = {each.name.lower(): each.type for each in target.schema or ()}
-    fixed = ("key", "sequence_by", *["partitions"] * bool(stored.key and settings.partitions))
-    others = [name for name in fixed if name in given and getattr(settings, name) != getattr(stored, name)]
+    types = {field.name.lower(): field.type for field in target.schema or ()}
+    fixed = ["key", "sequence_by"]
+    if stored.key and settings.partitions:
+        fixed.append("partitions")
+    conflicts = [name for name in fixed if name in given and getattr(settings, name) != getattr(stored, name)]
     if "schema" in given:
-        others += [f"column {f.name!r}" for f in added if not holds(types.get(f.name.lower(), f.type), f.type)]
-    if others:
+        for field in added:
+            present_type = types.get(field.name.lower(), field.type)
+            if not holds(present_type, field.type):
+                conflicts.append(f"column {field.name!r}")
+    if conflicts:
         ways = "rebuild_pipe", f"`jjq pipe rebuild {pipe}`", f"POST /api/pipes/{pipe}/rebuild"
         raise InvalidArgument(
-            f"the {others[0]} of the existing table {target.name!r} cannot change",
+            f"the {conflicts[0]} of the existing table {target.name!r} cannot change",
             hint=Hint(*(f"give these settings to {way}, which decodes the source again" for way in ways)),
         )
     if {"partitions", "schema", "history"} & set(given):
-        new = pa.schema([each for each in added if each.name.lower() not in types])
+        new_fields = [field for field in added if field.name.lower() not in types]
+        new_columns = pa.schema(new_fields) if new_fields else None
         partitions = settings.partitions if "partitions" in given else None
         history = {"history": settings.history} if "history" in given else {}
-        topics.alter(context, topics.state_of(context, target), partitions, new if len(new) else None, history)
+        topics.alter(context, topics.state_of(context, target), partitions, added=new_columns, settings=history)
 
 
 def _check_rescued(settings: PipeSettings, schema: pa.Schema) -> None:
-    for field in schema if settings.on_error == "rescue" else ():
+    """Raises SchemaMismatch if the pipe rescues values, and a different column has the name that they need."""
+    if settings.on_error != "rescue":
+        return
+    for field in schema:
         if field.name.lower() == RESCUED.name and not field.equals(RESCUED):
             raise SchemaMismatch(
                 f"rescued values need a string column {RESCUED.name}, but {field.name!r} is {field.type}"
@@ -223,55 +272,69 @@ def _check_rescued(settings: PipeSettings, schema: pa.Schema) -> None:
 
 
 def compress_if_sparse(context: Context, target: Topic, schema: pa.Schema, values: pa.Array) -> None:
-    """Turns compression on for a table that a pipe has created, since a null takes as much space as a value."""
+    """Turns compression on if the rows are mostly null, since a null takes as much space as a value.
+
+    It leaves alone a table that no pipe created. `values` are the source records of some rows.
+    """
     limit = max(_SPARSE_ROW_BYTES, _SPARSE_FACTOR * values.nbytes / len(values))
     is_wasteful = target.config.compression is None and sum(fixed_bytes(schema)) > limit
     if is_wasteful and all(map(has_origins, context.catalog.schemas(target.id).values())):
-        topics.alter(context, topics.state_of(context, target.row), None, None, {"compression": "zstd"})
+        state = topics.state_of(context, target.row)
+        topics.alter(context, state, partitions=None, added=None, settings={"compression": "zstd"})
         target.refresh()
 
 
 def create_target(context: Context, settings: PipeSettings, schema: pa.Schema, source: TopicRow) -> None:
-    with contextlib.suppress(TopicExists):  # the owner of another partition was first
+    with contextlib.suppress(TopicExists):  # another pipe or process was first
         given = _table_settings(settings) | {"timestamps": "producer"}
-        topics.create(context, settings.target, settings.partitions or source.partitions, schema, False, given)
+        partitions = settings.partitions or source.partitions
+        topics.create(context, settings.target, partitions, schema, exist_ok=False, settings=given)
 
 
 def _check_dead_letter_topic(dead: TopicRow) -> None:
     if dead.schema is not None or dead.config.get("ephemeral"):
+        problem = "is ephemeral" if dead.schema is None else "has a schema"
         raise SchemaMismatch(
-            f"topic {dead.name!r} {'is ephemeral' if dead.schema is None else 'has a schema'}, so it cannot hold a "
-            "pipe's dead letters; choose another name"
+            f"topic {dead.name!r} {problem}, so it cannot hold a pipe's dead letters; choose another name"
         )
 
 
 def dead_letter_settings(source: TopicRow) -> dict[str, Any]:
+    """Returns the settings of a new dead-letter topic, with room for the source's records and the added headers."""
     limit = min(TopicConfig.from_dict(source.config).max_record_bytes + _HEADER_BYTES, MAX_RECORD_BYTES)
     return {"timestamps": "producer", "max_record_bytes": limit}
 
 
 def dead_letter_topic(context: Context, settings: PipeSettings, source: TopicRow) -> TopicRow:
+    """Returns a pipe's dead-letter topic, creating it if necessary."""
     name = str(settings.dead_letter)
-    if (dead := context.catalog.topic(name)) is None:
+    dead = context.catalog.topic(name)
+    if dead is None:
         with contextlib.suppress(TopicExists):
-            topics.create(context, name, None, None, False, dead_letter_settings(source))
+            given = dead_letter_settings(source)
+            topics.create(context, name, partitions=None, schema=None, exist_ok=False, settings=given)
         dead = topics.find(context, name)
     _check_dead_letter_topic(dead)
     return dead
 
 
 def _has_header(headers: pa.Array, name: str) -> bool:
-    return headers.null_count < len(headers) and bool(pc.any(pc.equal(headers.flatten().field(0), name)).as_py())
+    """Returns whether any record has a header with this name."""
+    if headers.null_count == len(headers):
+        return False
+    names = headers.flatten().field(0)
+    return bool(pc.any(pc.equal(names, name)).as_py())
 
 
 def large_objects(records: pa.RecordBatch) -> dict[int, str]:
     """The hash for each record that refers to a large object, by index."""
+    if not _has_header(records["_headers"], OBJECT):
+        return {}
     found = {}
-    for index, headers in enumerate(
-        records["_headers"].to_pylist() if _has_header(records["_headers"], OBJECT) else ()
-    ):
-        with contextlib.suppress(InvalidArgument, StopIteration):
-            found[index] = digest_of(next(each["value"] for each in headers or () if each["key"] == OBJECT))
+    for index, headers in enumerate(records["_headers"].to_pylist()):
+        with contextlib.suppress(InvalidArgument, StopIteration):  # the header is invalid or missing
+            reference = next(header["value"] for header in headers or () if header["key"] == OBJECT)
+            found[index] = digest_of(reference)
     return found
 
 
@@ -280,40 +343,60 @@ def with_origins(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
     origins = [pa.repeat(pa.scalar(source, pa.string()), len(records)), records["_partition"], records["_offset"]]
     headers = records["_headers"]
     if _has_header(headers, PREFIX + "pipe"):
-        rows = [list(each) for each in zip(*(each.to_pylist() for each in (*origins, headers)), strict=True)]
-        for row in rows:
-            named = {each["key"]: each["value"] for each in row[3] or ()}
-            with contextlib.suppress(KeyError, ValueError, AttributeError):
-                topic, partition, offset, _, _ = (named[each].decode() for each in _OWN_HEADERS)
-                if 0 <= int(partition) < 1 << 31 and 0 <= int(offset) < 1 << 63:
-                    kept = [each for each in row[3] if each["key"] not in _OWN_HEADERS]
-                    row[:] = topic, int(partition), int(offset), kept or None
-        kinds = [*SOURCE.types, headers.type]
-        *origins, headers = (pa.array(each, kind) for each, kind in zip(zip(*rows, strict=True), kinds, strict=True))
+        *origins, headers = _restore_origins(origins, headers)
     columns = dict(zip(records.schema.names, records.columns, strict=True)) | {"_headers": headers}
     return pa.record_batch(columns | dict(zip(SOURCE.names, origins, strict=True)))
 
 
+def _restore_origins(origins: list[pa.Array], headers: pa.Array) -> list[pa.Array]:
+    """Returns the `SOURCE` columns and then the headers, as they were before the records became dead letters."""
+    topic_names, partitions, offsets = (column.to_pylist() for column in origins)
+    header_lists = headers.to_pylist()
+    for index, own in enumerate(header_lists):
+        named = {header["key"]: header["value"] for header in own or ()}
+        # A record stays as it is if one of a pipe's headers is missing, malformed or null.
+        with contextlib.suppress(KeyError, ValueError, AttributeError):
+            topic, partition, offset, _pipe, _reason = (named[name].decode() for name in _OWN_HEADERS)
+            fits_columns = 0 <= int(partition) < 1 << 31 and 0 <= int(offset) < 1 << 63
+            if fits_columns:
+                topic_names[index] = topic
+                partitions[index] = int(partition)
+                offsets[index] = int(offset)
+                header_lists[index] = [header for header in own if header["key"] not in _OWN_HEADERS] or None
+    columns = [topic_names, partitions, offsets, header_lists]
+    kinds = [*SOURCE.types, headers.type]
+    return [pa.array(values, kind) for values, kind in zip(columns, kinds, strict=True)]
+
+
 def dead_letters(records: pa.RecordBatch, reasons: Mapping[int, str], pipe: str) -> dict[str, pa.Array]:
-    """The columns of the letters for some records, as a topic without a schema takes them."""
+    """Returns the columns to write to the dead-letter topic for the records whose indices are in `reasons`."""
     order = sorted(reasons)
     chosen = records.take(order)
     headers = []
     for index, row in zip(order, chosen.select([*SOURCE.names, "_headers"]).to_pylist(), strict=True):
         *origin, own = row.values()
-        added = (str(each).encode() for each in (*origin, pipe, reasons[index]))
-        headers.append([*((each["key"], each["value"]) for each in own or ()), *zip(_OWN_HEADERS, added, strict=True)])
+        added = (str(value).encode() for value in (*origin, pipe, reasons[index]))
+        pairs = [(header["key"], header["value"]) for header in own or ()]
+        pairs += zip(_OWN_HEADERS, added, strict=True)
+        headers.append(pairs)
     columns = {"value": chosen["value"], "key": chosen["_key"], "timestamp": chosen["_timestamp"]}
     return columns | {"headers": headers_array(headers)}
 
 
 def with_numeric_sequence(decoded: Decoded, name: str, declared: pa.Schema) -> pa.Schema | None:
-    """The columns to declare if an inferred `sequence_by` column has whole numbers in text, where "9" follows "10"."""
+    """Adds the `sequence_by` column to `declared` as an integer, if it was inferred as text but holds whole numbers.
+
+    As text, "9" would follow "10". Returns None if the column needs no declaration.
+    """
     [name] = match_names([name], decoded.schema.names)
-    if name in declared.names or (index := decoded.schema.get_field_index(name)) < 0:
+    index = decoded.schema.get_field_index(name)
+    if name in declared.names or index < 0:
         return None
     values = decoded.columns[index]
-    if values.type != pa.string() or not pc.all(pc.match_substring_regex(values, r"^(0|[1-9]\d{0,37})$")).as_py():
+    if values.type != pa.string():
+        return None
+    is_whole_number = pc.match_substring_regex(values, r"^(0|[1-9]\d{0,37})$")
+    if not pc.all(is_whole_number).as_py():
         return None
     return declared.append(pa.field(name, pa.int64()))
 
@@ -328,35 +411,44 @@ def sequenced(decoded: Decoded, key: tuple[str, ...], name: str, target: Topic |
     key = tuple(match_names(key, names))
     values = decoded.columns[names.index(name)] if name in names else pa.nulls(len(decoded.indices))
     if values.null_count and DELETED in names:
-        is_open = pc.and_(values.is_null(), decoded.columns[names.index(DELETED)].fill_null(False))
-        if is_open.true_count and name in names:
-            values = _highest_so_far(decoded, key, name, is_open, target)
+        is_delete = decoded.columns[names.index(DELETED)].fill_null(False)
+        needs_value = pc.and_(values.is_null(), is_delete)
+        if needs_value.true_count and name in names:
+            values = _highest_so_far(decoded, key, name, needs_value, target)
             decoded.columns[names.index(name)] = values
-        keep = pc.invert(pc.and_(is_open, values.is_null()))
-        decoded = decoded.only(keep, None)
+        keep = pc.invert(pc.and_(needs_value, values.is_null()))
+        decoded = decoded.only(keep, reason=None)
         values = values.filter(keep)
-    return decoded.only(pc.invert(values.is_null(nan_is_null=True)), f"the sequence_by column {name!r} has no value")
+    has_value = pc.invert(values.is_null(nan_is_null=True))
+    return decoded.only(has_value, reason=f"the sequence_by column {name!r} has no value")
 
 
 def _highest_so_far(
-    decoded: Decoded, key: tuple[str, ...], name: str, is_open: pa.Array, target: Topic | None
+    decoded: Decoded, key: tuple[str, ...], name: str, needs_value: pa.Array, target: Topic | None
 ) -> pa.Array:
+    """Returns the column `name`, where each row that `needs_value` has the highest earlier value of its key.
+
+    The target's stored rows count as the earliest. A key without an earlier value gets a null.
+    """
     table = pa.Table.from_arrays(decoded.columns, schema=decoded.schema)
     keys, _ = KeyFormat(decoded.schema, key).apply(decoded.columns)
     values = table[name].chunks
     stored_keys = []
     if target is not None:
-        found = target.get_many(table.select(key).filter(is_open), columns=[name], metadata=["_key"])
+        found = target.get_many(table.select(key).filter(needs_value), columns=[name], metadata=["_key"])
         values = [*found[name].cast(values[0].type).chunks, *values]
         stored_keys = found["_key"].to_pylist()
     candidates = pa.concat_arrays(values)
     ranks = pc.rank(candidates, tiebreaker="dense").to_pylist()
     usable = pc.invert(candidates.is_null(nan_is_null=True)).to_pylist()
-    best: dict[bytes, int] = {}
+    highest: dict[bytes, int] = {}  # by key, an index into `candidates`
     chosen: list[int | None] = []
-    opens = [False] * len(stored_keys) + is_open.to_pylist()
-    for index, each in enumerate(stored_keys + keys.to_pylist()):
-        if usable[index] and (each not in best or ranks[index] > ranks[best[each]]):
-            best[each] = index
-        chosen.append(best.get(each) if opens[index] else index)
+    takes_highest = [False] * len(stored_keys) + needs_value.to_pylist()
+    for index, row_key in enumerate(stored_keys + keys.to_pylist()):
+        if usable[index] and (row_key not in highest or ranks[index] > ranks[highest[row_key]]):
+            highest[row_key] = index
+        if takes_highest[index]:
+            chosen.append(highest.get(row_key))
+        else:
+            chosen.append(index)
     return candidates.take(pa.array(chosen[len(stored_keys) :], pa.int64()))

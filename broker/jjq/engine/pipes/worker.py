@@ -30,6 +30,7 @@ from jjq.engine.pipes import gaps, rebuild
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.mirror import Blocked, Mirror, without_placeholders
 from jjq.engine.pipes.order import Batch, counts
+from jjq.engine.pipes.origin_columns import SOURCE_TOPIC
 from jjq.engine.pipes.retries import LetterKeys, without_superseded
 from jjq.engine.pipes.stored import replace_types
 from jjq.engine.topic_log import open_topic
@@ -58,16 +59,27 @@ class _Result(NamedTuple):
     warnings: list[str]
 
 
+class _Stop(NamedTuple):
+    """The source record at which a pipe stops, and why."""
+
+    partition: int
+    offset: int
+    reason: str
+
+
 class _Columns(NamedTuple):
     """The columns that were declared, and those to decode, for one version of the target's schema."""
 
-    version: tuple[str, int] | None  # with the topic's ID
+    version: tuple[str, int] | None  # the target's ID and schema version, or None before it exists
     declared: pa.Schema
     own: pa.Schema
 
 
 class Worker:
-    """`progress` is what this process last saw. Every change raises Overtaken if that is out of date."""
+    """Decodes and commits the batches of one pipe.
+
+    `progress` is what this process last saw in the catalog. Every change raises Overtaken if that is out of date.
+    """
 
     def __init__(self, context: Context, pipe: PipeRow, registry_wait_s: float | None) -> None:
         self._context = context
@@ -79,29 +91,38 @@ class Worker:
         self._columns: _Columns | None = None
         self._mirror = Mirror(self._settings, registry_wait_s) if self._settings.mirrors else None
         self._placeholder = Placeholder(self._settings.placeholder)
-        self._letter_keys = LetterKeys(bool(self._mirror and self._settings.registry))
+        self._letter_keys = LetterKeys(with_ids=bool(self._mirror and self._settings.registry))
         if self._settings.format == PROTOBUF:  # a rebuild or retry must choose the same columns as the table's pipe
             for other in (*PipeCatalog(context.catalog.driver).all(), pipe):
                 if other.settings.target == self._settings.target:
                     self._decoder.field_names |= other.notes.get("fields", {})
 
     def at(self, partition: int) -> Progress:
+        """Returns the pipe's progress in a partition of its source."""
         return self.progress.get(partition, Progress())
+
+    def stop_pipe(self, problem: str) -> None:
+        """Stops the pipe at its present positions."""
+        self.move({}, problem)
 
     def move(self, after: Mapping[int, Progress], problem: str | None = None, skipped: Collection[int] = ()) -> None:
         """Changes the progress without writing records. With a `problem`, it stops the pipe.
 
         The `skipped` partitions move past lost records.
         """
-        move = Move(self.pipe, {each: self.at(each) for each in after}, after, problem)
+        before = {partition: self.at(partition) for partition in after}
+        move = Move(self.pipe, before, after, problem)
         if skipped and self._mirror:
-            ends = [each.end for each in target.offsets()] if (target := self._target()) else []
-            lost = self.pipe.notes.get(gaps.LOST, {}) | {str(each): (after[each].offset, ends) for each in skipped}
+            target = self._target()
+            target_ends = [offsets.end for offsets in target.offsets()] if target else []
+            newly_lost = {str(partition): (after[partition].offset, target_ends) for partition in skipped}
+            lost = self.pipe.notes.get(gaps.LOST, {}) | newly_lost
             move = replace(move, notes=self.pipe.notes | {gaps.LOST: lost})
         PipeCatalog(self._context.catalog.driver).move(move)
         self._moved(move)
 
     def _moved(self, move: Move) -> None:
+        """Applies a committed move to this worker's copy of the pipe and its progress."""
         self.progress |= move.after
         self.pipe = self.pipe._replace(target_id=move.target_id or self.pipe.target_id)
         if move.notes is not None:
@@ -114,34 +135,49 @@ class Worker:
         records = targets.with_origins(_without_redacted(batch.records), self._settings.source)
         refused = {_position(records, index): _IS_OBJECT for index in targets.large_objects(records)}
         conflicts = 0
-        count = len(records)
+        max_records = len(records)
         while True:
             try:
-                is_first = self._mirror and self.pipe.target_id is None and self.pipe.partitions == 1
-                size = min(_FIRST_EVENTS if is_first else count, len(records))
-                if self._attempt(Batch(records, batch.ends).first(size), refused):
-                    records = records.slice(size)
-                    conflicts = 0
-                    if not len(records) or self.pipe.state != "running":
-                        (self._mirror or self._decoder).end_batch()
-                        return
+                starts_mirror = self._mirror and self.pipe.target_id is None and self.pipe.partitions == 1
+                limit = _FIRST_EVENTS if starts_mirror else max_records
+                size = min(limit, len(records))
+                head = Batch(records, batch.ends).first(size)
+                if not self._attempt(head, refused):
+                    continue
+                records = records.slice(size)
+                conflicts = 0
+                if not len(records) or self.pipe.state != "running":
+                    decoder = self._mirror or self._decoder
+                    decoder.end_batch()
+                    return
             except TooLarge as error:
-                count = error.count
+                max_records = error.count
             except SchemaMismatch:
-                if (conflicts := conflicts + 1) == _SCHEMA_ATTEMPTS:
+                conflicts += 1
+                if conflicts == _SCHEMA_ATTEMPTS:
                     raise
 
     def _target(self) -> Topic | None:
+        """Returns the topic that takes the rows, or None if it has yet to be created.
+
+        Raises Overtaken after giving the pipe the key of a target that was created after the pipe.
+        """
         context = self._context
         pipe = self.pipe
         if pipe.target_id is None:
-            if pipe.rebuild or (row := context.catalog.topic(self._settings.target)) is None:
+            if pipe.rebuild:
+                return None
+            row = context.catalog.topic(self._settings.target)
+            if row is None:
                 return None
             targets.check_target(context, self._settings, row)
-            if not self._settings.key and (key := row.config.get("key")):  # created after the pipe
+            key = row.config.get("key")
+            if key and not self._settings.key:
                 PipeCatalog(context.catalog.driver).set_settings(pipe, replace(self._settings, key=key))
                 raise Overtaken
-        elif (row := context.catalog.topic_by_id(pipe.target_id)) is None:
+        else:
+            row = context.catalog.topic_by_id(pipe.target_id)
+        if row is None:
             raise InvalidArgument(
                 f"the target {self._settings.target!r} was deleted; `jjq pipe rebuild {pipe.visible_name}` fills it again"
             )
@@ -150,14 +186,21 @@ class Worker:
         return self._opened
 
     def _attempt(self, batch: Batch, refused: dict[tuple[int, int], str]) -> bool:
-        """Returns False if it must be repeated, having created the target or added to `refused`."""
+        """Decodes a batch and commits it. Returns False if the caller must try the same batch again.
+
+        That happens after creating the target, or after adding a record to `refused`. This has the reason, by partition
+        and offset, for each record that cannot become a row even if it decodes.
+        """
         target = self._target()
-        batch, stop, (decoded, notes, warnings) = self._decode_until_stop(batch, target, refused)
+        batch, stop, result = self._decode_until_stop(batch, target, refused)
+        decoded = result.decoded
         records = batch.records
         # The other half of a changed key may be in the next batch, so only the first record of a batch stops the pipe.
-        if rereads := bool(stop and self._mirror and self.pipe.partitions != 1 and len(records)):
+        must_read_again = bool(stop and self._mirror and self.pipe.partitions != 1 and len(records))
+        if must_read_again:
             stop = None
-        if self._mirror:
+        # `kept` has the source record of each row.
+        if self._mirror:  # its last column has the headers to store, which replace those of the records
             kept = records.drop_columns(["value", "_headers"]).take(decoded.indices)
             kept = kept.append_column("_headers", decoded.columns[-1])
             decoded = decoded._replace(schema=pa.schema(list(decoded.schema)[:-1]), columns=decoded.columns[:-1])
@@ -165,84 +208,97 @@ class Worker:
             kept = _taken(records, decoded.indices)
         if len(kept) and not self._prepare_target(target, decoded, kept):
             return False
-        if len(kept) + len(decoded.rejected) < len(records) and not (self._mirror and target):
+        has_unused_records = len(kept) + len(decoded.rejected) < len(records)
+        if has_unused_records and not (self._mirror and target):
             decoded.rejected.update(self._deletes_to_keep(records, decoded))
         dead = records.take(pa.array(decoded.rejected, pa.int64())) if decoded.rejected else records.slice(0, 0)
-        move = self._move(batch, stop, kept, dead, target)
-        if notes and (notes := self.pipe.notes | notes) != self.pipe.notes:
-            move = replace(move, notes=notes)
+        move = self._plan_move(batch, stop, kept, dead, target)
+        if result.notes:
+            notes = self.pipe.notes | result.notes
+            if notes != self.pipe.notes:
+                move = replace(move, notes=notes)
         if self._settings.on_error == "rescue":
-            move = replace(
-                move, rescued=len(kept) - decoded.columns[decoded.schema.names.index(RESCUED.name)].null_count
-            )
+            rescued = decoded.columns[decoded.schema.names.index(RESCUED.name)]
+            move = replace(move, rescued=len(kept) - rescued.null_count)
         stage = staging.EngineStage(self._context, inline_bytes=staging.INLINE_BYTES)
         with stage:
             if target is not None and len(kept) and not _stage_rows(stage, target, decoded, kept, refused):
                 return False
-            keep_objects = self._stage_letters(stage, records, decoded.rejected) if decoded.rejected else None
+            keep_objects = None
+            if decoded.rejected:
+                keep_objects = self._stage_letters(stage, records, decoded.rejected)
 
-            def also(tx: Statements, positions: Positions) -> None:
+            def in_same_transaction(tx: Statements, positions: Positions) -> None:
                 move.apply(tx)
                 if keep_objects is not None:
                     keep_objects(tx, positions)
 
-            if staged := stage.finish():
-                staging.commit(self._context, CommitRequest(staged), also, self.pipe.scope)
+            staged = stage.finish()
+            if staged:
+                staging.commit(self._context, CommitRequest(staged), in_same_transaction, self.pipe.scope)
             else:
                 PipeCatalog(self._context.catalog.driver).move(move)
         self._moved(move)
-        for warning in warnings:
+        for warning in result.warnings:
             log.warning("pipe %r: %s", self.pipe.visible_name, warning)
-        if rereads:
+        if must_read_again:
             raise Overtaken
         return True
 
     def _decode_until_stop(
         self, batch: Batch, target: Topic | None, refused: dict[tuple[int, int], str]
-    ) -> tuple[Batch, tuple[int, int, str] | None, _Result]:
-        """Ends the batch before a record that stops the pipe, and also returns that one's position and reason."""
+    ) -> tuple[Batch, _Stop | None, _Result]:
+        """Decodes the records before the first one that stops the pipe. Returns them, the stop, and their result."""
+        decode = self._decode_events if self._mirror else self._decode
         stop = None
         while True:
             records = batch.records
             try:
-                result = (self._decode_events if self._mirror else self._decode)(
-                    records, target, _by_index(records, refused)
-                )
+                result = decode(records, target, _by_index(records, refused))
             except Blocked as error:
                 misfits = {error.index: error.reason}
-                if (index := self._first_misfit(records, misfits)) is None:
+                index = self._first_misfit(records, misfits)
+                if index is None:  # the event may be skipped, so it becomes a dead letter
                     refused[_position(records, error.index)] = error.reason
                     continue
             else:
                 misfits = result.decoded.rejected if self._settings.on_rejection == "stop" else {}
-                if (index := self._first_misfit(records, misfits)) is None:
+                index = self._first_misfit(records, misfits)
+                if index is None:
                     return batch, stop, result
-            stop = *_position(records, index), misfits[index]
+            partition, offset = _position(records, index)
+            stop = _Stop(partition, offset, reason=misfits[index])
             batch = batch.first(index)  # decodes again, so that the later records add no columns
 
     def _prepare_target(self, target: Topic | None, decoded: Decoded, kept: pa.RecordBatch) -> bool:
-        """Returns False after creating the target. Raises Overtaken after replacing a provisional type."""
+        """Creates or adjusts the target for the decoded rows, and returns whether they can be written as they are.
+
+        Returns False after creating the target. Raises Overtaken after replacing a provisional type.
+        """
         context = self._context
         if target is None:
             if self.pipe.rebuild:
-                self.pipe = self.pipe._replace(target_id=rebuild.create_draft(context, self.pipe, decoded.schema).id)
+                draft = rebuild.create_draft(context, self.pipe, decoded.schema)
+                self.pipe = self.pipe._replace(target_id=draft.id)
             else:
                 targets.create_target(context, self._settings, decoded.schema, self._source())
             return False
-        is_first = not any(each.rows for each in self.progress.values())
+        is_first = not any(progress.rows for progress in self.progress.values())
         if not is_first and decoded.schema.equals(target.schema, check_metadata=True):
             return True
-        if wanted := replacements(target.schema or (), decoded.schema):
-            replace_types(context, target, wanted)
+        new_types = replacements(target.schema or (), decoded.schema)
+        if new_types:
+            replace_types(context, target, new_types)
             raise Overtaken
         if not self._mirror and (is_first or not holds_fields(target.schema or (), decoded.schema)):
             targets.compress_if_sparse(context, target, decoded.schema, kept["value"])
         return True
 
     def _deletes_to_keep(self, records: pa.RecordBatch, decoded: Decoded) -> dict[int, str]:
+        """Returns the deletes that found no row but must follow a dead letter of their key, as reasons by index."""
         if not (decoded.rejected or self._may_have_letters()):
             return {}
-        is_original = pc.equal(records[SOURCE.names[0]], self._settings.source)  # a retried row may be superseded
+        is_original = pc.equal(records[SOURCE_TOPIC], self._settings.source)  # a retried row may be superseded
         candidates = pc.indices_nonzero(pc.or_(is_original, records["value"].is_null())).to_pylist()
         unused = set(candidates).difference(decoded.indices.to_pylist(), decoded.rejected)
         return self._letter_keys.deletes_to_keep(self._dead_letter_topic(), records, unused, decoded.rejected)
@@ -251,12 +307,14 @@ class Worker:
         return bool(self.pipe.rebuild or self._context.catalog.topic(str(self._settings.dead_letter)))
 
     def _dead_letter_topic(self) -> Topic:
+        """Opens the dead-letter topic, creating it if necessary. A rebuild uses its own draft."""
         context = self._context
-        if draft := self.pipe.rebuild:
-            return open_topic(context, context.topic_row(draft.dead_id))
+        if self.pipe.rebuild:
+            return open_topic(context, context.topic_row(self.pipe.rebuild.dead_id))
         return open_topic(context, targets.dead_letter_topic(context, self._settings, self._source()))
 
     def _columns_of(self, target: Topic | None) -> _Columns:
+        """Returns the declared columns and those to decode, which are cached until the target's schema changes."""
         settings = self._settings
         version = None if target is None else (target.id, target.schema_version)
         if self._columns is None or self._columns.version != version:
@@ -272,11 +330,11 @@ class Worker:
         return self._context.topic_row(self.pipe.source_id)
 
     def _decode_events(self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]) -> _Result:
-        """Raises Overtaken after giving the pipe the key of its first event."""
+        """Decodes Debezium's change events. Raises Overtaken after giving the pipe the key of its first event."""
         assert self._mirror is not None
         pipes = [self.pipe]
-        if target and pc.not_equal(records[SOURCE.names[0]], self._settings.source).true_count:  # retried letters
-            pipes += [each for each in PipeCatalog(self._context.catalog.driver).all() if each.target_id == target.id]
+        if target and pc.not_equal(records[SOURCE_TOPIC], self._settings.source).true_count:  # retried letters
+            pipes += [pipe for pipe in PipeCatalog(self._context.catalog.driver).all() if pipe.target_id == target.id]
         rows, key, state, warnings = self._mirror.decode(
             records,
             rejected,
@@ -284,8 +342,8 @@ class Worker:
             self._columns_of(target).declared,
             self.pipe.notes,
             is_ordered=self.pipe.partitions == 1,
-            letters=lambda: self._letter_keys.latest(self._dead_letter_topic()) if self._may_have_letters() else {},
-            losses={each.settings.source: each.notes[gaps.LOST] for each in pipes if gaps.LOST in each.notes},
+            letters=self._latest_letters,
+            losses={pipe.settings.source: pipe.notes[gaps.LOST] for pipe in pipes if gaps.LOST in pipe.notes},
         )
         if key and not self._settings.key:
             PipeCatalog(self._context.catalog.driver).set_settings(self.pipe, replace(self._settings, key=key))
@@ -294,19 +352,32 @@ class Worker:
             rows = without_superseded(self._context, target, rows, records, self._settings.source)
         return _Result(rows, state, warnings)
 
+    def _latest_letters(self) -> Mapping[bytes | None, tuple[int, int]]:
+        """Returns the source partition and offset of each key's last dead letter."""
+        if not self._may_have_letters():
+            return {}
+        return self._letter_keys.latest(self._dead_letter_topic())
+
     def _decode(self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]) -> _Result:
+        """Decodes JSON, Avro or Protobuf into rows with the `SOURCE` columns. The `rejected` records give no row."""
         settings = self._settings
-        key = settings.key if target is None else target.key or ()
-        sequence_by = settings.sequence_by if target is None else target.config.sequence_by
+        if target is None:
+            key = settings.key
+            sequence_by = settings.sequence_by
+        else:
+            key = target.key or ()
+            sequence_by = target.config.sequence_by
         _, declared, own = self._columns_of(target)
         rules = Rules(key, sequence_by, declared)
-        topics = records[SOURCE.names[0]]
+        topics = records[SOURCE_TOPIC]
         decode = functools.partial(
             self._decoder.decode, records["value"], topics=topics, headers=records["_headers"], max_bytes=_DECODED_BYTES
         )
         decoded = decode(own, rules, records["_key"])
-        if target is None and sequence_by and (numeric := targets.with_numeric_sequence(decoded, sequence_by, own)):
-            decoded = decode(numeric, rules, records["_key"])
+        if target is None and sequence_by:
+            numeric = targets.with_numeric_sequence(decoded, sequence_by, own)
+            if numeric:
+                decoded = decode(numeric, rules, records["_key"])
         notes, warnings = self._notes(decoded)
         if key:
             decoded = without_placeholders(decoded, self._placeholder)
@@ -317,14 +388,15 @@ class Worker:
         if sequence_by is not None and len(decoded.indices):
             decoded = targets.sequenced(decoded, key, sequence_by, target)
         if rejected:
-            decoded = decoded.only(pc.invert(pc.is_in(decoded.indices, pa.array(rejected, pa.int64()))), None)
+            is_rejected = pc.is_in(decoded.indices, pa.array(rejected, pa.int64()))
+            decoded = decoded.only(pc.invert(is_rejected), reason=None)
             decoded = decoded._replace(rejected={**decoded.rejected, **rejected})
         if key and SOFT_DELETE in decoded.schema.names and "warned" not in self.pipe.notes:
             return _Result(decoded, notes | {"warned": True}, [*warnings, _KEEPS_DELETED])
         return _Result(decoded, notes, warnings)
 
     def _notes(self, decoded: Decoded) -> tuple[dict[str, Any], list[str]]:
-        """What the pipe remembers of Protobuf's fields, and the warnings that are new."""
+        """Returns the notes to store about Protobuf's field names and warnings, and the new warnings to log."""
         if not self._decoder.field_names:
             return {}, []
         known = self.pipe.notes.get("warnings", [])
@@ -340,57 +412,76 @@ class Worker:
         return misfits[0] if misfits else None
 
     def _may_skip(self, partition: int, offset: int) -> bool:
-        return (self.at(partition).blocked, self.at(partition).offset) == (MAY_SKIP, offset)
+        """Returns whether the user has told the pipe to skip the record at this position."""
+        progress = self.at(partition)
+        return progress.blocked == MAY_SKIP and progress.offset == offset
 
-    def _move(
+    def _plan_move(
         self,
         batch: Batch,
-        stop: tuple[int, int, str] | None,
+        stop: _Stop | None,
         kept: pa.RecordBatch,
         dead: pa.RecordBatch,
         target: Topic | None,
     ) -> Move:
-        """`stop` has the partition, offset and reason of a record that stops the pipe."""
+        """Returns the change of progress for a batch whose `kept` records became rows, and `dead` ones dead letters."""
         rows = counts(kept)
         letters = counts(dead)
-        before = {each: self.at(each) for each in batch.ends}
+        before = {partition: self.at(partition) for partition in batch.ends}
         after = {}
         for partition, (offset, lineage) in batch.ends.items():
-            totals = before[partition].rows + rows[partition], before[partition].dead + letters[partition]
-            blocked = BLOCKED if stop and partition == stop[0] else MAY_SKIP * self._may_skip(partition, offset)
-            after[partition] = Progress(offset, lineage, *totals, blocked)
-        problem = None if stop is None else "partition {}, offset {}: {}".format(*stop)
-        return Move(self.pipe, before, after, problem, None if target is None else target.id)
+            if stop is not None and partition == stop.partition:
+                blocked = BLOCKED
+            elif self._may_skip(partition, offset):
+                blocked = MAY_SKIP
+            else:
+                blocked = 0
+            after[partition] = Progress(
+                offset=offset,
+                lineage=lineage,
+                rows=before[partition].rows + rows[partition],
+                dead=before[partition].dead + letters[partition],
+                blocked=blocked,
+            )
+        problem = None if stop is None else f"partition {stop.partition}, offset {stop.offset}: {stop.reason}"
+        target_id = None if target is None else target.id
+        return Move(self.pipe, before, after, problem, target_id)
 
     def _stage_letters(
         self, stage: Stage, records: pa.RecordBatch, rejected: Mapping[int, str]
     ) -> Callable[[Statements, Positions], None] | None:
-        """Returns what the commit must do to keep the letters' large objects, if they have any."""
+        """Stages the rejected records as dead letters.
+
+        If any refers to a large object, returns a function that the commit must call to keep those objects.
+        """
         dead = self._dead_letter_topic()
         record_source(self._context, self._source(), dead.row)
         letters = targets.dead_letters(records, rejected, self.pipe.visible_name)
         if dead.config.timestamps != "producer":
             del letters["timestamp"]
         stage.write(dead, pa.table(letters), partition=0)
-        digests = list(map(targets.large_objects(records).get, sorted(rejected)))
+        objects = targets.large_objects(records)
+        digests = [objects.get(index) for index in sorted(rejected)]
         now = self._context.now_us()
 
         def keep_objects(tx: Statements, positions: Positions) -> None:
-            copy_references(tx, self.pipe.source_id, dead.id, 0, positions[dead.name][0][0], digests, now)
+            first_offset, _ = positions[dead.name][0]  # all letters are in partition 0
+            copy_references(tx, self.pipe.source_id, dead.id, 0, first_offset, digests, now)
 
         return keep_objects if any(digests) else None
 
 
 def _taken(records: pa.RecordBatch, ascending: pa.Array) -> pa.RecordBatch:
+    """Returns the records at some ascending indices, without a copy if that is all of them."""
     return records if len(ascending) == len(records) else records.take(ascending)
 
 
 def _without_redacted(records: pa.RecordBatch) -> pa.RecordBatch:
+    """Leaves out redacted records, which have no value, key or headers."""
     if not records["value"].null_count:
         return records
-    return records.filter(
-        functools.reduce(pc.or_, (records[name].is_valid() for name in ("value", "_key", "_headers")))
-    )
+    has_value_or_key = pc.or_(records["value"].is_valid(), records["_key"].is_valid())
+    return records.filter(pc.or_(has_value_or_key, records["_headers"].is_valid()))
 
 
 def _stage_rows(
@@ -400,13 +491,18 @@ def _stage_rows(
     records: pa.RecordBatch,
     refused: dict[tuple[int, int], str],
 ) -> bool:
-    """Without a declared key, rows keep their record's key and partition, and so their order."""
+    """Stages the decoded rows. If one is too large, adds its record to `refused` and returns False.
+
+    Without a declared key, rows keep their record's key and partition, and so their order.
+    """
     table = pa.Table.from_arrays(decoded.columns, schema=decoded.schema)
+    # The number of rows for each partition. With None as the partition, the declared key chooses it.
     runs: Mapping[Any, int] = {None: len(table)}
     if not target.key:
         partitions = records["_partition"]
         runs = counts(records)
         if max(runs) >= target.partitions:
+            # The target has fewer partitions than the source, so take `partitions % width`.
             width = pa.scalar(target.partitions, partitions.type)
             partitions = pc.subtract(partitions, pc.multiply(pc.divide(partitions, width), width))
             runs = counts(pa.record_batch({"_partition": partitions}))
@@ -414,7 +510,9 @@ def _stage_rows(
             order = pc.sort_indices(partitions)
             table = table.take(order)
             records = records.drop_columns("value").take(order)
-    extra = {"headers": records["_headers"]} | ({} if target.key else {"keys": records["_key"]})
+    extra = {"headers": records["_headers"]}
+    if not target.key:
+        extra["keys"] = records["_key"]
     if target.config.timestamps == "producer":
         extra["timestamps"] = records["_timestamp"]
     stage.use(target)
@@ -429,15 +527,19 @@ def _stage_rows(
                 **{name: column.slice(start, count) for name, column in extra.items()},
             )
         except RecordTooLarge as error:
-            refused[_position(records, start + error.details.get("record", 0))] = reason_of(error)
+            index = start + error.details.get("record", 0)
+            refused[_position(records, index)] = reason_of(error)
             return False
         start += count
     return True
 
 
 def _by_index(records: pa.RecordBatch, reasons: Mapping[tuple[int, int], str]) -> dict[int, str]:
-    positions = zip(records["_partition"].to_pylist(), records["_offset"].to_pylist(), strict=True) if reasons else ()
-    return {index: reasons[each] for index, each in enumerate(positions) if each in reasons}
+    """Converts reasons by partition and offset to reasons by index in `records`."""
+    if not reasons:
+        return {}
+    positions = zip(records["_partition"].to_pylist(), records["_offset"].to_pylist(), strict=True)
+    return {index: reasons[position] for index, position in enumerate(positions) if position in reasons}
 
 
 def _position(records: pa.RecordBatch, index: int) -> tuple[int, int]:

@@ -122,21 +122,48 @@ def test_avro_field_outside_the_schema_is_ignored_or_rescued(registry):
 
 
 @pytest.mark.embedded
-def test_declared_integer_widens_only_for_a_value_that_needs_it(store):
-    types = order("uint64 id = 1; uint32 small = 2; message P { repeated fixed64 n = 1; } P p = 3; uint64 big = 4;")
-    declared = {"id": pa.int64(), "Small": pa.int32(), "p": pa.struct({"n": pa.list_(pa.int64())}), "big": pa.int64()}
+@pytest.mark.parametrize("on_error", ["stop", "rescue"])
+def test_pipe_that_stops_at_a_declared_integer_can_be_rebuilt_with_a_wider_one(store, on_error):
+    types = order("int64 id = 1; uint64 n = 2;")
+    values = [types["Order"](id=1, n=number).SerializeToString() for number in (1, 2**63)]
+    piped(
+        store, *values, format="protobuf", proto=types.data, schema={"id": int, "n": int}, key="id", on_error=on_error
+    )
+    assert progress(store) == ("stopped", 1, 1, 0)
+    store.rebuild_pipe("table", schema={"id": int, "n": "decimal(20,0)"})
+    assert column(store, "n") == [2**63]
+
+
+@pytest.mark.embedded
+def test_value_beyond_a_declared_integer_is_a_dead_letter(store):
+    types = order("""uint64 id = 1; uint32 small = 2; message P { repeated fixed64 n = 1; } P p = 3;
+        map<uint64, uint64> counts = 4; uint64 undeclared = 5;""")
+    declared = {
+        "id": pa.int64(),
+        "Small": pa.int32(),
+        "p": pa.struct({"n": pa.list_(pa.int64())}),
+        "counts": pa.map_(pa.int64(), pa.int64()),
+    }
 
     def stored_types():
         return {name: store.topic("table").schema.field(name).type for name in declared}
 
-    first = types["Order"](id=2**63 - 1, small=1, p={"n": [2]}, big=3).SerializeToString()
-    source = piped(store, first, format="protobuf", proto=types.data, schema=declared, key="id")
+    def message(**fields):
+        return types["Order"](**fields).SerializeToString()
+
+    first = message(id=2**63 - 1, small=1, p={"n": [2]})
+    source = piped(store, first, format="protobuf", proto=types.data, schema=declared, key="id", on_error="dead_letter")
+    push(source, message(id=2**63), message(small=2**31), message(p={"n": [1, 2**63]}))
+    push(source, message(counts={2**63: 1}), message(counts={1: 2**63}))
+    push(source, message(id=1, counts={3: 4}, undeclared=2**64 - 1))
+    push(source, None, key=str(2**63))
+    assert progress(store) == ("running", 0, 2, 6)
     assert stored_types() == declared
-    push(source, types["Order"](id=1, big=2**64 - 1).SerializeToString())
-    assert progress(store) == ("running", 0, 2, 0)
     store.rebuild_pipe("table")
-    assert stored_types() == declared | {"big": pa.decimal128(20, 0)}
-    assert sorted(column(store, "big")) == [3, 2**64 - 1]
+    assert stored_types() == declared
+    assert sorted(column(store)) == [1, 2**63 - 1]
+    assert sorted(column(store, "counts")) == [[], [(3, 4)]]
+    assert sorted(column(store, "undeclared")) == [0, 2**64 - 1]
     assert store.pipe("table").warnings == ()
 
 

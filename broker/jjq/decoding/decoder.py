@@ -225,7 +225,9 @@ class Decoder:
                 rows.reject(index, ValueError(f"cannot delete {short_repr(data)} by {', '.join(key)}: {error}"))
         if deletes and DELETED not in rows.schema.names:
             rows.schema = rows.schema.append(pa.field(DELETED, pa.bool_()))
-        rows.add_objects(deletes)
+        declared_integers = {field.name.lower() for field in rows.declared if pa.types.is_integer(field.type)}
+        keeps_key_types = self._settings.format == PROTOBUF and any(name.lower() in declared_integers for name in key)
+        rows.add_objects(deletes, infers=not keeps_key_types)
 
     def _framed_key(self, data: bytes, subject: str | None, columns: list[pa.Field]) -> Any:
         """Decode a key that has a schema ID. The registry gives its format, which may differ from the values'."""

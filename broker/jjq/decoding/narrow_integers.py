@@ -1,55 +1,44 @@
-"""Keeps a declared integer column's type while the values of its wider field fit it."""
+"""Keeps the type of a declared integer column whose Protobuf field is wider."""
 
 from __future__ import annotations
 
 import pyarrow as pa
 
-from jjq.columns.casting import cast
 from jjq.columns.evolution import holds
-from jjq.columns.provisional import Path, innermost, leaves, replaced
-from jjq.errors import SchemaMismatch
 
 
-class NarrowIntegers:
-    """The fields of `given` whose columns in `table` are narrower integers that a user has `declared`."""
-
-    def __init__(self, given: pa.Schema, table: pa.Schema, declared: pa.Schema) -> None:
-        self._given = given
-        self._narrow: dict[Path, pa.Field] = {}
-        chosen = {_folded(path) for path in leaves(declared)}
-        if not chosen:
-            return
-        stored = {_folded(path): field.type for path, field in leaves(table).items() if _folded(path) in chosen}
-        for path, field in leaves(given).items():
-            kind = stored.get(_folded(path))
-            if kind is not None and _is_wider_integer(field.type, kind):
-                self._narrow[path] = field.with_type(kind)
-
-    def __bool__(self) -> bool:
-        return bool(self._narrow)
-
-    def columns(self) -> pa.Schema:
-        """Return the given columns with the narrow types."""
-        return replaced(self._given, self._narrow) if self else self._given
-
-    def columns_for(self, values: pa.Table) -> pa.Schema:
-        """Return the given columns with those narrow types that hold their values."""
-        fitting = {}
-        for path, field in self._narrow.items():
-            [column] = replaced([self._given.field(path[0])], {path: field})
-            try:
-                cast(values[column.name], column.type, column.name)
-            except SchemaMismatch:
-                continue
-            fitting[path] = field
-        return replaced(self._given, fitting)
+def with_declared_integers(given: pa.Schema, table: pa.Schema, declared: pa.Schema) -> pa.Schema:
+    """Return the `given` columns with the table's types for the narrower integers that a user has `declared`."""
+    if not len(declared):
+        return given
+    return pa.schema(_narrowed(pa.struct(given), pa.struct(table), pa.struct(declared)))
 
 
-def _folded(path: Path) -> Path:
-    return tuple(name.lower() for name in path)
+def _narrowed(given: pa.DataType, stored: pa.DataType, declared: pa.DataType) -> pa.DataType:
+    kinds = (given, stored, declared)
+    if all(map(pa.types.is_struct, kinds)):
+        return _narrowed_struct(given, stored, declared)
+    if all(map(pa.types.is_list, kinds)):
+        item = _narrowed(given.value_type, stored.value_type, declared.value_type)
+        return pa.list_(given.value_field.with_type(item))
+    if all(map(pa.types.is_map, kinds)):
+        key = _narrowed(given.key_type, stored.key_type, declared.key_type)
+        item = _narrowed(given.item_type, stored.item_type, declared.item_type)
+        return pa.map_(given.key_field.with_type(key), given.item_field.with_type(item))
+    is_whole = pa.types.is_integer(given) or (pa.types.is_decimal(given) and given.scale == 0)
+    if is_whole and pa.types.is_integer(stored) and holds(given, stored):
+        return stored
+    return given
 
 
-def _is_wider_integer(given: pa.DataType, stored: pa.DataType) -> bool:
-    inner = innermost(given)
-    is_whole = pa.types.is_integer(inner) or (pa.types.is_decimal(inner) and inner.scale == 0)
-    return bool(is_whole and pa.types.is_integer(innermost(stored)) and given != stored and holds(given, stored))
+def _narrowed_struct(given: pa.StructType, stored: pa.StructType, declared: pa.StructType) -> pa.StructType:
+    stored_types = {field.name.lower(): field.type for field in stored}
+    declared_types = {field.name.lower(): field.type for field in declared}
+    fields = []
+    for field in given:
+        name = field.name.lower()
+        kind = field.type
+        if name in stored_types and name in declared_types:
+            kind = _narrowed(kind, stored_types[name], declared_types[name])
+        fields.append(field.with_type(kind))
+    return pa.struct(fields)

@@ -22,7 +22,7 @@ from jjq.columns.schema import check_schema
 from jjq.decoding import protobuf_schemas as schemas
 from jjq.decoding.declared import Unasked, top_level
 from jjq.decoding.framing import PREFIX_BYTES, prefix_of, schema_name
-from jjq.decoding.narrow_integers import NarrowIntegers
+from jjq.decoding.narrow_integers import with_declared_integers
 from jjq.decoding.protobuf_columns import Layout, Misfits, TooManyItems, bytes_text
 from jjq.decoding.protobuf_history import FieldHistory
 from jjq.decoding.protobuf_json import as_dict
@@ -228,13 +228,13 @@ class ProtobufFormat:
             rows.reject(index, ValueError(reason))
         if valid:
             rows.warnings += reader.layout.warnings
-            narrow = NarrowIntegers(reader.columns, rows.schema, rows.declared)
-            if not rows.declare_first(narrow.columns()):
+            columns = with_declared_integers(reader.columns, rows.schema, rows.declared)
+            if not rows.declare_first(columns):
                 rows.warnings.append(f"some fields of {reader.name} have no column; raise max_columns")
-            _add(reader, valid, rows, narrow)
+            _add(reader, valid, rows)
 
 
-def _add(reader: Reader, messages: dict[int, bytes], rows: Rows, narrow: NarrowIntegers) -> None:
+def _add(reader: Reader, messages: dict[int, bytes], rows: Rows) -> None:
     waiting = [messages]
     while waiting:
         if not (messages := waiting.pop()):
@@ -256,8 +256,6 @@ def _add(reader: Reader, messages: dict[int, bytes], rows: Rows, narrow: NarrowI
             waiting += [{index: messages[index] for index in part} for part in (indices[half:], indices[:half])]
         else:
             table = pa.Table.from_arrays(found.flatten(), names=reader.columns.names)
-            if narrow:
-                rows.declare_first(narrow.columns_for(table))
             try:
                 rows.add_table(indices, table)
             except CONVERSION_ERRORS:  # the table has other types

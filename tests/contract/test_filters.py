@@ -138,7 +138,7 @@ def test_length_and_depth_are_limited(files):
 
 def test_without_the_parser_where_is_refused_and_polars_filters_by_itself(files, monkeypatch):
     monkeypatch.setitem(sys.modules, "jjq.filters.parser", None)
-    with pytest.raises(jjq.InvalidArgument, match=r"\[filters\]"):
+    with pytest.raises(jjq.InvalidArgument, match="pip install 'sqlglot"):
         files.read(where="ok")
     assert files.scan_polars().filter(pl.col("id") == 1).collect()["id"].to_list() == [1]
 

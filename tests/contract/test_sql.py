@@ -202,7 +202,7 @@ def test_invalid_queries_and_a_missing_extra_are_reported(store, orders, monkeyp
             store.sql(query)
     assert store.sql("PIVOT sales.orders ON id IN (1, 3) USING sum(total)").fetchall() == [(None, 70, 5)]
     monkeypatch.setitem(sys.modules, "duckdb", None)
-    with pytest.raises(jjq.InvalidArgument, match=r"\[sql\]"):
+    with pytest.raises(jjq.InvalidArgument, match="pip install 'duckdb"):
         store.sql("SELECT 1")
 
 

@@ -25,7 +25,7 @@ def store(request, release, tmp_path):
 
 
 def rows_of(table):
-    return table.select(["id", "city"]).sort_by("id").to_pylist()
+    return sorted(table.select(["id", "city"]).to_pylist(), key=lambda row: row["id"])
 
 
 @pytest.mark.parametrize("name", ["log", "keyed"])

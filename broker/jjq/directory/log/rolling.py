@@ -332,8 +332,7 @@ class Partition:
             self.notify_locked()
         else:
             active = self._open_active(row)
-        self._active = active
-        self._settings = settings
+        self._active, self._settings = active, settings  # one statement, so an interrupt sets both or neither
         return active
 
     def _open_active(self, row: PartitionRow) -> ActiveFile:
@@ -387,8 +386,7 @@ class Partition:
         self._settings = settings = self._metadata.settings()
         active = yield from self._start_steps(row, closed, settings, now)
         self.forget_active()
-        self._active = active
-        self._settings = settings
+        self._active, self._settings = active, settings  # one statement, so an interrupt sets both or neither
         self.notify_locked()
 
     def close_active_steps(self, reason: str) -> Steps[tuple[PartitionRow, Segment | None]]:
@@ -434,9 +432,7 @@ class Partition:
             self.forget_active()
             settings = self._metadata.settings()
             active = self._open_active(row)
-            # one statement, so an interrupt sets both or neither
-            self._active = active
-            self._settings = settings
+            self._active, self._settings = active, settings  # one statement, so an interrupt sets both or neither
         active.refresh_locked()
         return active
 

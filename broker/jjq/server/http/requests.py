@@ -164,7 +164,11 @@ class Request:
     async def read_topic(self, read: Callable[[Topic], Result]) -> Result:
         """Call `read` with that topic in a thread, and again if a correction replaces it meanwhile."""
         name = self.arguments["topic"]
-        return await self.run(lambda: by_name(self.store.topic, lambda find: read(find(name).stay())))
+
+        def read_current() -> Result:
+            return by_name(lambda _: self.topic(), lambda find: read(find(name).stay()))
+
+        return await self.run(read_current)
 
     def visible_damage(self, damaged: Damaged) -> Damaged:
         return [each | {"error": without_paths(each["error"], self.store.location)} for each in damaged]

@@ -37,7 +37,8 @@ def test_stats_prints_text_and_json(filled: Cli) -> None:
     assert [each["name"] for each in found["topics"]] == ["flights"]
     assert found["subscribers"][0]["records"] == 30
     assert found["channels"][0]["depth"] == 5
-    assert "other" not in filled.text("stats", "flights")
+    assert "\nother " in text
+    assert "\nother " not in filled.text("stats", "flights")
     assert "did you mean 'flights'" in filled.error("stats", "flihgts")
 
 

@@ -1,6 +1,7 @@
 """Corrections of a topic without a key, beside its writers and consumers."""
 
 import contextlib
+import functools
 import itertools
 import json
 import random
@@ -111,8 +112,11 @@ CONFLICTS = {
 def test_other_changes_conflict(store, before_swap, precondition):
     create(store, retention="1 day")
     before_swap(lambda: CONFLICTS[precondition](store))
+    correct = functools.partial(store.delete_rows, "t")
+    if precondition == "no_new_records":  # a delete would repeat itself, and remove the new row too
+        correct = functools.partial(store.overwrite_topic, "t", rows(3))
     with pytest.raises(jjq.CommitConflict) as raised:
-        store.delete_rows("t", "n IN (1, 3, 9)")
+        correct("n IN (1, 3, 9)")
     assert raised.value.details["precondition"] == precondition
     assert 1 in numbers(store)
     assert "drafts" not in store.topic("t").describe()

@@ -327,7 +327,7 @@ def test_truncated_file_is_reported_as_damage_without_crashing_its_reader(
     store: jjq.Store, place: Path, state: str
 ) -> None:
     """Its memory mapping must no longer be accessed."""
-    topic = store.create_topic("t")
+    topic = store.create_topic("t", compression=None)
     table = pa.table({"value": [bytes(50_000)] * 100})
     if state == "sealed":
         topic.push_table(table, writer_id="w", batch_id=0)

@@ -101,7 +101,7 @@ def test_interrupt_while_closing_a_staged_file_leaves_no_file_and_no_double_clos
 ) -> None:
     close, again = noted_closing()
     with jjq.open(tmp_path, maintenance=False) as store:
-        topic = store.create_topic("t")
+        topic = store.create_topic("t", compression=None)  # so that the file is large enough to get a layout
         monkeypatch.setattr(files, "close", close)
         use = Stage.abandon if code is SealedWriter.abandon.__code__ else Stage.finish
         with store.stage() as stage:

@@ -334,7 +334,7 @@ def test_a_file_older_than_a_column_has_nulls_there(topic: Any) -> None:
 def test_file_may_pass_each_condition_while_no_batch_passes_both(tmp_path: Path) -> None:
     """The file's statistics then prune nothing, so its batch statistics decide."""
     with jjq.open(tmp_path / "store", maintenance=False) as store:
-        topic = store.create_topic("t", schema=pa.schema([("number", pa.int64()), ("text", pa.string())]))
+        topic = store.create_topic("t", schema={"number": int, "text": str}, compression=None)
         rows = 3 * SEALED_BATCH_BYTES // 100
         topic.push_table(pa.table({"number": range(rows), "text": ["x" * 90] * rows}), writer_id="w", batch_id=0)
         wanted = condition(EqualTo(("number",), rows // 2))
@@ -376,7 +376,7 @@ def ranges_of(topic: Any, end: int, *tests: Any) -> list[tuple[int, int]]:
 def test_statistics_are_in_the_footer_for_every_arrow_reader(topic: Any) -> None:
     first = topic.segments()[0]
     with pa.memory_map(first.path) as mapped, pa.ipc.open_file(mapped) as file:
-        assert list(file.metadata) == [b"jjq-bounds", b"jjq-batches"]
+        assert list(file.metadata) == [b"jjq-bounds", b"jjq-batches", b"jjq-saved-bytes"]
         assert file.read_all()["number"].to_pylist() == list(range(10))
 
 

@@ -29,10 +29,10 @@ def by_name(
 ) -> Result:
     """Runs `call`, and repeats it whenever it fails because one of its topics has just been corrected.
 
-    `call` gets a function that opens a topic by name. It may also look topics up itself, if its errors name them
-    or they are in `also_uses`.
+    `call` gets a function that opens a topic by name. Three kinds of topics are checked for a correction: those
+    opened with that function, those in `also_uses`, and the one that the TopicDeleted error names.
     With `follows_replacements`, any new topic of that name causes a repeat, even an unrelated one.
-    A write whose outcome is unknown is never repeated.
+    A write that may have taken effect (`error.outcome` is "partial" or "unknown") is never repeated.
     """
     used_ids: dict[str, str] = {}  # by name
     tried_successors: set[str] = set()

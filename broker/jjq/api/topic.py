@@ -675,6 +675,8 @@ class Topic(HidesInternals, TableSource):
         on_data_loss: str,
         times: Mapping[int, int] | None = None,
     ) -> pa.RecordBatchReader:
+        # Reads the latest row of each key, which a scan calls the current rows.
+        # `times` maps partitions to the producer times, in microseconds, at which the read ends.
         scan = Scan(self, start, end, columns, metadata, partitions, current=True, skip=skips_loss(on_data_loss))
         if times:
             scan = self._ending_at(scan, end, times)

@@ -837,7 +837,7 @@ class Store(AsyncClosing, HidesInternals):
             return iter(())
         if any(piece.topic_id != slices[0].topic_id for piece in slices):
             raise InvalidArgument("the slices belong to several topics; read each topic separately")
-        if schema is None:
+        if schema is None:  # a given schema selects the columns itself, and `columns` is then ignored
             schema = self.backend.topic_by_id(slices[0].topic_id, slices[0].topic).select(columns)
         elif not isinstance(schema, pa.Schema):
             raise InvalidArgument(f"schema must be a pyarrow.Schema, not {type(schema).__name__}")

@@ -53,7 +53,10 @@ def layout_of(planned: Iterable[Sequence[Slice]]) -> Layout:
 
 
 def pack(options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: float) -> list[tuple[Slice, ...]]:
-    """Split and pack records by their stored sizes; see `planning.tasks`."""
+    """Split and pack slices into tasks, by their stored sizes plus the cost of opening each file.
+
+    `read_share` is the fraction of the stored bytes that belongs to the selected columns.
+    """
     cores = os.cpu_count() or 1
     if hasattr(os, "sched_getaffinity"):
         cores = len(os.sched_getaffinity(0))

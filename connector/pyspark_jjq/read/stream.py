@@ -211,7 +211,10 @@ class BaseStreamReader(DataSourceStreamReader):
                 )
 
     def _renamed(self, start: Offsets, current: Offsets) -> Offsets:
-        """Identify topics by their IDs, and report those whose names another topic of the checkpoint has taken."""
+        """Return `start` with each topic under its current name, matching topics by ID.
+
+        If topic A was deleted and topic B was renamed to A, B's entry replaces A's. The old A is reported as deleted.
+        """
         renamed = start.renamed({topic.id: name for name, topic in current.topics.items()})
         kept = {topic.id for topic in renamed.topics.values()}
         for name, topic in start.topics.items():

@@ -41,7 +41,9 @@ class _Runner:
         self._settings = settings
         self._wake = wake
         if settings.stop is None and settings.time_limit_s is None:
-            self._poll_s = 1.0  # still polls, because a signal that goes to another thread does not end the wait
+            # Python runs signal handlers only in the main thread. If the OS delivers a stop signal such as SIGINT
+            # to another thread, the main thread handles it only after waking up, so it must still poll.
+            self._poll_s = 1.0
         else:
             self._poll_s = _POLL_S
         self._grace_until = math.inf

@@ -126,7 +126,7 @@ class Batch:
     )
 
     def __init__(self, topic: Topic, partition: int, partition_count: int, row_format: RowFormat | None = None) -> None:
-        self.row_format = row_format  # has checked the values, if the topic has a schema
+        self.row_format = row_format  # the format that the rows were validated against, if the topic has a schema
         self.topic = topic
         self.partition = partition
         self.partition_count = partition_count
@@ -137,11 +137,11 @@ class Batch:
         self.plain = True  # no keys, headers or timestamps
         self.ready = False  # queued for writing, but still accepting records
         self.size = 0
-        self.overflow = 0  # see `OverflowFuture`
+        self.overflow = 0  # bytes accepted beyond the producer's window, for records that no task is awaiting
         self.limit = min(topic.config.max_batch_bytes, _MAX_BYTES)
         self.began = time.monotonic()
-        self.offset = -1
-        self.timestamp: int | None = 0
+        self.offset = -1  # the first record's offset, or -1 until the batch is written
+        self.timestamp: int | None = 0  # the append time: 0 until written, and None if the write reported no time
         self.error: BaseException | None = None
         self.finished = False
         self._waiters: list[threading.Lock] = []

@@ -55,12 +55,13 @@ atexit.register(_write_at_exit, close_all)
 
 
 def close_at_exit() -> None:
-    """Registers a flush at exit, when the first producer thread starts.
+    """Registers an exit handler that flushes all producers. In a multiprocessing child, they are also closed.
 
-    It runs before the handlers registered earlier, which may stop a broker or remove the store's directory.
+    Registration happens once, when the first producer thread starts. The handler therefore runs before those
+    registered earlier, which may stop a broker or remove the store's directory.
     """
     global _closed_at_exit
-    if _closed_at_exit:
+    if _closed_at_exit:  # already registered
         return
     atexit.register(_write_at_exit, flush_all)
     # multiprocessing children do not run atexit handlers.

@@ -64,10 +64,11 @@ def append_parts(
     push_id: tuple[bytes, int] | None,
     written: Mapping[int, tuple[int, int]],
 ) -> tuple[list[tuple[int, Append]], JjqError | None]:
-    """`append` for a batch that consists of (partition, rows) parts. Returns their requests, which have the results.
+    """Appends a batch that consists of (partition, row count) parts. Returns each part's request, and any error.
 
-    `written` has the results of the parts that an earlier attempt wrote, by partition. Once any part is written, an
-    error is returned instead of raised.
+    Writing a part sets the offset and timestamp of its request; the offset is -1 until then.
+    `written` has the (offset, timestamp) of the parts that an earlier attempt wrote, by partition.
+    Once any part is written, an error is returned instead of raised.
     """
     if sum(rows for _, rows in parts) != batch.num_rows or len(dict(parts)) != len(parts):
         raise InvalidArgument("parts must name each partition once, and their rows must add up to the batch")
@@ -90,7 +91,7 @@ def append_parts(
         topic.refresh()
         raise
     except JjqError as error:
-        if all(request.offset < 0 for _, request in requests):
+        if all(request.offset < 0 for _, request in requests):  # no part is written
             raise
         return requests, error
     return requests, None

@@ -427,14 +427,17 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str
 
 
 def _version(topic: Topic | None) -> object:
-    """Returns a value that changes whenever the topic is written to, altered or emptied."""
+    """Returns a fingerprint (not a version number) that changes when the topic is written to, altered or emptied."""
     if topic is None:
         return None
     return topic.id, topic.schema_version, topic.row.config, sum(offsets.end for offsets in topic.offsets())
 
 
 def _locked_version(tx: Statements, name: str) -> object:
-    """Returns the same value as `_version`, read within the swap's transaction."""
+    """Returns the topic's fingerprint, read within the swap's transaction, or None if there is no such topic.
+
+    The swap compares it with an earlier one from `_version`, to detect that the topic has changed meanwhile.
+    """
     found = tx.row("topic_by_name", name=name)
     if found is None:
         return None

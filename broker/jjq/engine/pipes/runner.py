@@ -286,7 +286,10 @@ def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
 
 
 def _read_records(parts: list[Part]) -> tuple[list[pa.RecordBatch], dict[int, Place], dict[Part, Loss]]:
-    """Returns the records of the readable parts, the positions after them, and the loss of each unreadable part."""
+    """Returns the records of the readable parts, the positions after them, and the loss of each unreadable part.
+
+    A part is a read of one source partition. Taking a batch from it advances `part.position` past that batch.
+    """
     batches: list[pa.RecordBatch] = []
     ends: dict[int, Place] = {}
     losses: dict[Part, Loss] = {}

@@ -276,8 +276,10 @@ def compress_if_sparse(context: Context, target: Topic, schema: pa.Schema, value
 
     It leaves alone a table that no pipe created. `values` are the source records of some rows.
     """
+    # If even a row of nulls is far larger than the average source record, most of a row must be null.
     limit = max(_SPARSE_ROW_BYTES, _SPARSE_FACTOR * values.nbytes / len(values))
     is_wasteful = target.config.compression is None and sum(fixed_bytes(schema)) > limit
+    # A pipe created the table if every version of its schema has the origin columns that pipes add.
     if is_wasteful and all(map(has_origins, context.catalog.schemas(target.id).values())):
         state = topics.state_of(context, target.row)
         topics.alter(context, state, partitions=None, added=None, settings={"compression": "zstd"})

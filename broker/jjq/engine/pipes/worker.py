@@ -72,7 +72,7 @@ class _Columns(NamedTuple):
 
     version: tuple[str, int] | None  # the target's ID and schema version, or None before it exists
     declared: pa.Schema
-    own: pa.Schema
+    own: pa.Schema  # the columns to decode: all except those that record a row's origin
 
 
 class Worker:
@@ -160,7 +160,8 @@ class Worker:
     def _target(self) -> Topic | None:
         """Returns the topic that takes the rows, or None if it has yet to be created.
 
-        Raises Overtaken after giving the pipe the key of a target that was created after the pipe.
+        If someone has meanwhile created the target with a key, a pipe without a key adopts it. This method then saves
+        the new settings and raises Overtaken, so that the runner reloads the pipe and tries again.
         """
         context = self._context
         pipe = self.pipe
@@ -322,6 +323,7 @@ class Worker:
                 declared = targets.declared_columns(settings)
             else:
                 declared = targets.declared_in(self._context, settings, target.id)
+            # Decode all columns except those that record a row's origin. Undeclared timestamps count as inferred.
             own = targets.with_inferred_times(targets.own_columns(settings, target), declared)
             self._columns = _Columns(version, declared, own)
         return self._columns

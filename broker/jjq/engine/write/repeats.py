@@ -99,7 +99,10 @@ def check_swap_in_effect(context: Context, request: CommitRequest, repeated: Com
 
 
 def _has_written_current(context: Context, request: CommitRequest, name: str) -> bool:
-    """Whether this batch or a later one of its writer went to the topic that now has the name."""
+    """Whether this batch or a later one of its writer went to the topic that now has the name.
+
+    A write to one of that topic's originals also counts, since a revert has copied their records into it.
+    """
     assert request.writer is not None
     writer, batch, _ = request.writer
     batches = context.catalog.driver.rows("writer_batches", writer_id=writer)

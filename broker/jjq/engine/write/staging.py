@@ -63,15 +63,20 @@ class EngineStage(Stage):
         extra: dict[str, Any],
         merge_schema: bool,
     ) -> None:
+        # `default` selects the partition for rows that neither `partition` nor a key routes.
+        # `extra` has the record keys, headers and timestamps that the caller passed as separate arrays.
         if topic_id not in self._topics:
             row = self._context.topic_row(topic_id)
             if is_replaced(row.name) and successor(self._context.catalog.driver, topic_id, row.name):
-                row = replace(row, name=visible_name(row.name))  # the commit moves the files
+                # A correction has replaced the topic and given it a hidden name. Stage under the visible name,
+                # because the commit moves the files to the successor, which now has that name.
+                row = replace(row, name=visible_name(row.name))
             self._topics[topic_id] = topics.state_of(self._context, row)
         topic = self._topics[topic_id]
         if partition is not None:
             topic.check_partition(partition)  # first, because finding a new partition also refreshes the schema
         check_arrays([*table.schema.names, *extra], [*table.columns, *extra.values()])
+        # Records that are copied into a draft keep their timestamps, even if the topic normally assigns them.
         extra = extra | {"is_copy": topic.name.startswith(DRAFT)}
         if merge_schema:
             row = self._merge(topic, table.schema)

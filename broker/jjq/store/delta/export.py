@@ -227,7 +227,8 @@ class Exporter:
             self._finish_replaced_topics(table, source, outcome)
             update = Update(table, source, outcome, self._progress)
             update.apply_changes()
-        table.configure(retention.properties)  # its columns may have changed
+        # `configure` also chooses the columns that get statistics, and the update may have changed the columns.
+        table.configure(retention.properties)
         for note in retention.notes:
             self._note(note)
         if source.has_omitted_keys and self._metadata is None:

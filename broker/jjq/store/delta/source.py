@@ -93,7 +93,11 @@ class Source:
             yield self.convert(records.filter(_is_within(records, ranges)), schema)
 
     def changes(self, schema: pa.Schema, saved: Position) -> Batches:
-        """Yield the change feed since a position, with all that `convert` needs for `schema`. Raises DataLoss."""
+        """Yield the change feed from `saved` to the current position, for each partition of the latter.
+
+        The batches have the stored columns and metadata from which the copy's `schema` is built.
+        Raises DataLoss if the changes are no longer available.
+        """
         start = saved.read_point(self.topic.name)
         end = self.position.read_point(self.topic.name)
         columns = self._stored_columns(schema)

@@ -24,10 +24,10 @@ log = logging.getLogger("jjq.spark")
 Planned = Iterable[tuple[Topic, Sequence[Sequence[Slice]]]]
 
 _HOUR_US = 3600 * 10**6  # what counts as far older; a source does not know the watermark's delay
-# The effort for one backlog: the files whose statistics are fetched, and the bytes that are read for finer blocks.
-_FILES = 256
-_BYTES = 16 << 20
-_PARTS = 64
+# Limits on the effort for one backlog.
+_FILES = 256  # about how many files have their statistics fetched
+_BYTES = 16 << 20  # the bytes that are read to get finer blocks
+_PARTS = 64  # the most finer blocks that one sample is split into
 _SAMPLES = 32  # the most places to read in a backlog that exceeds those bytes
 _PAUSE_S = 60  # between two surveys, for a stream that is always a little behind
 
@@ -96,7 +96,11 @@ class Disorder:
         self._has_warned = True
 
     def _survey(self, backlog: Planned) -> None:
-        """Collect a sample of the backlog's blocks for each time column that all of its topics have."""
+        """Collect a sample of the backlog's blocks for each time column that all of its topics have.
+
+        A block is a range of records with their minimum and maximum time. Blocks come from stored statistics.
+        Some of those that span more than an hour are also read, and split into finer blocks.
+        """
         topics = list(backlog)
         if not topics:
             return
@@ -116,6 +120,7 @@ class Disorder:
             for topic_id, blocks in itertools.groupby(sample, key=lambda block: block.piece.topic_id):
                 for block, values in times[topic_id].read(list(blocks)):
                     if values is not None:
+                        # The original block stays, because the sample may cover only its first records.
                         found += block.split(values, ceil_div(block.rows, _PARTS))
             self._blocks[column] = [block for block in found if block.low != NULL_TIME]
 

@@ -247,6 +247,12 @@ def test_the_format_runs_without_a_host_that_cannot_start(spark, own, store, tmp
     with pytest.raises(AnalysisException, match="no sockets"):
         session.table("jjq.t")
 
+    registered(spark)  # an interpreter that is registered again becomes the latest
+    unregistered = spark.newSession()
+    unregistered.conf.set("spark.sql.catalog.jjq", "jjq.spark.Catalog")
+    unregistered.conf.set("spark.sql.catalog.jjq.path", store.location)
+    assert unregistered.table("jjq.t").count() == COUNT
+
 
 @pytest.mark.exhaustive
 def test_nothing_outlives_a_killed_jvm(store, tmp_path):

@@ -28,6 +28,7 @@ public final class Interpreter implements Serializable {
   private static final String PLAIN_NAME = "jjq_python"; // see AdapterSource in source.py
   private static final String THREADS = "OMP_NUM_THREADS";
   private static final List<Interpreter> REGISTERED = new ArrayList<Interpreter>();
+  private static int latest = -1; // the index of the one that was registered last
 
   private final String python;
   private final TreeMap<String, String> environment;
@@ -62,13 +63,14 @@ public final class Interpreter implements Serializable {
       REGISTERED.add(given);
     }
     REGISTERED.set(index, given); // the earlier source may belong to a stopped context
+    latest = index;
     SparkSession.active().conf().set(SETTING, Integer.toString(index));
     Host.of(given.inSession(), true);
   }
 
   /** Returns null if the source is Spark's to find, as on Spark Connect. A new session has the latest interpreter. */
   private static synchronized Interpreter registered() {
-    String index = SQLConf.get().getConfString(SETTING, Integer.toString(REGISTERED.size() - 1));
+    String index = SQLConf.get().getConfString(SETTING, Integer.toString(latest));
     return index.matches("[0-9]+") ? (Interpreter) REGISTERED.get(Integer.parseInt(index)) : null;
   }
 

@@ -9,6 +9,7 @@ import os
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
+from jjq.access.by_name import across_replacements
 from jjq.access.erased_times import erased_times
 from jjq.access.kept_offsets import check_range, resume_at, translate
 from jjq.access.read_point import last_emptied, last_redacted
@@ -76,6 +77,7 @@ from jjq.plans.provenance import Provenance
 from jjq.plans.rebasing import rebase
 from jjq.plans.target import DATABASE_BYTES, Owner
 from jjq.scans.as_of import ends_as_of
+from jjq.scans.backdated import spans_by_time
 from jjq.scans.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
 from jjq.scans.dividing import Divided, divide, plan_pieces
 from jjq.scans.feed_commits import (
@@ -178,6 +180,7 @@ __all__ = [
     "WritePlan",
     "WriterBatch",
     "WrittenTopic",
+    "across_replacements",
     "as_version",
     "behind",
     "cast",
@@ -261,6 +264,7 @@ __all__ = [
     "rewound_writers",
     "run_with_call",
     "short_repr",
+    "spans_by_time",
     "starting_offsets",
     "store_identity",
     "store_time_us",

@@ -9,11 +9,13 @@ import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
+from jjq.integration import AppendingStage
 from pyspark_jjq.adapter import real_time
 from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.real_time import source as source_module
 from tests.support import losses
 from tests.support.costs import counting
+from tests.support.interference import change_before
 from tests.support.readers import advance, drain, json_round_trip, location_option, stream
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
 from tests.support.writers import micro_batch
@@ -230,6 +232,15 @@ def test_sink_keeps_headers_and_times_and_starts_in_the_partition_of_its_task(st
     write(store, {"key": [None, "k"], "value": ["a", "b"], "headers": [headers] * 2, "timestamp": [at] * 2}, task=5)()
     rows = topic.read(metadata=["_partition", "_headers", "_timestamp"]).read_all().sort_by("value").to_pylist()
     assert rows[:2] == [{"value": b"a", "_partition": p, "_headers": headers, "_timestamp": at} for p in (0, 2)]
+
+
+def test_sink_follows_several_replacements_during_one_write(store, monkeypatch):
+    numbered(store, 1)
+    again = write(store, {"id": [1]})
+    unused = change_before(monkeypatch, AppendingStage, "_write", replace, [store] * 3)
+    again()
+    assert unused == []
+    assert store.topic("t").read().read_all()["id"].to_pylist() == [7, 1]
 
 
 def test_sink_follows_a_replaced_table_but_creates_none(store):

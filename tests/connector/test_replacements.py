@@ -6,10 +6,12 @@ import pytest
 
 import jjq
 from jjq.integration import to_us
+from pyspark_jjq.adapter import requests
 from pyspark_jjq.read.legacy_stream import LegacyStreamReader
 from tests.readers.model import moment
 from tests.support import readers
 from tests.support.adapter_requests import Adapter
+from tests.support.interference import erase_before
 from tests.support.skipping_streams import drain, ids, load_with_time, push, skipping, topic
 from tests.support.tables import pass_history
 
@@ -246,3 +248,11 @@ def test_stream_does_not_get_restored_rows_again_after_all_were_deleted(store, t
     store.restore_topic("t", version=1)
     push(store, 3)
     assert drain(skipping(store), at)[1] == [3]
+
+
+def test_scan_is_planned_despite_several_corrections(store, topic, monkeypatch):
+    topic.push({"id": 3})
+    adapter = Adapter(store)
+    table = adapter.table("t")
+    erase_before(monkeypatch, requests, "point_in", store, ["id = 1", "id = 2"])
+    assert adapter.scan(table) == [(3,)]

@@ -1,13 +1,21 @@
 """A call that names its topic works even if the topic is corrected just after any of the call's lookups."""
 
 import itertools
+import os
 
 import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.access.by_name import by_name
+from jjq.access.by_name import across_replacements, by_name
+from jjq.api.damage import describe_existing
+from jjq.engine import stats
 from jjq.server.http.routes.topics import _segments
+from jjq.server.nsq.routes import _empty_topic
+from jjq.server.operations.topics import TopicHandles
+from tests.support.interference import change_before, erase_before
+
+THREE_CORRECTIONS = ["n = 0", "n = 1", "n = 2"]
 
 
 def kept(store, name="t"):
@@ -27,6 +35,11 @@ def delete(store):
 
 def empty(store):
     store.empty_topic("t")
+    return lambda: kept(store) == []
+
+
+def empty_as_nsq(store):
+    _empty_topic(store, "t")
     return lambda: kept(store) == []
 
 
@@ -81,7 +94,7 @@ def list_segments(store):
 
 
 CALLS = [
-    *(alter, delete, empty, pause, rename, subscribe, open_channel, reset_group),
+    *(alter, delete, empty, empty_as_nsq, pause, rename, subscribe, open_channel, reset_group),
     *(delete_rows, overwrite_rows, redact, describe, list_segments),
 ]
 
@@ -150,6 +163,8 @@ def test_call_that_keeps_its_old_handle_fails(store):
     store.delete_rows("t", "n = 0")
     with pytest.raises(jjq.TopicDeleted):
         by_name(store.topic, lambda _: old.refresh())
+    with pytest.raises(jjq.TopicDeleted):
+        across_replacements(old.refresh)
 
 
 def correct_at_first_step(store):
@@ -171,3 +186,76 @@ def test_redaction_by_offset_never_moves_to_other_records(store):
     with pytest.raises(jjq.TopicDeleted):
         store.redact("t", "_offset = 3", columns=["name"], progress=correct_at_first_step(store))
     assert store.topic("t").read().read_all()["name"].to_pylist() == ["n1", "n2", "n100", "n101"]
+
+
+def test_listing_includes_a_corrected_topic(store, monkeypatch):
+    erase_before(monkeypatch, jjq.Topic, "describe", store, THREE_CORRECTIONS)
+    descriptions = describe_existing(store.topics(), jjq.Topic.describe, [])
+    assert [(topic["name"], topic["records"]) for topic in descriptions] == [("t", 2)]
+
+
+def check_stats_across_corrections(store, monkeypatch, owner, method, conditions):
+    store.create_subscriber("t", "reader", start="latest").close()
+    store.channel("t", "work", create=True, start="latest").close()
+    erase_before(monkeypatch, owner, method, store, conditions)
+    found = store.stats("t")
+    assert [topic["id"] for topic in found["topics"]] == [store.topic("t").id]
+    assert [subscriber["name"] for subscriber in found["subscribers"]] == ["reader"]
+    assert [channel["name"] for channel in found["channels"]] == ["work"]
+
+
+def test_stats_include_a_corrected_topic_and_its_consumers(store, monkeypatch):
+    check_stats_across_corrections(store, monkeypatch, stats, "_topic_figures", THREE_CORRECTIONS)
+
+
+@pytest.mark.slow
+def test_shared_stats_include_a_corrected_topic_and_its_consumers(shared, monkeypatch):
+    store = shared.open()
+    store.create_topic("t", schema={"n": int}).push_many([{"n": n} for n in range(4)])
+    check_stats_across_corrections(store, monkeypatch, store.context.storage, "figures", THREE_CORRECTIONS)
+
+
+def test_verify_finds_damage_in_a_topic_that_is_corrected_meanwhile(store, monkeypatch):
+    def correct_and_damage(condition):
+        store.delete_rows("t", condition)
+        store.erase_replaced("t")
+        segment = store.topic("t").segments()[0]
+        os.remove(segment.path)
+
+    change_before(monkeypatch, store.context.catalog, "stored_bytes", correct_and_damage, ["n = 1"])
+    assert [(problem.code, problem.topic) for problem in store.verify().problems] == [("missing", "t")]
+
+
+@pytest.mark.parametrize("uses_handle", [False, True])
+def test_stage_writes_after_several_corrections(store, monkeypatch, uses_handle):
+    target = store.topic("t") if uses_handle else "t"
+    with store.stage() as stage:
+        unused = erase_before(monkeypatch, stage, "_write", store, THREE_CORRECTIONS)
+        stage.write(target, pa.table({"n": [102], "name": ["new"]}))
+        store.commit(stage.finish())
+    assert unused == []
+    assert kept(store) == [100, 101, 102]
+
+
+def test_broker_does_not_repeat_a_push_that_the_successor_may_have(store):
+    def push_and_lose_the_reply(topic):
+        topic.push({"n": 102, "name": "new"})
+        store.delete_rows("t", "n = 0")
+        raise jjq.TopicDeleted("the topic was replaced", outcome="unknown")
+
+    with pytest.raises(jjq.TopicDeleted):
+        TopicHandles(store.topic_on_first_use).push("t", push_and_lose_the_reply)
+    assert kept(store) == [100, 101, 102]
+
+
+@pytest.mark.slow
+def test_query_starts_after_many_corrections(store, monkeypatch):
+    store.topic("t").push_many([{"n": n, "name": ""} for n in range(3, 11)])
+    erase_before(monkeypatch, store.backend, "offsets", store, [f"n = {n}" for n in range(11)])
+    assert store.sql("SELECT n FROM t ORDER BY n").fetchall() == [(100,), (101,)]
+
+
+def test_query_does_not_find_a_topic_that_is_deleted_as_it_starts(store, monkeypatch):
+    change_before(monkeypatch, store.backend, "offsets", store.delete_topic, ["t"])
+    with pytest.raises(jjq.TopicNotFound):
+        store.sql("SELECT n FROM t")

@@ -10,7 +10,7 @@ A caller that holds offsets must translate them instead, as `api/continued_reads
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TypeVar
 
 from jjq.access.topic_state import TopicState
@@ -31,43 +31,64 @@ def by_name(
 
     `call` gets a function that opens a topic by name. Three kinds of topics are checked for a correction: those
     opened with that function, those in `also_uses`, and the one that the TopicDeleted error names.
-    With `follows_replacements`, any new topic of that name causes a repeat, even an unrelated one.
+    With `follows_replacements`, a topic that loses its name in any way causes a repeat, as in `across_replacements`.
     A write that may have taken effect (`error.outcome` is "partial" or "unknown") is never repeated.
     """
     used_ids: dict[str, str] = {}  # by name
-    tried_successors: set[str] = set()
 
     def find(name: str) -> Handle:
         topic = open_topic(name)
         used_ids.setdefault(name, topic.id)
         return topic
 
-    while True:
+    def attempt() -> Result:
+        nonlocal used_ids
         used_ids = {topic.name: topic.id for topic in also_uses}
+        return call(find)
+
+    def causes(error: TopicDeleted) -> Collection[str | None]:
+        failed_name = error.details.get("topic")
+        failed_id = error.details.get("topic_id")
+        if follows_replacements:
+            return [failed_id, *used_ids.values()]
+        if failed_name and failed_id:
+            used_ids[failed_name] = failed_id
+        return _successor_ids(open_topic, used_ids)
+
+    return _repeat(attempt, causes)
+
+
+def across_replacements(call: Callable[[], Result]) -> Result:
+    """Runs a call that looks up its own topics, and repeats it once for each topic that loses its name meanwhile.
+
+    The repeat finds what a later call would find: a successor, an unrelated topic, or no topic.
+    """
+    return _repeat(call, lambda error: [error.details.get("topic_id")])
+
+
+def _repeat(call: Callable[[], Result], causes: Callable[[TopicDeleted], Collection[str | None]]) -> Result:
+    """Repeats `call` for as long as each TopicDeleted error has a new cause. A cause is the ID of a topic."""
+    known_causes: set[str | None] = set()
+    while True:
         try:
-            return call(find)
+            return call()
         except TopicDeleted as error:
             if error.outcome is not None:
                 raise
-            if error.details.get("topic") and error.details.get("topic_id"):
-                used_ids[error.details["topic"]] = error.details["topic_id"]
-            successors = _successor_ids(open_topic, used_ids, follows_replacements)
-            if successors <= tried_successors:  # a repeat would fail in the same way
+            new_causes = set(causes(error)) - known_causes
+            if not new_causes:  # a repeat would fail in the same way
                 raise
-            tried_successors |= successors
+            known_causes |= new_causes
 
 
-def _successor_ids(
-    open_topic: Callable[[str], TopicState], used_ids: dict[str, str], follows_replacements: bool
-) -> set[str]:
-    """Returns the IDs of the topics that have taken over the names in `used_ids`."""
+def _successor_ids(open_topic: Callable[[str], TopicState], used_ids: dict[str, str]) -> set[str]:
+    """Returns the IDs of the topics that continue those in `used_ids` after a correction."""
     successors = set()
     for name, used_id in used_ids.items():
         try:
             current = open_topic(name)
         except (TopicNotFound, Forbidden):
             continue
-        is_another_topic = current.id != used_id
-        if current.row.continues(used_id) or (follows_replacements and is_another_topic):
+        if current.row.continues(used_id):
             successors.add(current.id)
     return successors

@@ -5,7 +5,6 @@ A stage writes files that have no offsets yet. A commit makes any number of them
 
 from __future__ import annotations
 
-import functools
 from abc import ABCMeta, abstractmethod
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -84,11 +83,9 @@ class Stage(metaclass=_BackendDispatch):
                 raise InvalidArgument(
                     f"{name} must be a pyarrow array, not {type(column).__name__}; convert it with pa.array"
                 )
-        switch = None
         if isinstance(topic, TopicState):
             if is_pandas(data):
                 topic.refresh_before_rounding()
-            switch = functools.partial(topic._switch, topic._source)
             topic_id = topic.id
             schema = topic.schema
         else:
@@ -96,16 +93,27 @@ class Stage(metaclass=_BackendDispatch):
         default = self._default if default_partition is None else check_int(default_partition, "default_partition")
         merge = flag(merge_schema, "merge_schema")
         table = to_table(data, schema)
-        try:
-            self._write(topic_id, table, partition, default, key, extra, merge)
-        except TopicDeleted:
-            # A handle can go on in the successor of a corrected topic.
-            if not isinstance(topic, TopicState) or switch is None:
-                raise
-            has_successor = switch()
-            if not has_successor or self._broken:
-                raise
-            self._write(topic.id, table, partition, default, key, extra, merge)
+        while True:
+            try:
+                self._write(topic_id, table, partition, default, key, extra, merge)
+                return
+            except TopicDeleted as error:
+                if self._broken or error.outcome is not None:
+                    raise
+                next_id = self._next_topic_id(topic, topic_id, schema)
+                if next_id == topic_id:
+                    raise
+                topic_id = next_id
+
+    def _next_topic_id(self, topic: TopicState | str, refused_id: str, schema: pa.Schema | None) -> str:
+        """Returns the ID of the topic in which a refused write can go on, or `refused_id` if there is none."""
+        if isinstance(topic, TopicState):
+            topic._switch(topic._source)
+            return topic.id
+        current_id, current_schema = self._find_topic(topic)
+        if current_schema != schema:  # the rows have already been converted
+            return refused_id
+        return current_id
 
     def finish(self) -> list[StagedFile]:
         """Makes the files durable and returns them, in write order within each partition."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, TypeVar, cast
 
+from jjq.access.by_name import across_replacements
 from jjq.api.consume.channel import Channel
 from jjq.api.consume.subscriber import Subscriber
 from jjq.api.topic import Topic
@@ -32,7 +33,7 @@ def describe_existing(items: Iterable[Item], describe: Callable[[Item], Found], 
     for item in items:
         topic = item if isinstance(item, Topic) else item.topic
         try:
-            descriptions.append(describe(item))
+            descriptions.append(_describe_current(item, describe))
         except (TopicDeleted, TopicNotFound, SubscriberNotFound, ChannelNotFound):
             continue
         except (DamagedSegment, StoreError) as error:
@@ -46,6 +47,22 @@ def describe_existing(items: Iterable[Item], describe: Callable[[Item], Found], 
                 kind = "channel"
             damaged.append({"topic": topic.name, "what": kind, "name": item.name, "error": _advised(error)})
     return descriptions
+
+
+def _describe_current(item: Item, describe: Callable[[Item], Found]) -> Found:
+    """Describes an item. If it is a topic that has been replaced since the listing, describes the replacement."""
+    if not isinstance(item, Topic):  # the handle of a consumer follows corrections by itself
+        return describe(item)
+    handles = cast(Iterator[Item], _handles_of_name(item))
+    return across_replacements(lambda: describe(next(handles)))
+
+
+def _handles_of_name(listed: Topic) -> Iterator[Topic]:
+    """Yields a topic, and from then on the topic that has its name at that moment. Raises TopicNotFound."""
+    yield listed
+    while row := listed._log.current_row():
+        yield Topic(listed._log.for_topic(row), row)
+    raise TopicNotFound(f"there is no topic {listed.name!r}")
 
 
 def _is_topic_damage(topic: Topic, error: JjqError) -> bool:

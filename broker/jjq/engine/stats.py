@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
@@ -33,8 +33,8 @@ from jjq.storage.statistics import RATE_S, ChannelFigures, Figures, TopicFigures
 _NOTICE_US = 30_000_000  # a broker renews its notice every ten seconds
 
 
-def stats(context: Context, topic: str | None = None, retries: int = 2) -> dict[str, Any]:
-    """See `Store.stats`. It starts again if a correction replaces a topic meanwhile."""
+def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
+    """See `Store.stats`."""
     context.catalog.check_not_replaced()  # a replaced directory would mix the figures of two stores
     listening = [
         {"names": sorted(each.names), "patterns": sorted(each.patterns)}
@@ -44,20 +44,30 @@ def stats(context: Context, topic: str | None = None, retries: int = 2) -> dict[
     damaged: Damaged = []
     handles = all_topics(context, topic)
     figures = context.storage.figures(None if topic is None else next(iter(handles)))
-    subscribers = subscriber_admin.find_all(context, topic)
-    channels = all_channels(context, topic)
-    if figures is None:
-        figures = _visit(context, handles.values(), subscribers, channels, damaged)
-    if retries and any(handle.successor_row() for handle in handles.values() if handle.id not in figures.topics):
-        return stats(context, topic, retries - 1)
+    known = figures or Figures({}, {}, {})
+
+    # Some stores report no figures in bulk, and the others omit what a concurrent correction has just moved.
+    def measure_topic(handle: Topic) -> tuple[Topic, TopicFigures]:
+        return handle, known.topics.get(handle.id) or _topic_figures(context, handle)
+
+    def describe_subscriber(subscriber: Subscriber) -> dict[str, Any]:
+        return _subscriber(subscriber, known.subscribers.get(subscriber.id) or subscriber.lag())
+
+    def describe_channel(channel: Channel) -> dict[str, Any]:
+        return _channel(channel, known.channels.get(channel.id) or _channel_figures(channel))
+
+    listed_subscribers = subscriber_admin.find_all(context, topic)
+    listed_channels = all_channels(context, topic)
+    measured_topics = describe_existing(handles.values(), measure_topic, damaged)
+    subscribers = describe_existing(listed_subscribers, describe_subscriber, damaged)
+    channels = describe_existing(listed_channels, describe_channel, damaged)
     cold = context.cold.settings()
     usage = context.storage.usage()
     notice = json.loads(context.catalog.meta(Meta.SMALL_BATCHES.key()) or "{}")
     small = notice["rates"] if notice and context.now_us() - notice["at"] < _NOTICE_US else {}
     topics = [
-        _topic(each, figures.topics[each.id], archives=cold is not None) | {"small_batches_per_s": small.get(each.name)}
-        for each in handles.values()
-        if each.id in figures.topics
+        _topic(handle, found, archives=cold is not None) | {"small_batches_per_s": small.get(handle.name)}
+        for handle, found in measured_topics
     ]
     return {
         "at": context.now_us(),
@@ -65,8 +75,8 @@ def stats(context: Context, topic: str | None = None, retries: int = 2) -> dict[
         "topics": topics,
         **hidden_topics.statistics(context, topic),
         "cold": _cold(context, cold, usage.bucket, topics, large_objects=topic is None),
-        "subscribers": [_subscriber(each, lag) for each in subscribers if (lag := figures.subscribers.get(each.id))],
-        "channels": [_channel(each, found) for each in channels if (found := figures.channels.get(each.id))],
+        "subscribers": subscribers,
+        "channels": channels,
         "groups": _groups(context, {each["name"] for each in topics}),
         "transactions": HeldTransactions(context).statistics(topic),
         "pipes": [each.to_dict() for each in EnginePipes(context).all() if topic in (None, each.source, each.target)],
@@ -142,17 +152,6 @@ def _topic(topic: Topic, found: TopicFigures, *, archives: bool) -> dict[str, An
         "ephemeral": config.ephemeral,
         "dropped": found.dropped + found.starts if config.ephemeral else None,
     }
-
-
-def _visit(
-    context: Context, topics: Iterable[Topic], subscribers: list[Subscriber], channels: list[Channel], damaged: Damaged
-) -> Figures:
-    """Reads the figures of each topic and consumer in turn."""
-    return Figures(
-        dict(describe_existing(topics, lambda each: (each.id, _topic_figures(context, each)), damaged)),
-        dict(describe_existing(subscribers, lambda each: (each.id, each.lag()), damaged)),
-        dict(describe_existing(channels, lambda each: (each.id, _channel_figures(each)), damaged)),
-    )
 
 
 def _topic_figures(context: Context, topic: Topic) -> TopicFigures:

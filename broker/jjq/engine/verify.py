@@ -6,7 +6,6 @@ during the check, its offsets are looked up again.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import random
 from typing import Any, NamedTuple
@@ -88,8 +87,7 @@ class Verifier:
             consumers = self._consumers()
             self._meter.total = self._catalog.stored_bytes()
             for topic in topics:
-                with contextlib.suppress(TopicDeleted):
-                    self._check_topic(topic)
+                self._check_topic_or_replacement(topic)
             partition_counts = {topic.id: topic.partitions for topic in topics}
             for consumer in consumers:
                 self._check_consumer(consumer, partition_counts.get(consumer.topic_id, 0))
@@ -142,6 +140,15 @@ class Verifier:
         for topic_id in self._catalog.ids_without_topic():
             self._problem("row", f"the catalog has rows for the unknown topic {topic_id}", path=path)
         return self._report.ok
+
+    def _check_topic_or_replacement(self, topic: TopicRow) -> None:
+        """Checks a topic, or the one that has taken its name since the listing."""
+        try:
+            self._check_topic(topic)
+        except TopicDeleted:
+            current = self._catalog.topic(topic.name)
+            if current is not None and current.id != topic.id:
+                self._check_topic_or_replacement(current)
 
     def _check_topic(self, topic: TopicRow) -> None:
         self._meter.label = topic.name

@@ -10,7 +10,8 @@ from typing import Any
 from pyspark.sql.datasource import CaseInsensitiveDict
 from pyspark.sql.types import StructType
 
-from jjq import InvalidArgument, Topic, TopicDeleted
+from jjq import InvalidArgument, Topic
+from jjq.integration import across_replacements
 from pyspark_jjq.adapter import (
     columnar,
     ddl,
@@ -72,10 +73,7 @@ def answer(text: str) -> Answer:
         return Answer(None, real_time.sink(request))
     if (read := _READS.get(request["operation"])) is None:
         return Answer(_STATEMENTS.get(request["operation"], _STATEMENTS["refuse"])(request))
-    try:
-        return read(request)
-    except TopicDeleted:  # the name may have passed to another topic during the request
-        return read(request)
+    return across_replacements(lambda: read(request))
 
 
 def writer(request: WriteRequest) -> BatchWriter | StreamWriter:

@@ -6,7 +6,7 @@ import pyarrow as pa
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, Topic, TopicDeleted
-from jjq.integration import DATABASE_BYTES, DELETED, Append, AppendingStage, conform, match_names
+from jjq.integration import DATABASE_BYTES, DELETED, Append, AppendingStage, across_replacements, conform, match_names
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.stores import DriverPath, open_store, with_retries
 from pyspark_jjq.write.destination import Staging, destination
@@ -45,8 +45,11 @@ class Sink:
         try:
             self._write_by_plan(batch)
         except TopicDeleted:  # like micro-batches, continue in the topic that has replaced it
-            self._find_target()
-            self._write_by_plan(batch)
+            across_replacements(lambda: self._write_to_current_topic(batch))
+
+    def _write_to_current_topic(self, batch: pa.RecordBatch) -> None:
+        self._find_target()
+        self._write_by_plan(batch)
 
     def _write_by_plan(self, batch: pa.RecordBatch) -> None:
         """Append a batch, or commit it if the plan has preconditions, as for a keyed table with delta.appendOnly."""

@@ -5,7 +5,9 @@ import json
 import pytest
 
 from jjq.server.http.requests import Request
+from jjq.server.http.routes import multi_topic, push
 from jjq.system.notification import Listener
+from tests.support.interference import erase_before
 
 
 @pytest.mark.parametrize("path", ["/api/topics/t/records", "/api/records", "/api/subscribers/s/poll"])
@@ -138,3 +140,39 @@ def test_a_request_outlasts_a_correction_just_after_it_has_opened_the_topic(fron
     assert [record["value"] for record in front.json("GET", f"/api/topics/t/{route}", params=query)["records"]] == [
         "xc"
     ]
+
+
+def test_a_push_outlasts_several_corrections(front, monkeypatch):
+    front.store.create_topic("t").push_many(list("abc"))
+    erase_before(monkeypatch, push, "_push_documents", front.store, ["value = 'a'", "value = 'b'"])
+    front.json("POST", "/api/topics/t/records", json={"value": "d"})
+    assert front.store.topic("t").read().read_all()["value"].to_pylist() == [b"c", b"d"]
+
+
+@pytest.mark.parametrize("uses_cursor", [False, True])
+def test_a_read_of_several_topics_keeps_its_start_across_corrections(front, monkeypatch, uses_cursor):
+    front.store.create_topic("t").push_many(list("abcde"))
+    cursor = front.json("GET", "/api/records?topics=t&max=4")["next"]
+    front.store.topic("t").keep_offsets()
+    front.store.delete_rows("t", "value = 'a'")
+    erase_before(monkeypatch, type(front.store), "topic_by_id", front.store, ["value = 'b'", "value = 'c'"])
+    page = front.json("GET", "/api/records", params={"topics": "t", "start": cursor if uses_cursor else "-1"})
+    assert [record["value"] for record in page["records"]] == ["e"]
+
+
+def test_a_poll_of_several_topics_keeps_its_position_across_two_corrections(front, monkeypatch):
+    front.store.create_topic("t").push_many(list("abcd"))
+    front.store.topic("t").keep_offsets()
+    erase_before(monkeypatch, multi_topic._Page, "poll", front.store, ["value = 'a'"])
+    erase_before(monkeypatch, multi_topic, "_begin", front.store, ["value = 'b'"])
+    page = front.json("GET", "/api/records?topics=t&start=-1")
+    assert [record["value"] for record in page["records"]] == ["d"]
+
+
+def test_a_stream_of_several_topics_keeps_its_start_across_a_correction(front, monkeypatch):
+    front.store.create_topic("t").push_many(list("abc"))
+    front.store.topic("t").keep_offsets()
+    erase_before(monkeypatch, multi_topic._MultiTopicSource, "_opened", front.store, ["value = 'a'"])
+    with front.stream("/api/stream?topics=t&start=-1") as events:
+        (event,) = events.take(1)
+    assert json.loads(event.data)["value"] == "c"

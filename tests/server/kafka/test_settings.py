@@ -10,6 +10,7 @@ from jjq.server.kafka.codes import Code
 from jjq.server.kafka.configs import APPEND, DELETE, SET, SUBTRACT
 from jjq.server.run import Broker
 from jjq.server.settings import load
+from tests.support.interference import erase_before
 from tests.support.kafka import Wire, batch
 from tests.support.kafka_admin import EVERY_SETTING, Admin
 
@@ -209,6 +210,14 @@ def test_log_directories_have_the_size_of_each_partition(each_broker):
     assert size > 5000
     assert sizes(None) == {("other", 0): 0, ("t", 0): 0, ("t", 1): size}
     assert sizes([{"topic": "t", "partitions": [1, 9]}, {"topic": "none", "partitions": [0]}]) == {("t", 1): size}
+
+
+def test_log_directories_include_a_topic_that_is_corrected_meanwhile(broker, monkeypatch):
+    broker.store.create_topic("t").push_many(list("abc"))
+    unused = erase_before(monkeypatch, jjq.Topic, "describe", broker.store, ["value = 'a'", "value = 'b'"])
+    (directory,) = broker.wire().call("DescribeLogDirs", topics=None).results
+    assert [topic.name for topic in directory.topics] == ["t"]
+    assert unused == []
 
 
 @pytest.mark.parametrize("count", [4, 1000])

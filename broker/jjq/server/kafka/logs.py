@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
 from typing import Any
 
 from jjq.api.topic import Topic
-from jjq.errors import DamagedSegment, TopicDeleted
 from jjq.server.auth.guard import ANY
 from jjq.server.kafka import replicas
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.topics import outcome
+from jjq.server.operations.internals import describe_existing
 
 _END = -1
 _LOG_DIR = "/jjq"  # tools expect an absolute path, and the real location is not for every client to see
@@ -26,23 +25,24 @@ def describe_log_dirs(client: Client, request: Request) -> Reply:
     """
     nodes = client.state.nodes()
     asked = request.body.topics
-    topics = []
     wanted = None if asked is None else {(entry.topic, number) for entry in asked for number in entry.partitions}
     names = None if wanted is None else {name for name, _ in wanted}
-    for topic in client.state.store.topics():
-        if names is not None and topic.name not in names:
-            continue
-        if not client.caller.can(ANY, topic.name):
-            continue
-        with contextlib.suppress(TopicDeleted, DamagedSegment):
-            sizes = []
-            for partition in topic.describe()["partitions"]:
-                number = partition["partition"]
-                is_wanted = wanted is None or (topic.name, number) in wanted
-                if is_wanted and replicas.leader(nodes, topic.name, number) == nodes.own.id:
-                    sizes.append({"partition_index": number, "partition_size": partition["bytes"]})
-            if sizes:
-                topics.append({"name": topic.name, "partitions": sizes})
+
+    def is_listed(topic: Topic) -> bool:
+        return (names is None or topic.name in names) and client.caller.can(ANY, topic.name)
+
+    def describe(topic: Topic) -> Reply:
+        sizes = []
+        for partition in topic.describe()["partitions"]:
+            number = partition["partition"]
+            is_wanted = wanted is None or (topic.name, number) in wanted
+            if is_wanted and replicas.leader(nodes, topic.name, number) == nodes.own.id:
+                sizes.append({"partition_index": number, "partition_size": partition["bytes"]})
+        return {"name": topic.name, "partitions": sizes}
+
+    listed = filter(is_listed, client.state.store.topics())
+    descriptions = describe_existing(listed, describe, damaged=[])
+    topics = [description for description in descriptions if description["partitions"]]
     return {"results": [{"log_dir": _LOG_DIR, "topics": topics}]}
 
 

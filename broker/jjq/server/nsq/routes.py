@@ -151,9 +151,8 @@ def _admin_route(action: str, about: str, call: Callable[..., object], *, whole_
 
 def _empty_topic(store: Store, name: str) -> None:
     """nsqd drops only the messages that no channel has. Here, a channel has a record as soon as it is pushed."""
-    topic = store.topic(name)
     if not store.channels(name):
-        topic.empty()
+        store.empty_topic(name)
 
 
 def _create_channel(request: Request, topic: str, channel: str) -> None:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from typing import TypeVar
 
+from jjq.access.by_name import by_name
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted
 
@@ -80,13 +81,21 @@ class TopicHandles:
         return topic
 
     def push(self, name: str, push: Callable[[Topic], Result]) -> Result:
-        """Call `push` with a topic, creating it on first use. Retry once if the topic has been recreated."""
+        """Call `push` with a topic, creating it on first use. Repeat it whenever the topic is replaced."""
         topic = self.get(name) or self.add(self._open(name, push))
         try:
             return push(topic)
-        except TopicDeleted:
+        except TopicDeleted as error:
             self.forget(name)
-            recreated = self.add(self._open(name, push))
-            if recreated.id == topic.id:
-                raise
-            return push(recreated)
+            may_have_written = error.outcome is not None
+            if may_have_written and self._open(name, push).row.stands_for(topic.id):
+                raise  # a correction keeps the written records, so a repeat would duplicate them
+        return self._push_to_current(name, push)
+
+    def _push_to_current(self, name: str, push: Callable[[Topic], Result]) -> Result:
+        """Like `push`, but open a new handle for each attempt."""
+
+        def reopen(name: str) -> Topic:
+            return self.add(self._open(name, push))
+
+        return by_name(reopen, lambda find: push(find(name)), follows_replacements=True)

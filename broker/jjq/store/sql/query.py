@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import glob
 import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from jjq.access.by_name import across_replacements
 from jjq.access.read_point import ReadPoint
 from jjq.api import table_names
 from jjq.api.topic import Topic
@@ -24,7 +24,6 @@ _SETTINGS: dict[str, Any] = {
     "python_enable_replacements": False,  # names would resolve to this module's variables
     "autoinstall_known_extensions": False,
 }
-_ATTEMPTS = 10
 # Kafka's timestamp types.
 _CREATE_TIME = 0
 _LOG_APPEND_TIME = 1
@@ -75,7 +74,8 @@ class Query:
             raise InvalidArgument(f"query must be SQL text, not {type(text).__name__}")
         try:
             names = Names.of(self._connection, text)
-            for path, name in self._resolve(sorted(names.tables)).items():
+            topic_names = across_replacements(lambda: self._resolve(sorted(names.tables)))
+            for path, name in topic_names.items():
                 topic, point = self._points[name]
                 self._add_view(path, topic, point, names.columns)
             note_reads(self._connection, self._points.values())
@@ -85,19 +85,17 @@ class Query:
 
     def _resolve(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], str]:
         """Returns each table's topic name. Takes all ends at one moment, so that no commit is seen in part."""
-        for _ in range(_ATTEMPTS):
-            with contextlib.suppress(TopicDeleted):
-                found = self._find_all(paths)
-                topics = {topic.name: topic for topic in found.values()}
-                rows = {name: topic.row for name, topic in topics.items()}
-                ends = self._offsets(list(topics))
-                are_same_topics = all(name in ends and ends[name].id == topic.id for name, topic in topics.items())
-                if are_same_topics:
-                    for name, topic in topics.items():
-                        self._points[name] = topic, ReadPoint._at(rows[name], ends[name].partitions)
-                        topic.refresh()  # its columns now hold every record before the ends
-                    return {path: topic.name for path, topic in found.items()}
-        raise TopicNotFound("the query's topics were replaced or renamed while it started; run it again")
+        found = self._find_all(paths)
+        topics = {topic.name: topic for topic in found.values()}
+        rows = {name: topic.row for name, topic in topics.items()}
+        ends = self._offsets(list(topics))
+        for name, topic in topics.items():
+            if name not in ends or ends[name].id != topic.id:
+                message = f"topic {name!r} was replaced or renamed while the query started; run it again"
+                raise TopicDeleted(message, topic=name, topic_id=topic.id)
+            self._points[name] = topic, ReadPoint._at(rows[name], ends[name].partitions)
+            topic.refresh()  # its columns now hold every record before the ends
+        return {path: topic.name for path, topic in found.items()}
 
     def _find_all(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], Topic]:
         """Returns the topic of each table, leaving out the tables that are files."""

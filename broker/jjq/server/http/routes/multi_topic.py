@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
+from jjq.access.by_name import across_replacements
 from jjq.api.continued_reads import resumed
 from jjq.api.topic import Topic
 from jjq.base.patterns import check_pattern, glob
@@ -93,33 +94,49 @@ class TopicSelection:
 
     def places(self, request: Request, start: str) -> dict[str, Places]:
         """Resolve `start` for each matching topic."""
-        held = self.held(request)
+        self.check(request)
         known = cursors.parse_cursor(start)
         if known is not None:
-            resumption = cursors.Resumption()
-            gone = {key: known[key] for key in known.keys() - map(cursors.topic_key, held)}
-            for topic_id, each in held.items():
-                opener = functools.cache(functools.partial(request.store.topic_by_id, topic_id))
-                with contextlib.suppress(TopicDeleted):
-                    cursor = known.get(cursors.topic_key(topic_id))
-                    if cursor is None and gone:
-                        cursor = cursors.continued(opener(), gone) or _translated(opener().row, each, gone)
-                    cursor = cursor or cursors.TopicCursor({}, {})
-                    if not cursor.lineages:
-                        _check_range(each, cursor.offsets)
-                    resumption.add(topic_id, each.partitions, cursor, opener)
-            return resumption.places()
+            return across_replacements(lambda: self._places_of_cursor(request, known))
         begin = start_of(start)
         if isinstance(begin, dict) or (isinstance(begin, int) and begin >= 0):
             raise RequestError(f"start {start!r} applies to a single topic; use {_STARTS}")
-        found: dict[str, Places] = {}
-        for topic_id, each in held.items():
-            with contextlib.suppress(TopicDeleted):
-                topic, chosen = request.store.topic_by_id(topic_id), _from_start(each)
-                found[topic_id] = cursors.moved(chosen, topic.resolve(begin, partitions=list(chosen)))
-                if any(bounds.start for bounds in each.partitions):
-                    request.omitted_base_rows += omitted_base_rows(topic, begin)
-        return found
+        resolved: dict[str, Places] = {}  # kept between attempts, so that a repeat resolves only the new topics
+
+        def resolve_all() -> dict[str, Places]:
+            held = self.held(request)
+            for topic_id, offsets in held.items():
+                if topic_id not in resolved:
+                    resolved[topic_id] = _resolve_start(request, offsets, begin)
+            return {topic_id: resolved[topic_id] for topic_id in held}
+
+        return across_replacements(resolve_all)
+
+    def _places_of_cursor(self, request: Request, known: Mapping[str, cursors.TopicCursor]) -> dict[str, Places]:
+        """Return the positions at which a client's cursor continues in each matching topic."""
+        held = self.held(request)
+        resumption = cursors.Resumption()
+        gone = {key: known[key] for key in known.keys() - map(cursors.topic_key, held)}
+        for topic_id, offsets in held.items():
+            opener = functools.cache(functools.partial(request.store.topic_by_id, topic_id))
+            cursor = known.get(cursors.topic_key(topic_id))
+            if cursor is None and gone:
+                cursor = cursors.continued(opener(), gone) or _translated(opener().row, offsets, gone)
+            cursor = cursor or cursors.TopicCursor({}, {})
+            if not cursor.lineages:
+                _check_range(offsets, cursor.offsets)
+            resumption.add(topic_id, offsets.partitions, cursor, opener)
+        return resumption.places()
+
+
+def _resolve_start(request: Request, held: TopicOffsets, begin: Any) -> Places:
+    """Return the positions of a start such as `latest` in one topic, and count the base rows that it omits."""
+    topic = request.store.topic_by_id(held.id)
+    earliest = _from_start(held)
+    offsets = topic.resolve(begin, partitions=list(earliest))
+    if any(bounds.start for bounds in held.partitions):
+        request.omitted_base_rows += omitted_base_rows(topic, begin)
+    return cursors.moved(earliest, offsets)
 
 
 def _translated(
@@ -233,14 +250,16 @@ class _MultiTopicSource:
         await self._request.run(_release, list(map(self._forget, gone)))
         for topic_id, each in held.items():
             if topic_id not in self._members:
-                if not (places := self._begins_at.pop(topic_id, {})):
-                    places = await self._request.run(
-                        _begin, self._request, each, self._begins_at, self._left.get(each.name)
-                    )
                 with contextlib.suppress(TopicDeleted):
+                    places = self._begins_at.get(topic_id)
+                    if not places:
+                        left = self._left.get(each.name)
+                        places = await self._request.run(_begin, self._request, each, self._begins_at, left)
                     self._members[topic_id] = await self._opened(stream, topic_id, places)
-        self._begins_at.clear()
+                    self._begins_at.pop(topic_id, None)
         missed = {topic.name for topic_id, topic in held.items() if topic_id not in self._members}  # corrected again
+        if not missed:
+            self._begins_at.clear()
         self._left = {name: left for name, left in self._left.items() if name in missed}
         self._members = dict(sorted(self._members.items()))
         self._cursors = {topic_id: each.cursor() for topic_id, each in self._members.items()}
@@ -319,13 +338,12 @@ def _begin(
 
     These are normally the first offsets. If the client read the topic before a correction, it resumes where it stopped.
     """
-    with contextlib.suppress(TopicDeleted):
-        if left or earlier:
-            row = request.store.topic_by_id(topic.id).row
-            if left and row.continues(left[0]):
-                return resumed(row, topic.partitions, *left)
-            for old_id in filter(row.continues, earlier):
-                return resumed(row, topic.partitions, old_id, earlier[old_id])
+    if left or earlier:
+        row = request.store.topic_by_id(topic.id).row
+        if left and row.continues(left[0]):
+            return resumed(row, topic.partitions, *left)
+        for old_id in filter(row.continues, earlier):
+            return resumed(row, topic.partitions, old_id, earlier[old_id])
     return _from_start(topic)
 
 
@@ -386,6 +404,10 @@ class _Page:
         return bool(self.records or self.lost)
 
     def _held(self) -> dict[str, TopicOffsets]:
+        return across_replacements(self._update_places)
+
+    def _update_places(self) -> dict[str, TopicOffsets]:
+        """Give each matching topic its positions, and return the topics' offsets. Raises TopicDeleted."""
         held = self._selection.held(self._request)
         self.places = {
             topic_id: self.places.get(topic_id) or _begin(self._request, each, self.places)

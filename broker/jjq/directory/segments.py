@@ -10,8 +10,9 @@ from pathlib import Path
 from jjq.catalog.rows import PartitionRow
 from jjq.directory import layout
 from jjq.directory.log.check import check_active, check_segment
+from jjq.directory.log.recovery import unindexed_write
 from jjq.format.sealed import SealedReader, file_crc
-from jjq.format.stream import StreamReader, damaged, is_torn, refuse_shifted
+from jjq.format.stream import StreamReader, damaged, is_torn, last_entry, refuse_shifted
 from jjq.model import Segment, TopicRow
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import check_object, open_sealed
@@ -111,10 +112,16 @@ class PartitionFiles:
         return check_active(self.directory, self.topic.id, row, self.metadata, self._boot_id, on_bytes)
 
     def active_notes(self, row: PartitionRow, end: ActiveEnd) -> Iterator[str]:
-        """Describes harmless irregularities of an active file that passed its check."""
+        """Describes the irregularities of an active file that passed its check."""
         path = Path(self.active_location(row))
         with contextlib.suppress(FileNotFoundError):
             if end.unrecovered:
                 yield f"{path} was not closed before the last shutdown; it recovers at first use"
             elif not end.closed and is_torn(path, end.position):
-                yield f"{path} has trailing bytes from a write that is in progress or was interrupted"
+                unindexed = unindexed_write(path, end.position)
+                last = last_entry(path.with_suffix(layout.INDEX))
+                has_grown = last is None or last.end_position > end.position
+                if unindexed is not None and not has_grown:
+                    yield unindexed
+                else:
+                    yield f"{path} has trailing bytes from a write that is in progress or was interrupted"

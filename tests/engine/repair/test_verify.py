@@ -419,6 +419,8 @@ def test_truncated_index_is_found(store: jjq.Store, sync: str) -> None:
     problem = the_only_problem(store.path, "damaged")
     assert problem.path == str(index)
     index.write_bytes(entries[: 6 * ENTRY_SIZE])
+    assert the_only_problem(store.path, "damaged").path == str(index)
+    index.with_name("lock").write_bytes(b"")  # a killed writer leaves no note of its last write
     assert index.stem in assert_intact(store.path).notes[0]
 
 

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 import pyarrow as pa
 
 from jjq.base.blocking import before_blocking
+from jjq.directory.log import last_write
 from jjq.directory.log.rounds import Steps, run
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
@@ -163,6 +164,13 @@ class ActiveFile:
             if fd >= 0:
                 with contextlib.suppress(OSError):
                     files.close(fd)
+
+    def note_last_write(self) -> None:
+        """Leave evidence of the last message's index entry, unless another process has written since. Needs no lock."""
+        if self.rows and not self.closed and not self.failed:
+            with contextlib.suppress(OSError):
+                if self.index_path.stat().st_size <= self._known * ENTRY_SIZE:
+                    last_write.save(self.path, self.length, self.appended_at)
 
     @property
     def rows(self) -> int:

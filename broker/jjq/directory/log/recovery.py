@@ -10,8 +10,10 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.base.clock import now_us
+from jjq.base.checks import counted
+from jjq.base.clock import iso, now_us
 from jjq.catalog.rows import PartitionRow
+from jjq.directory.log import last_write
 from jjq.directory.log.active import ActiveFile
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
@@ -195,21 +197,41 @@ def lacks_entries(path: Path, position: int) -> bool:
     """Whether an index that covers the data up to `position` has been truncated.
 
     A writer that dies leaves at most one unindexed group of messages. A second group, or one that reports the first as
-    synced, is written only after the first was indexed.
+    synced, is written only after the first was indexed. For a single group, only the note in `last_write.py` can tell.
     """
-    data = mapped(path)
     groups: set[int] = set()
-    at = position
-    while at < len(data):
-        try:
-            message, field = message_at(data, at)
-        except flatbuffers.NotAMessage:
-            break
+    for field, end_position in _messages_from(path, position):
         groups.add(field.appended_at)
         if len(groups) > 1 or field.synced_to > position:
             return True
-        at += len(message)
+        if last_write.was_indexed(path, end_position, field.appended_at):
+            return True
     return False
+
+
+def unindexed_write(path: Path, position: int) -> str | None:
+    """Describe the intact messages after `position`, where the index ends. Returns None if there are none."""
+    fields = [field for field, _ in _messages_from(path, position)]
+    if not fields:
+        return None
+    records = counted(sum(field.rows for field in fields), "intact record")
+    return (
+        f"{path} has {records} from offset {fields[0].base} without an index entry, written at "
+        f"{iso(fields[0].appended_at)}. That is harmless if the push has not succeeded. If it has, the index was "
+        "truncated, and the push must be repeated"
+    )
+
+
+def _messages_from(path: Path, position: int) -> Iterator[tuple[ActiveField, int]]:
+    """Yield the field and end position of each message, up to the first that is not intact."""
+    data = mapped(path)
+    while position < len(data):
+        try:
+            message, field = message_at(data, position)
+        except flatbuffers.NotAMessage:
+            return
+        position += len(message)
+        yield field, position
 
 
 def truncated_index(path: Path, end: int) -> DamagedSegment:

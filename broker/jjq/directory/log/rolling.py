@@ -9,11 +9,13 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
+import logging
 import threading
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from jjq.base.blocking import before_blocking
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
@@ -21,7 +23,7 @@ from jjq.directory.log import linking
 from jjq.directory.log.active import LARGE_BYTES, ActiveFile, AppendObserver
 from jjq.directory.log.peer_sync import END_ROUND, PeerSync
 from jjq.directory.log.producers import Producers
-from jjq.directory.log.recovery import copy_intact, lacks_entries, survey, truncated_index
+from jjq.directory.log.recovery import copy_intact, lacks_entries, survey, truncated_index, unindexed_write
 from jjq.directory.log.rounds import CatalogWrite, Steps, run
 from jjq.errors import DamagedSegment, JjqError, StoreError
 from jjq.format.contracts import LogSettings, TopicMetadataSource
@@ -35,6 +37,7 @@ from jjq.system.posix import fcntl
 # How often to stat the active file's path. Synced pushes also make a cheaper check every time.
 _PATH_CHECK_US = 100_000
 _DROPPED = ("emptied", "deleted")  # close reasons that discard the records
+_log = logging.getLogger("jjq.topic")
 
 
 class Partition:
@@ -419,8 +422,13 @@ class Partition:
         """Close a possibly torn or failed file. Raises DamagedSegment if a truncated index would lose records."""
         if active.failed:
             reason = "failed"
-        elif reason not in _DROPPED and active.torn_locked() and lacks_entries(active.path, active.length):
-            raise truncated_index(active.index_path, active.end)
+        elif reason not in _DROPPED and active.torn_locked():
+            before_blocking()  # so that only the attempt that closes the file logs a warning
+            if lacks_entries(active.path, active.length):
+                raise truncated_index(active.index_path, active.end)
+            discarded = unindexed_write(active.path, active.length)
+            if discarded is not None:
+                _log.warning("discarding a write, whose offsets will be used again: %s", discarded)
         yield from active.close_steps(reason)
 
     def _listed_file_locked(self, row: PartitionRow) -> ActiveFile:
@@ -527,8 +535,13 @@ class Partition:
 
     def close(self) -> None:
         with self._mutex:
+            active = self._active
+            if self._suspended is not None:
+                active, _ = self._suspended
             self.forget_active()
             self._close_lock()
+            if active is not None:
+                active.note_last_write()
 
     def after_fork(self) -> None:
         """Close inherited descriptors without unlocking them, which would release the parent's locks."""

@@ -10,6 +10,7 @@ from jjq import recovery
 from jjq.catalog import renames
 from jjq.engine import redaction_state
 from jjq.recovery import restore_backup
+from jjq.server.kafka.epochs import epoch_of
 
 
 def create(store, name, ids, **settings):
@@ -72,6 +73,49 @@ def test_feed_from_a_version_of_the_names_former_topic_is_refused(store, old_row
     assert feed(topic, starting_version=saved + 1, on_data_loss="skip") == everything
     assert feed(topic, starting_version=0) == everything
     assert topic.change_feed(metadata=["_commit_version"]).read_all()["id"].to_pylist() == everything
+
+
+@pytest.mark.parametrize(("fate", "by_draft"), [("deleted", False), ("renamed", False), ("deleted", True)])
+def test_feed_of_a_recreated_topic_warns_of_versions_that_the_former_had(store, caplog, fate, by_draft):
+    saved = create(store, "users", [1, 2]).versions(1)[0].version
+    free_name(store, "users", fate)
+    if by_draft:
+        store.swap_topic(store.draft_topic("users", schema={"id": int}))
+    topic = create(store, "users", [11, 12, 13, 14], exist_ok=True)
+
+    assert [version.version for version in topic.versions()] == [4, 3, 2, 1, 0]
+    with warning(caplog, 1):
+        assert feed(topic, starting_version=saved + 1) == [13, 14]
+    with warning(caplog, 0):
+        assert feed(topic, starting_version=saved + 2) == [14]
+        assert feed(topic, starting_version=0) == [11, 12, 13, 14]
+
+
+def epoch(topic):
+    return epoch_of(topic.created_at, topic.offsets()[0].lineage)
+
+
+@pytest.mark.parametrize("fate", ["deleted", "renamed"])
+@pytest.mark.parametrize("successor", ["created", "drafted", "renamed"])
+def test_epochs_of_a_name_grow_even_if_they_are_ahead_of_the_clock(tmp_path, fate, successor):
+    with jjq.open(tmp_path, maintenance=False) as store:
+        create(store, "users", [1])
+    (tmp_path / "catalog.db").unlink()
+    recovery.repair(tmp_path)
+
+    with jjq.open(tmp_path, maintenance=False) as store:
+        issued = epoch(store.topic("users"))
+        free_name(store, "users", fate)
+        if successor == "drafted":
+            store.swap_topic(store.draft_topic("users", schema={"id": int}))
+        elif successor == "renamed":
+            create(store, "next", [])
+            store.rename_topic("next", "users")
+        topic = create(store, "users", [2, 3], exist_ok=True)
+
+        assert epoch(topic) > issued
+        assert feed(topic, starting_version=0) == [2, 3]
+        assert store.verify().ok
 
 
 @pytest.mark.embedded

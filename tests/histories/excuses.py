@@ -238,13 +238,16 @@ def epoch_of_rename(case):
     return case.call.guarantee == "Kafka, with epochs" and case.has_passed(Kind.RENAME_BACK)
 
 
-@excuse("A Kafka reader with epochs can miss a rename, recreation or rollback within seconds of other changes", Read)
+@excuse("A Kafka reader with epochs can miss a rollback within seconds of other changes", Read)
 def reused_epoch(case):
     """An epoch is a time in seconds. After a recovery, quick changes take it ahead of the clock."""
     if case.call.guarantee != "Kafka, with epochs" or not permits({"wrong"}, case.finding):
         return False
     for write in case.passed:
         recent = case.history.between(write.began - 10, write.began, {*SWAPS, *NEW_NAME, Kind.ROLL_BACK}, write)
-        if recent and write.kind in (Kind.ROLL_BACK, Kind.RENAME, Kind.RECREATE):
+        has_new_partition = case.history.has_run("add_partition", write.began, case.call.ended)
+        if recent and write.kind is Kind.ROLL_BACK:
+            return True
+        if recent and has_new_partition and write.kind in (Kind.RENAME, Kind.RECREATE):
             return True
     return False

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from jjq.base.clock import iso
 from jjq.errors import DataLoss
+from jjq.history.failovers import Failover
 from jjq.model import TopicRow
 
 ROLLBACKS = "rollbacks"  # an entry beside a topic's stored settings
@@ -38,18 +40,29 @@ def inherit_rollbacks(original: TopicRow, copy: TopicRow) -> TopicRow:
     return replace(copy, config=copy.config | {ROLLBACKS: original.config[ROLLBACKS]})
 
 
-def loss_at(topic: TopicRow, name: str, time_us: int) -> DataLoss | None:
-    """Returns the error for a time between a backup and its restore, or None for any other time."""
+def loss_at(topic: TopicRow, name: str, time_us: int, failovers: Iterable[Failover]) -> DataLoss | None:
+    """Returns the error for a time between a backup and its restore or during a failover, or None for any other."""
     for period in _rollbacks(topic):
         if period.backed_up_at < time_us < period.restored_at:
-            return DataLoss(
+            return _loss(
+                name,
                 f"the state of topic {name!r} at {iso(time_us)} is lost, because a backup from "
                 f"{iso(period.backed_up_at)} was restored at {iso(period.restored_at)}; use a time outside that "
                 "period, and discard whatever was computed from the topic during it",
-                topic=name,
-                partition=0,
-                asked=0,
-                earliest=0,
-                lost=0,
+            )
+    for failover in failovers:
+        if failover.since < time_us < failover.until:
+            since = iso(failover.since)
+            return _loss(
+                name,
+                f"the state of topic {name!r} at {iso(time_us)} is unknown, because the database was restored or has "
+                f"failed over, and has no writes from {since} to {iso(failover.until)}. If it lost none, as with "
+                f"synchronous replication, use the time {since}, which gives the same rows. Otherwise also discard "
+                "whatever was computed from the topic during that period",
+                known_until=since,
             )
     return None
+
+
+def _loss(name: str, message: str, **details: Any) -> DataLoss:
+    return DataLoss(message, topic=name, partition=0, asked=0, earliest=0, lost=0, **details)

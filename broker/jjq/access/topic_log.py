@@ -16,6 +16,8 @@ from jjq.filters.probe import Probe
 from jjq.format.requests import Append, TopicAppend
 from jjq.format.statistics import Bounds, Outline, Test
 from jjq.history.continuation import Copied
+from jjq.history.failovers import Failover
+from jjq.history.swap_record import Backdated
 from jjq.history.versions import FeedPage, Version
 from jjq.model import (
     Commit,
@@ -166,6 +168,9 @@ class TopicLog(TopicSource, Protocol):
     def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:
         """The ends of the records that became visible before a time, and whether those are known to be exact."""
 
+    def failovers(self) -> list[Failover]:
+        """See `Storage.failovers`. An older broker reports none."""
+
     def for_topic(self, row: TopicRow) -> TopicLog:
         """The log of another topic in the same store."""
 
@@ -179,6 +184,12 @@ class TopicLog(TopicSource, Protocol):
 
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         """Tells the empty draft of a correction what it will hold. `removed` is that of the read point."""
+
+    def note_backdated(self, spans: Sequence[Backdated], if_carried: bool) -> None:
+        """Tells a draft which of its rows will be backdated. The offsets count back from its ends at the swap.
+
+        With `if_carried`, a partition's span applies only if the swap carries over records, which go before it.
+        """
 
     def keep_offsets(self, row: TopicRow) -> None:
         """See `Topic.keep_offsets`."""

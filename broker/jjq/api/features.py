@@ -30,6 +30,8 @@ class Features(NamedTuple):
     appends_rows: bool = True  # one message can append a few rows to each of several topics
     feed_versions: bool = True  # change feeds have commits
     queries: bool = True  # commits describe their streaming query, and a new query can resume a writer
+    failovers: bool = True  # the store lists the periods in which its database may have lost writes
+    backdated: bool = True  # a range of time finds the rows that an overwrite could not sort into place
 
     @classmethod
     def announced(cls, hello: Mapping[str, Any]) -> Features:

@@ -202,7 +202,11 @@ class Catalog:
                 return False
             insert_topic(tx, topic, {topic.schema_version: topic.schema})
             self._add_partitions(tx, topic, range(topic.partitions), boot_id, prefix_max_ts)
-            versions.record_creation(tx, topic)
+            lineage = renames.first_lineage(topic)
+            if lineage:
+                tx.run("add_topic_lineage", topic_id=topic.id, number=lineage)
+                tx.run("set_topic_lineage", topic_id=topic.id, number=lineage)
+            versions.record_creation(tx, topic, lineage)
             return True
 
     @staticmethod

@@ -72,6 +72,7 @@ class Meta(enum.Enum):
     IMPORTING = "importing", STORE, DERIVE, DROP, KEEP
     MIGRATION = "migration", STORE, DERIVE, DROP, KEEP
     OWNERSHIP = "ownership", STORE, DERIVE, DROP, KEEP
+    FAILOVERS = "failovers", STORE, DROP, DROP, KEEP
 
     def __init__(self, form: str, owner: Owner, migration: Fate, repair: Fate, correction: Fate) -> None:
         self.form = form

@@ -93,9 +93,9 @@ def _counts_rows(topic: TopicRow) -> bool:
     return not (topic.config.get("key") or has_bases(topic.config))
 
 
-def record_creation(tx: Statements, topic: TopicRow) -> None:
+def record_creation(tx: Statements, topic: TopicRow, lineage: int) -> None:
     if not (is_hidden(topic.name) or topic.config.get("ephemeral")):
-        state = State(topic.id, topic.schema_version, 0, [0] * topic.partitions, [0] * topic.partitions)
+        state = State(topic.id, topic.schema_version, 0, [0] * topic.partitions, [lineage] * topic.partitions)
         tx.run("add_version", **_values(topic, VersionRow(0, topic.created_at, Summary("create"), state)))
 
 

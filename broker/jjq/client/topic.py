@@ -37,6 +37,8 @@ from jjq.format.requests import Append, TopicAppend, batch_for
 from jjq.format.sealed import BATCH_BYTES
 from jjq.format.statistics import Bounds, Outline, Test
 from jjq.history.continuation import Copied
+from jjq.history.failovers import Failover
+from jjq.history.swap_record import Backdated
 from jjq.history.versions import FeedPage, FeedVersion, Version
 from jjq.model import (
     Commit,
@@ -249,6 +251,11 @@ class RemoteTopicLog(TopicLog):
         ends, is_exact = self._ask("visible_ends", ts_us=ts_us)
         return ends, is_exact
 
+    def failovers(self) -> list[Failover]:
+        if not self._session.current_features().failovers:
+            return []
+        return [Failover(*times) for times in self._ask("failovers")]
+
     def for_topic(self, row: TopicRow) -> TopicLog:
         require(self.has_versions(), "read or restore from a replaced topic")
         return RemoteTopicLog(self._session, row)
@@ -261,6 +268,10 @@ class RemoteTopicLog(TopicLog):
 
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         self._ask("begin_copy", copied=list(map(list, copied)), removed=removed, is_strict=is_strict)
+
+    def note_backdated(self, spans: Sequence[Backdated], if_carried: bool) -> None:
+        if self._session.current_features().backdated:
+            self._ask("note_backdated", spans=list(map(list, spans)), if_carried=if_carried)
 
     def keep_offsets(self, row: TopicRow) -> None:
         if self._session.features.marks:

@@ -27,6 +27,7 @@ from jjq.directory.topics import DirectoryTopics
 from jjq.directory.usage import DiskUsage
 from jjq.directory.watch import DirectoryWatch
 from jjq.errors import InvalidArgument, JjqError
+from jjq.history.failovers import Failover
 from jjq.model import Segment, TopicRow
 from jjq.reports import VerifyReport
 from jjq.storage.bucket import object_url
@@ -190,6 +191,9 @@ class DirectoryStorage:
 
     def set_maintainer(self, maintain: Callable[[], list[str]], is_scheduled: Callable[[], bool]) -> None:
         """Rolled files can wait for maintenance indefinitely."""
+
+    def failovers(self) -> list[Failover]:
+        return []  # a restore notes its period in each topic
 
     def is_unwritten_copy(self) -> bool:
         return provenance.is_unwritten_copy(self.path, self.catalog)

@@ -22,12 +22,14 @@ from jjq.engine import past, topics
 from jjq.engine.change_feed.steps import FeedRead
 from jjq.engine.feed_commits import FeedCommits
 from jjq.engine.snapshots import reading
-from jjq.engine.swaps import correction_drafts, hidden_topics, subscriber_moves
+from jjq.engine.swaps import backdated, correction_drafts, hidden_topics, subscriber_moves
 from jjq.engine.write import ephemeral, objects, staging, trimming
 from jjq.errors import JjqError
 from jjq.format.requests import Append, TopicAppend
 from jjq.format.statistics import Outline
 from jjq.history.continuation import Copied
+from jjq.history.failovers import Failover
+from jjq.history.swap_record import Backdated
 from jjq.history.versions import FeedPage, Version
 from jjq.model import (
     Commit,
@@ -212,6 +214,9 @@ class EngineTopicLog(TopicLog):
     def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:
         return FeedCommits(self._context, self.row()).ends_before(ts_us)
 
+    def failovers(self) -> list[Failover]:
+        return self._context.storage.failovers()
+
     def for_topic(self, row: TopicRow) -> TopicLog:
         return EngineTopicLog(self._context, row)
 
@@ -223,6 +228,9 @@ class EngineTopicLog(TopicLog):
 
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         correction_drafts.begin_copy(self._context, self._id, copied, removed, is_strict)
+
+    def note_backdated(self, spans: Sequence[Backdated], if_carried: bool) -> None:
+        backdated.note(self._context, self._id, spans, if_carried)
 
     def keep_offsets(self, row: TopicRow) -> None:
         correction_drafts.mark(self._context, [row])

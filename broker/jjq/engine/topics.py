@@ -15,6 +15,7 @@ import pyarrow as pa
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import counted
 from jjq.base.suggestions import which
+from jjq.catalog import renames
 from jjq.catalog.garbage import segment_keys
 from jjq.catalog.views import check_no_view
 from jjq.columns.declared_key import declare, declare_sequence, without_deleted
@@ -98,7 +99,11 @@ def create(
         row = TopicRow(
             topic_id or uuid.uuid4().hex, name, partitions or 1, entries, schema_version, context.now_us(), schema
         )
+        if not (is_hidden(name) or config.ephemeral):
+            row = renames.with_earlier_use(row, renames.earlier_use(context.catalog.driver, name))
         if context.storage.topics.create(row):
+            if renames.first_lineage(row):
+                context.storage.topics.save_copy(row.id)  # a repair needs the lineage
             context.coordinator.notify_topic_list()
             return row
         check_no_view(context.catalog.driver, name)

@@ -15,7 +15,20 @@ ANY_VERSION = 1 << 62  # as the upper limit of a listing, it keeps the listing f
 # Entries beside a topic's stored settings; see `catalog/renames.py`.
 FORMER_NAMES = "former_names"
 TOOK_NAME_AT = "took_name_at"
+EARLIER_USE = "earlier_use"
 _NAMED_BY_WRITERS = ("append", "delete", "update", "merge", "overwrite", "restore", "revert")
+
+
+class EarlierUse(NamedTuple):
+    """How far the topics that once had a name have counted. A topic that is created with that name keeps this."""
+
+    name: str = ""
+    next_version: int = 0
+    epoch_s: int = 0  # see `last_epoch_s`
+
+    @classmethod
+    def load(cls, config: Mapping[str, Any]) -> EarlierUse:
+        return cls(*config.get(EARLIER_USE, ()))
 
 
 class Change(NamedTuple):

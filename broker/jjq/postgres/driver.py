@@ -21,7 +21,9 @@ from typing import Any
 
 import psycopg
 
+from jjq.catalog.meta_keys import Meta
 from jjq.errors import InvalidArgument, JjqError, StoreError, StoreFormat, StoreReadOnly
+from jjq.history.failovers import Failover
 from jjq.model import is_id
 from jjq.postgres import replication, sql
 from jjq.postgres.connection import Connection
@@ -305,9 +307,24 @@ class PostgresDriver:
             if error.sqlstate != NEW_SERVER:
                 raise
         connection.rollback()
-        connection.execute(f'{_BEGIN}; SELECT "{self.schema}".start_lineages(); COMMIT')
+        self._record_failover(connection)
         _log.warning("%s was restored or has failed over; readers beyond its end will get DataLoss", self._location)
         return connection.execute(text, values)
+
+    def _record_failover(self, connection: Connection) -> None:
+        """Saves the period whose writes may be lost, and starts new lineages. A repeated call changes nothing."""
+        statements = [_BEGIN, f'SELECT "{self.schema}".lock_writer(0)']
+        if not self._lacks_table_of("failovers"):
+            periods = sql.query(self.schema, "failovers")
+            statements.append(sql.query(self.schema, "set_meta").replace("%(value)s", f"({periods})"))
+        statements += [f'SELECT "{self.schema}".start_lineages()', "COMMIT"]
+        binder = psycopg.ClientCursor(connection)
+        connection.execute(binder.mogrify(";".join(statements), {"key": Meta.FAILOVERS.key()}))
+
+    def failovers(self) -> list[Failover]:
+        """Returns the recorded failovers, and one that no write has noticed yet."""
+        (text,) = self.row("failovers", key=Meta.FAILOVERS.key()) or ("",)
+        return [Failover(*map(int, line.split())) for line in text.splitlines()]
 
     # Transactions
 

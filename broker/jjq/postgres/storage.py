@@ -13,6 +13,7 @@ from typing import IO
 from jjq.catalog.base import Catalog
 from jjq.catalog.meta_keys import Meta
 from jjq.errors import Hint, InvalidArgument, StoreError, StoreNotFound, StoreReadOnly
+from jjq.history.failovers import Failover
 from jjq.model import Segment, TopicRow
 from jjq.postgres.appender import PostgresAppender
 from jjq.postgres.bulk_reads import PostgresBulkReads
@@ -156,6 +157,9 @@ class PostgresStorage:
 
     def figures(self, topic_id: str | None) -> Figures | None:
         return figures(self.driver, topic_id)
+
+    def failovers(self) -> list[Failover]:
+        return self.driver.failovers()
 
     def is_unwritten_copy(self) -> bool:
         return False  # a copy of the database deletes no object until it is adopted

@@ -207,6 +207,8 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
         warn_of_removals(topic, current, offsets, Seen(time=before.time))
         if before.time < topic.row.swap.at:
             history.warn_of_later_name(topic)
+        else:
+            history.warn_of_reused_version(topic, number)
     return {p: max(offsets[p], start) for p, start in starts.items()}
 
 

@@ -14,7 +14,7 @@ from jjq.base.checks import counted
 from jjq.base.clock import iso
 from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
-from jjq.history.versions import UNKNOWN
+from jjq.history.versions import UNKNOWN, EarlierUse
 from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
 from jjq.scans.source import TableSource
 from jjq.start import At, Edge, parse_for
@@ -108,13 +108,16 @@ def check_replaced(topic: TopicState, ends: Iterable[object]) -> None:
         )
 
 
-def check_rollbacks(topic: TopicState, positions: Iterable[object]) -> None:
-    """Raises DataLoss if a parsed position is a time between a backup and its restore."""
-    for position in positions:
-        if isinstance(position, At):
-            loss = rollbacks.loss_at(topic.row, topic.name, position.us)
-            if loss is not None:
-                raise loss
+def check_rollbacks(topic: TableSource, positions: Iterable[object]) -> None:
+    """Raises DataLoss if a parsed position is a time between a backup and its restore, or during a failover."""
+    times = {position.us for position in positions if isinstance(position, At)}
+    if not times:
+        return
+    failovers = topic._log.failovers()
+    for time_us in sorted(times):
+        loss = rollbacks.loss_at(topic.row, topic.name, time_us, failovers)
+        if loss is not None:
+            raise loss
 
 
 def feed_gap(topic: TopicState, event: str, partition: int = 0) -> DataLoss:
@@ -158,6 +161,19 @@ def warn_of_later_name(topic: TopicState) -> None:
         iso(topic.row.named_at),
         _EVERY_CHANGE,
     )
+
+
+def warn_of_reused_version(topic: TopicState, number: int) -> None:
+    """Warns if a feed's starting version may have been saved from an earlier topic with the same name."""
+    earlier = EarlierUse.load(topic.row.config)
+    if earlier.name == topic.name and 0 < number <= earlier.next_version:
+        _log.warning(
+            "topic %r was created after another with that name, which also had a version %d. If this feed continues "
+            "a read of that topic, discard what was computed, and start at 'earliest'; %s",
+            topic.name,
+            number - 1,
+            _EVERY_CHANGE,
+        )
 
 
 def is_first_load(topic: TableSource, since: int | None = None) -> bool:

@@ -133,7 +133,7 @@ def topic_to_read_at(topic: Source, time_us: int, *, skip: bool = False, may_be_
     if topic.config.timestamps == "producer":
         return topic
     source = locate(topic, At(time_us), _OF_TOPIC).require(f"read as it was at {iso(time_us)}").topic
-    loss = rollbacks.loss_at(source.row, topic.name, time_us)
+    loss = rollbacks.loss_at(source.row, topic.name, time_us, source._log.failovers())
     if loss is None and not may_be_newer:
         loss = _loss_before_creation(source, time_us)
     if loss is not None:
@@ -284,9 +284,10 @@ def _at_time(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Source]
         swap = source.row.swap
         if swap.current_during and not swap.was_current(time_us):  # an overwrite from an empty result would erase it
             return Past(topic, gap=Gap.NOT_CREATED)
-    rolled_back = rollbacks.loss_at(source.row, topic.name, time_us)
-    if Gap.ROLLED_BACK in gaps and rolled_back is not None:
-        return Past(source, gap=Gap.ROLLED_BACK, loss=rolled_back)
+    if Gap.ROLLED_BACK in gaps:
+        rolled_back = rollbacks.loss_at(source.row, topic.name, time_us, source._log.failovers())
+        if rolled_back is not None:
+            return Past(source, gap=Gap.ROLLED_BACK, loss=rolled_back)
     if _OF_OFFSETS.isdisjoint(gaps):
         return Past(source)
     try:

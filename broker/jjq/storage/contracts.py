@@ -21,6 +21,7 @@ from jjq.errors import DamagedSegment
 from jjq.format.requests import Append, TopicAppend
 from jjq.format.sealed import SealedReader, SealedWriter
 from jjq.format.stream import StreamReader
+from jjq.history.failovers import Failover
 from jjq.history.versions import Change
 from jjq.model import PartitionOffsets, Segment, Slice, StagedFile, TableSnapshot, TopicOffsets, TopicRow
 from jjq.reports import VerifyReport
@@ -443,6 +444,9 @@ class Storage(Protocol):
 
     def figures(self, topic_id: str | None) -> Figures | None:
         """The statistics of one topic or of all, or None if the caller has to visit each topic and consumer."""
+
+    def failovers(self) -> list[Failover]:
+        """Returns the periods in which a shared store's database may have lost writes."""
 
     def is_unwritten_copy(self) -> bool:
         """Whether this is a backup, or a store restored from one, that has no records of its own."""

@@ -49,3 +49,8 @@ DELETE FROM versions WHERE origin = :origin
 
 -- name: first_lost_offsets
 SELECT partition, MIN(base) FROM segments WHERE topic_id = :topic_id AND kind = 'lost' GROUP BY partition
+
+-- name: freed_names
+-- The settings of the renamed topics, and the names of the deleted ones.
+SELECT id, config FROM topics WHERE config LIKE '%"former_names"%'
+UNION ALL SELECT NULL, value FROM meta WHERE key = :key

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 
 from jjq.catalog.rows import Statements
@@ -25,9 +24,3 @@ def begin(
     tx.run("set_topic_lineage", topic_id=new.id, number=number)
     config = new.config | {SWAP: new.swap._replace(first_epoch_s=epoch_s(new.created_at, number)).stored()}
     return replace(new, config=config), [replace(bounds, lineage=number) for bounds in offsets]
-
-
-def last_epoch_s(topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> int:
-    """Returns 0 for lineage 0, which is never ahead of the clock. The others can be."""
-    lineage = max(bounds.lineage for bounds in offsets)
-    return lineage and epoch_s(topic.created_at, lineage)

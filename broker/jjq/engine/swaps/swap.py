@@ -28,7 +28,14 @@ from jjq.columns.declared_key import without_deleted
 from jjq.config import TopicConfig
 from jjq.engine import topics
 from jjq.engine.early_closes import close_early
-from jjq.engine.swaps import hidden_topics, inherited_retention, reverted_copies, subscriber_moves, succession
+from jjq.engine.swaps import (
+    backdated,
+    hidden_topics,
+    inherited_retention,
+    reverted_copies,
+    subscriber_moves,
+    succession,
+)
 from jjq.engine.swaps.continuation import Handover
 from jjq.engine.swaps.correction_drafts import has_consumers, reuses_offsets, start_at, used_ends, with_former_ends
 from jjq.engine.swaps.drafts import OpenTopic, staged_for
@@ -46,6 +53,7 @@ from jjq.errors import (
     TopicNotFound,
 )
 from jjq.history.continuation import CORRECT, Continuation, successor_id
+from jjq.history.epochs import last_epoch_s
 from jjq.history.swap_record import SwapRecord
 from jjq.history.versions import Change
 from jjq.model import (
@@ -473,12 +481,20 @@ def _take_name(
             new = _counting_on(tx, old, new, added=None)
     if handover and old:
         new, ends = handover.commit(tx, old, new)
+        new = backdated.after_swap(source, new, ends, old, offsets(old.id))
     else:
         ends = offsets(new.id)
+        new = backdated.after_swap(source, new, ends)
     if was_draft and source.swap.continues:
         record_removal(tx, new.id, 0)  # no earlier state of this topic had lower offsets
     if new.numbered_by == new.id:
-        issued_s = succession.last_epoch_s(old, offsets(old.id)) if old else 0
+        if old is None:
+            earlier = renames.earlier_use(tx, new.name)
+            issued_s = earlier.epoch_s
+            if label is not None:
+                new = renames.with_earlier_use(new, earlier)
+        else:
+            issued_s = last_epoch_s(old.created_at, [bounds.lineage for bounds in offsets(old.id)])
         new, ends = succession.begin(tx, new, ends, was_draft=was_draft, issued_s=issued_s)
     if original is not None:
         new = reverted_copies.take_over(tx, original, new, ends)

@@ -20,6 +20,7 @@ from jjq.scans.change_feed import check_feed, feed_schema
 from jjq.scans.feed_commits import MAX_PAGE
 from jjq.server.flight.actions import MAX_RANGES, Call, action, listed, texts
 from jjq.server.flight.streams import MAX_TARGET, check_columns, streamed
+from jjq.server.operations.internals import store_failovers
 
 
 @action
@@ -59,6 +60,13 @@ def visible_ends(call: Call, topic_id: Any, ts_us: Any) -> Any:
     return call.topic("read", topic_id, pinned=True).visible_ends(check_int(ts_us, "ts_us", -MAX_INT))
 
 
+@action
+def failovers(call: Call, topic_id: Any) -> Any:
+    """Return the periods in which a failover or restore of the database may have lost writes to a topic."""
+    call.topic("read", topic_id, pinned=True)
+    return store_failovers(call.store)
+
+
 def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
     """Stream the rows of a `table` ticket, after an empty batch that confirms the plan."""
     topic = call.refreshed("read", ticket["table"])  # rows are compared in the newest types
@@ -80,7 +88,8 @@ def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.
     is_range = all(part.keys is None and [end for _, end in part.spans] in ([], [part.end]) for part in parts)
     where = ticket.get("where")
     is_filtered = where is not None or records
-    if is_filtered and not (isinstance(where, str) and is_range):
+    may_have_gaps = bool(topic.row.swap.backdated) and all(part.keys is None for part in parts)
+    if is_filtered and not (isinstance(where, str) and (is_range or may_have_gaps)):
         raise InvalidArgument("a filtered ticket needs `where` as text, and parts with one span up to their end")
     if changes:
         check_feed(topic)

@@ -45,6 +45,7 @@ from jjq.engine.write.ephemeral import Holder
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
+from jjq.history.failovers import Failover
 from jjq.model import Position, Slice, StagedFile, TopicRow
 from jjq.storage.bucket.object_store import OWNER
 from jjq.storage.bucket.range_cache import CACHE
@@ -115,6 +116,7 @@ __all__ = [
     "read_matching",
     "report_small_batches",
     "rewound",
+    "store_failovers",
     "store_time_us",
     "wait_for_records",
 ]
@@ -257,6 +259,11 @@ def lock_address(store: Store, node_id: int) -> Lock | None:
 def store_time_us(store: Store) -> int:
     """The time on the clock that all users of the store have in common."""
     return store.context.now_us()
+
+
+def store_failovers(store: Store) -> list[Failover]:
+    """See `Storage.failovers`."""
+    return store.context.storage.failovers()
 
 
 def lineage_numbers(store: Store, topic_id: str) -> dict[int, list[int]]:

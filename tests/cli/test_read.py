@@ -10,6 +10,7 @@ import pytest
 
 from jjq.base.clock import now_us
 from tests.support.cli import Cli
+from tests.support.dated_rows import create_backdated, day
 from tests.support.stores import flip, paths
 
 pytestmark = [pytest.mark.slow, pytest.mark.sampled(12, fast=1)]
@@ -430,3 +431,10 @@ def test_time_outside_the_datetime_range_is_shown_as_a_number(cli: Cli) -> None:
     for number in (b"1796000000000000000", b"1796000000000000000.0"):
         said = cli.error("push", "odd", "--format", "json", stdin=b'{"at": 0}\n{"at": ' + number + b"}\n", code=1)
         assert f"line 2: column 'at' takes timestamp[us, tz=UTC]: {number.decode()} looks like nanoseconds" in said
+
+
+def test_tail_selects_backdated_rows_by_their_time(cli: Cli) -> None:
+    with cli.open() as store:
+        create_backdated(store)
+    assert numbers(cli, "--start", day(3).isoformat()) == [30, 40, 31, 50]
+    assert numbers(cli, "--end", day(4).isoformat(), "-n", "4") == [30, 21, 22, 31]

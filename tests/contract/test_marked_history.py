@@ -9,9 +9,9 @@ import pytest
 
 import jjq
 from jjq import recovery
-from jjq.base.checks import counted
 from jjq.engine.swaps import swap as swapping
 from tests.support.continued_topics import create, numbers, rows, stored
+from tests.support.dated_rows import create_days, dated, day
 
 
 def read(topic, *positions, **options):
@@ -124,20 +124,6 @@ def test_a_saved_range_whose_records_have_moved_is_refused(store):
     assert read(replaced, 4, 4) == []
 
 
-def day(number):
-    return datetime(2020, 1, number, tzinfo=UTC)
-
-
-def dated(days):
-    return [{"n": n, "_timestamp": day(number)} for n, number in days.items()]
-
-
-def create_days(store, days):
-    """Creates a marked topic whose rows have the given days as their timestamps."""
-    store.create_topic("t", schema={"n": int}, sync="none", segment_rows=3)
-    store.overwrite_topic("t", dated(days)).keep_offsets()
-
-
 def test_rows_that_are_written_back_stay_in_their_range_of_time(store):
     create_days(store, {10: 1, 20: 2, 21: 2, 30: 3})
     topic = store.overwrite_topic("t", dated({22: 2, 23: 2}), "n BETWEEN 20 AND 29")
@@ -146,12 +132,12 @@ def test_rows_that_are_written_back_stay_in_their_range_of_time(store):
 
 
 @pytest.mark.parametrize("new", [{21: 2, 22: 2}, {21: 4}], ids=["more rows", "later rows"])
-def test_earlier_rows_without_room_go_last_with_a_warning(store, caplog, new):
+def test_earlier_rows_without_room_go_last(store, new):
     create_days(store, {10: 1, 20: 2, 30: 3, 50: 5})
     topic = store.overwrite_topic("t", dated(new), "n BETWEEN 20 AND 29")
     assert numbers(store) == [10, 30, 50, *new]
     assert read(topic, 4) == list(new)
-    assert ("t", counted(len(new), "new row")) in [record.args for record in caplog.records]
+    assert read(topic, day(2), day(5)) == [30, *new]
 
 
 @pytest.mark.embedded
@@ -187,7 +173,7 @@ def test_a_filter_finds_late_rows_and_a_sorted_overwrite_puts_them_in_order(stor
 
 
 @pytest.mark.parametrize("has_consumer", [False, True])
-def test_earlier_rows_that_readers_must_get_go_last_with_a_warning(store, caplog, has_consumer):
+def test_earlier_rows_that_readers_must_get_go_last(store, has_consumer):
     if has_consumer:
         create_days(store, {10: 1, 20: 2, 30: 3})
         store.create_subscriber("t", "s", start="latest")
@@ -195,7 +181,7 @@ def test_earlier_rows_that_readers_must_get_go_last_with_a_warning(store, caplog
         create_days(store, {10: 1, 30: 3})
     store.overwrite_topic("t", dated({20: 2}), "n = 20")
     assert numbers(store) == [10, 30, 20]
-    assert ("t", "1 new row") in [record.args for record in caplog.records]
+    assert read(store.topic("t"), day(2), day(3)) == [20]
 
 
 @pytest.mark.embedded

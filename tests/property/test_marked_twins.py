@@ -33,8 +33,13 @@ def differences(folder, kind, seed, history):
 @pytest.mark.sampled(len(KINDS), fast=1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_twins_agree_after_a_write_back_and_a_revert(tmp_path, kind):
-    history = ["push", "commit", "write_back", "swap", "revert", "erase"]
+    history = ["push", "commit", "write_back", "push", "backfill", "swap", "revert", "erase"]
     assert differences(tmp_path, kind, 0, history) == {}
+
+
+@pytest.mark.parametrize("kind", ["compacted", "producer"])
+def test_twins_agree_on_a_time_before_an_emptying(tmp_path, kind):
+    assert differences(tmp_path, kind, 0, ["push", "empty", "swap", "revert", "erase"]) == {}
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ KINDS = {
 }
 _ORDINARY = (
     *("push", "push", "commit", "commit", "delete", "load", "write_back", "wait_hours", "wait_a_day", "erase"),
-    *("restore_version", "restore_time", "restore_point", "add_column", "empty"),
+    *("restore_version", "restore_time", "restore_point", "add_column", "empty", "backfill"),
 )
 _HOUR_NS = 3600 * 10**9
 
@@ -106,6 +106,15 @@ class Twin:
         metadata = [] if self.topic.key else ["_timestamp", "_partition", "_key"]
         rows = self.topic.read(where=where, metadata=metadata, latest_by_key=self._by_key).read_all()
         self._store.overwrite_topic("t", rows, where)
+
+    def _backfill(self):
+        """Adds a row at an earlier time, which finds no free offset in the marked topic."""
+        if self.topic.key:
+            return
+        self._count += 3
+        row = dict.fromkeys(self.topic.schema.names)
+        row |= {"id": 100 + self._count, "n": self._count, "_timestamp": self._draw.choice(self._times)}
+        self._store.overwrite_topic("t", [row], f"id = {row['id']}", key="id")
 
     def _wait_hours(self, hours=1):
         for _ in range(3):

@@ -42,6 +42,7 @@ from jjq.format.projection import output_schema
 from jjq.format.requests import MorePartitions
 from jjq.format.sealed import BATCH_BYTES
 from jjq.history.continuation import Copied
+from jjq.history.swap_record import Backdated
 from jjq.history.versions import Version
 from jjq.model import (
     PartitionOffsets,
@@ -55,6 +56,7 @@ from jjq.model import (
     TopicRow,
     make_position,
 )
+from jjq.scans.backdated import plan_spans, spans_by_time, warn_of_untrimmed
 from jjq.scans.change_feed import open_feed
 from jjq.scans.listing import list_versions, warn_of_newer
 from jjq.scans.planning import plan, warn_of_omitted_base
@@ -87,7 +89,7 @@ class Topic(HidesInternals, TableSource):
         "retry_schema", "row", "select", "sized_snapshots", "snapshot_outlines", "stamps", "table_snapshots",
         "uses_snapshots", "read_latest", "table_parts", "pinned", "set_following",
         "follow", "refresh_for_write", "stay", "successor_row", "begin_copy", "keep_offsets",
-        "feed_versions", "visible_ends",
+        "feed_versions", "visible_ends", "note_backdated",
     })  # fmt: skip
 
     def __init__(self, log: TopicLog, row: TopicRow) -> None:
@@ -450,6 +452,9 @@ class Topic(HidesInternals, TableSource):
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         self._log.begin_copy(copied, removed, is_strict)
 
+    def note_backdated(self, spans: Sequence[Backdated], if_carried: bool = False) -> None:
+        self._log.note_backdated(spans, if_carried)
+
     def keep_offsets(self) -> None:
         """Durably marks the table, so that its corrections keep the offsets. It does nothing in a read-only store."""
         self._log.keep_offsets(self.row)
@@ -573,10 +578,15 @@ class Topic(HidesInternals, TableSource):
             if self.partitions != len(chosen):  # a commit may span old and new partitions, and must be read whole
                 return self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
         ranges = {partition: (starts[partition], max(starts[partition], ends[partition])) for partition in chosen}
+        log = LogAccess(self, skip=not raises_on_loss)
+        by_time = plan_spans(log, spans_by_time(self, start, end, ranges, skip=log.skip))
         intact = self._log.plan_intact(ranges)
         slices: list[Slice] = []
         for partition in chosen:
-            slices.extend(intact.get(partition) or plan_partition(self, partition, *ranges[partition]))
+            if partition in by_time:
+                slices += by_time[partition]
+            else:
+                slices += intact.get(partition) or plan_partition(self, partition, *ranges[partition])
         self.catch_up_with(slices, new_columns=False)
         return _ReadPlan(self.select(columns), metadata_names, slices, starts)
 
@@ -648,7 +658,9 @@ class Topic(HidesInternals, TableSource):
         """
         self.refresh()
         self._check_offsets(before)
-        return self._log.trim(self, self.resolve(before))
+        starts = self._log.trim(self, self.resolve(before))
+        warn_of_untrimmed(self, before, starts)
+        return starts
 
     @property
     def paused(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import heapq
+import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ from jjq.cli.records import output_option, record_printer
 from jjq.cli.usage import UsageError
 from jjq.columns.records import METADATA, to_records
 from jjq.model import Record
+from jjq.scans.backdated import Span, spans_by_time
 from jjq.scans.planning import warn_of_omitted_base
 from jjq.start import check_order
 
@@ -119,11 +121,17 @@ def _chunks(query: _Query, store: jjq.Store, topic: jjq.Topic) -> Iterator[list[
         warn_of_omitted_base(topic, query.start, chosen)
     elif sum(ends[partition] - earliest[partition] for partition in chosen) < count:
         warn_of_omitted_base(topic, "earliest", chosen)
+    firsts = earliest if starts is None else starts
+    ranges = {partition: (firsts[partition], max(firsts[partition], ends[partition])) for partition in chosen}
+    skip = query.on_data_loss != "error"
+    by_time = spans_by_time(topic, query.start or "earliest", query.end or "latest", ranges, skip=skip)
     streams = []
     for partition in chosen:
-        end = ends[partition]
-        first = max(earliest[partition], end - count) if starts is None else starts[partition]
-        streams.append(_read(store, topic, query.columns, partition, first, max(first, end), query.on_data_loss))
+        spans = by_time.get(partition, [ranges[partition]])
+        if starts is None:
+            spans = _last_offsets(spans, count)
+        reads = [_read(store, topic, query.columns, partition, *span, query.on_data_loss) for span in spans]
+        streams.append(itertools.chain(*reads))
     # Each partition keeps its order; partitions are interleaved by timestamp.
     merged = heapq.merge(*streams, key=lambda record: (record.timestamp, record.partition, record.offset))
     if starts is None:
@@ -134,6 +142,18 @@ def _chunks(query: _Query, store: jjq.Store, topic: jjq.Topic) -> Iterator[list[
     if query.follow:
         positions = {partition: (ends[partition], lineages[partition]) for partition in chosen}
         yield from store.follow(topic, positions, query.columns, new_partitions=query.partition is None)
+
+
+def _last_offsets(spans: list[Span], count: int) -> list[Span]:
+    """Return the last `count` offsets of ordered spans."""
+    kept: list[Span] = []
+    for start, end in reversed(spans):
+        first = max(start, end - count)
+        kept.insert(0, (first, end))
+        count -= end - first
+        if not count:
+            break
+    return kept
 
 
 def _read(

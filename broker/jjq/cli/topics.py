@@ -14,13 +14,14 @@ from jjq.api.damage import Damaged, describe_existing
 from jjq.base.checks import size
 from jjq.cli import arguments, corrections, output
 from jjq.cli.arguments import integer, or_none, positive
-from jjq.cli.file_options import file_options, notifier, open_sources, schema_for
+from jjq.cli.file_options import file_options, notifier, open_sources, schema_for, warnings_to
 from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.job_tables import job_blocks, job_document
 from jjq.cli.parsing import Group, Parsed, Setting, option, settings
 from jjq.cli.usage import UsageError
 from jjq.loading.options import ReadOptions
 from jjq.model import is_hidden
+from jjq.scans.backdated import warn_of_untrimmed
 
 group = Group("topic", "Create, inspect, change and delete topics.")
 _name = click.argument("topic")
@@ -291,6 +292,8 @@ def trim(cli: Invocation, topic: str, before: Any, yes: bool) -> None:
         records = sum(max(offsets.get(each.partition, 0) - each.start, 0) for each in handle.offsets())
         confirm(yes, f"This discards {output.count(records, 'record')} of topic {handle.name}.")
         starts = handle.trim(offsets)
+        with warnings_to(notifier(as_json=cli.json)):
+            warn_of_untrimmed(handle, before, starts)
     document = {"topic": handle.name, "records": records, "starts": {str(each): at for each, at in starts.items()}}
     cli.show(document, f"topic {handle.name} trimmed by {output.count(records, 'record')}")
 

@@ -11,6 +11,14 @@ from jjq.history.originals import Original
 _ANY_SETTING = "*"
 
 
+class Backdated(NamedTuple):
+    """Offsets `[start, end)` whose records may be older than those before them, because an overwrite appended them."""
+
+    partition: int
+    start: int
+    end: int
+
+
 class SwapRecord(NamedTuple):
     """Times are in microseconds. Older releases leave some fields out, and so does a repair."""
 
@@ -27,6 +35,7 @@ class SwapRecord(NamedTuple):
     continues: Mapping[str, Any] | None = None  # a `Continuation`
     pushed_before: Sequence[int] = ()  # the table's pushed records and bytes, less those that this topic counts itself
     former_ends: Sequence[int] = ()  # of all partitions, if a replacement of the marked table has removed some
+    backdated: Sequence[Sequence[int]] = ()  # each is a `Backdated`, in order
     # Only the copy that a revert has made has the following.
     copy_of: Sequence[Mapping[str, Any]] = ()  # each is an `Original`
     base_until: int = 0  # its records up to this timestamp were the rows of a base, so they are not a history
@@ -35,6 +44,8 @@ class SwapRecord(NamedTuple):
     replaces: Sequence[Any] | None = None  # with `removed`, a `SwapState`
     removed: int | None = None
     pipes: Sequence[str] = ()
+    backdated_from_end: Sequence[Sequence[int]] = ()  # with the next field, see `TopicLog.note_backdated`
+    backdated_if_carried: bool = False
     # Only the draft of a correction has the following.
     keeps_offsets: bool = False
     is_only_marked: bool = False  # the topic keeps its offsets, but has no consumer that the store knows

@@ -12,12 +12,13 @@ import pyarrow as pa
 
 from jjq.access.partitioning import split
 from jjq.api.topic import Topic
-from jjq.base.checks import counted, short_repr
+from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.keys import column_keys, key_bytes
 from jjq.errors import InvalidArgument
 from jjq.filters.pruning import Filter
-from jjq.model import StagedFile
+from jjq.history.swap_record import Backdated
+from jjq.model import StagedFile, visible_name
 from jjq.plans.copies import Records, by_partition, matches, stage_records
 from jjq.plans.keeping import Offsets, copy_records
 from jjq.plans.losses import is_compacted, missing_record_keys
@@ -60,10 +61,13 @@ def copy_remaining(
     if tally.keeps_offsets:
         order = "_offset"
         appended = pending
-        pending = _take_early_rows(searched, where, appended, tally)
+        early = _early_rows(searched, where, appended)
+        pending = _take_early_rows(searched, where, early, appended, tally)
+        is_in_order = not early or bool(pending)
         insertions = _refilled_offsets(pending, tally)
     else:
         order = "_timestamp"
+        is_in_order = True
         insertions = _insertion_points(searched, pending, tally)
 
     def removed_offsets() -> Iterator[Offsets]:
@@ -87,11 +91,35 @@ def copy_remaining(
         old = marked(searched.read(["_key", *[order] * bool(new), *where.stored.values()]), new)
         last = ((batch, pa.repeat(_NEW, len(batch))) for batch in _latest(appended or new))
         check_current(topic, itertools.chain(old, last), keys.drop_null().unique(), appended_keys)
+        if not is_in_order:
+            _check_none_outdated(searched, where, pa.concat_tables(appended.values()))
     changed = itertools.chain(removed_offsets(), insertions)
     copy_records(store, draft, records, files, changed, rewrite, before_fill=functools.partial(tally.send, records))
     if appended or pending:
-        stage_records(store.stage, store.topic(draft), _latest(appended or pending), files)
+        _stage_last(store, store.topic(draft), appended or pending, files, is_in_order)
     return removed
+
+
+def _stage_last(
+    store: WriteStore, draft: Topic, rows: dict[int | None, pa.Table], files: list[StagedFile], is_in_order: bool
+) -> None:
+    """Stage the dated rows that follow all records. Unless `is_in_order`, some are older than a remaining record."""
+    stage_records(store.stage, draft, _latest(rows), files)
+    if is_compacted(draft):  # a time selects its rows by their commit
+        return
+    spans = []
+    for partition, table in rows.items():
+        assert partition is not None
+        if len(table):
+            spans.append(Backdated(partition, start=-len(table), end=0))
+    if spans:
+        draft.note_backdated(spans, if_carried=is_in_order)
+    if not is_in_order and not store.backend.features().backdated:
+        _log.warning(
+            "new rows of topic %r go last despite their _timestamp, and this broker is too old to find them by a start "
+            "or end time; use a filter on _timestamp, or upgrade it and repeat the overwrite",
+            visible_name(draft.name),
+        )
 
 
 def remaining(batch: pa.RecordBatch, marks: pa.Array) -> pa.RecordBatch:
@@ -104,25 +132,16 @@ def _offsets(batches: Iterable[pa.RecordBatch]) -> Iterator[Offsets]:
 
 
 def _take_early_rows(
-    records: Records, where: Filter, dated: dict[int | None, pa.Table], tally: Tally
+    records: Records, where: Filter, early: dict[int, EarlyRows], dated: dict[int | None, pa.Table], tally: Tally
 ) -> dict[int | None, pa.Table]:
     """Take the rows out of `dated` that go among the records of a topic that keeps its offsets.
 
     In the result, `_offset` is the offset after which each row goes.
     """
-    taken = _early_rows(records, where, dated)
-    if not taken:
+    if not early or not tally.is_only_marked:  # consumers must get all new rows
         return {}
-    places = None
-    if tally.is_only_marked:  # consumers must get all new rows
-        places = _choose_places(records, where, taken)
+    places = _choose_places(records, where, early)
     if places is None:
-        _log.warning(
-            "topic %r has readers that would miss %s among its older records, so those go last despite their "
-            "_timestamp. A start or end time can then select other rows; use a filter on _timestamp instead",
-            records.topic.name,
-            counted(sum(len(early.times) for early in taken.values()), "new row"),
-        )
         return {}
     placed: dict[int | None, pa.Table] = {}
     for partition, chosen in places.items():
@@ -236,8 +255,24 @@ def check_current(topic: Topic, marked: Iterable[Marked], keys: pa.Array, append
     if len(
         stale := last["key"].filter(pc.xor(pc.equal(last["before_last"], KEPT), pc.equal(last["after_last"], KEPT)))
     ):
-        raise InvalidArgument(
-            f"topic {topic.name!r} is compacted, and an older record of the key {short_repr(stale[0].as_py())} would "
-            "become current, so nothing was changed; let the condition match all records of that key, as in "
-            f"_key = X'{stale[0].as_py().hex()}'"
-        )
+        raise _outdated_value(topic, stale[0].as_py())
+
+
+def _check_none_outdated(records: Records, where: Filter, last: pa.Table) -> None:
+    """Refuse rows that go last if they would hide a remaining record of their key with a later timestamp."""
+    newest = last.group_by("_key", use_threads=False).aggregate([("_timestamp", "max")])
+    keys = newest["_key"].combine_chunks()
+    times = newest["_timestamp_max"].combine_chunks().cast(pa.int64())
+    for batch in records.read(["_key", "_timestamp", *where.stored.values()]):
+        kept = batch.filter(pc.invert(matches(where, batch)))
+        new_times = times.take(pc.index_in(kept["_key"], keys))
+        hidden = kept["_key"].filter(pc.greater(kept["_timestamp"].cast(pa.int64()), new_times))
+        if len(hidden):
+            raise _outdated_value(records.topic, hidden[0].as_py())
+
+
+def _outdated_value(topic: Topic, key: bytes) -> InvalidArgument:
+    return InvalidArgument(
+        f"topic {topic.name!r} is compacted, and an older record of the key {short_repr(key)} would become current, so "
+        f"nothing was changed; let the condition match all records of that key, as in _key = X'{key.hex()}'"
+    )

@@ -20,6 +20,7 @@ from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.config import TopicConfig, written
 from jjq.errors import DataLoss, Hint, InvalidArgument
 from jjq.format.sealed import rebatch
+from jjq.history.swap_record import Backdated
 from jjq.history.versions import Change
 from jjq.model import StagedFile, TableRead, TopicRow
 from jjq.plans.copies import CARRIED, Records, stage_records
@@ -132,7 +133,18 @@ class Restore:
             self._removed = sum(self._point.ends.values()) - sum(self.ends.values())
         records = Records(self.source, self._places, False, progress)
         copy_records(self._store, draft, records, files, keeps_age=self._operation == "revert")
+        self._note_backdated(draft)
         return Change(self._operation, self._removed)
+
+    def _note_backdated(self, draft: str) -> None:
+        """Tells the draft which of the copied rows are backdated."""
+        spans = []
+        for partition, start, end in self.source.row.swap.backdated:
+            copied_end = self.ends[partition]
+            if start < copied_end:
+                spans.append(Backdated(partition, start - copied_end, min(end - copied_end, 0)))
+        if spans:
+            self._store.topic(draft).note_backdated(spans)
 
     def _earlier_config(self) -> TopicConfig:
         """The current settings, except for those that a replacement has changed since the source was current."""

@@ -105,7 +105,10 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
         pieces = list(batches.bounds)
         if where is not None:
             pieces = where.prune(pieces, batches)
-        found.append(Divided(part, [*pieces, *tail], topic.config.sequence_by is not None, batches.counts, log_start))
+        pieces += tail
+        if topic.row.swap.backdated:  # the spans may have gaps
+            pieces = intersect(pieces, part.rows.spans)
+        found.append(Divided(part, pieces, topic.config.sequence_by is not None, batches.counts, log_start))
     return found
 
 

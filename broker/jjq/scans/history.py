@@ -14,6 +14,7 @@ from jjq.base.checks import counted
 from jjq.base.clock import iso
 from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
+from jjq.history.originals import Original
 from jjq.history.versions import UNKNOWN, EarlierUse
 from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
 from jjq.scans.source import TableSource
@@ -238,7 +239,10 @@ def check_history(
     now = topic._source.now_us()
     starts = parse_for(start, topic.partitions, "start", now)
     ends = parse_for(end, topic.partitions, "end", now)
-    emptied = topic.row.config.get(EMPTIED) or {"at": 0, "offsets": first_starts(topic.row)}
+    emptied = topic.row.config.get(EMPTIED) or {
+        "at": _original_emptied_at(topic.row),
+        "offsets": first_starts(topic.row),
+    }
     for each in offsets:
         asked = starts.get(each.partition, Edge.EARLIEST)
         if not each.start or not (
@@ -251,6 +255,12 @@ def check_history(
             first = 0
         if first < each.start and last != 0:
             raise missing_keys(topic, each.partition, first, each.start)
+
+
+def _original_emptied_at(row: TopicRow) -> int:
+    """Returns the time at which the original of a revert's copy last lost its records by being emptied, or 0."""
+    originals = map(Original.load, row.swap.copy_of)
+    return max((original.emptied_at for original in originals if original.removed), default=0)
 
 
 def missing_keys(topic: TopicState, partition: int, first: int, intact_from: int, *, exact: bool = True) -> DataLoss:

@@ -15,15 +15,16 @@ from typing import Any, TypeVar
 import pyarrow as pa
 
 from jjq.access.data_loss import resolve_skipping_loss
+from jjq.access.read_point import last_emptied
 from jjq.access.topic_state import TopicState, partition_of
 from jjq.base.checks import counted
 from jjq.columns import compute as pc
 from jjq.config import has_bases
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.filters.predicates import Column, IsNull, OneOf
-from jjq.filters.pruning import Filter
+from jjq.filters.pruning import Filter, intersect
 from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
-from jjq.scans import feed_commits, history, latest
+from jjq.scans import backdated, feed_commits, history, latest
 from jjq.scans.feed_removals import Seen, warn_of_removals
 from jjq.scans.scan import Part, Scan
 from jjq.scans.source import LogAccess, TableSource
@@ -51,6 +52,8 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
         )
     check_order(scan.start, scan.end, topic.partitions, chosen)
     ranges, bases = _ranges(scan, log, chosen)
+    by_time = _with_backdated_rows(scan, ranges)
+    ranges |= by_time
     if scan.where is not None and not scan.current:
         return [Part(topic.id, rows, current=False) for rows in ranges.values()]
     if not scan.current:
@@ -58,6 +61,8 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
         records = _of_records(log, list(ranges.values()), included_bases)
         if scan.changes and topic.key:
             return [replace(part, changes=True) for part in records]
+        if by_time:
+            return [replace(part, log=intersect(part.log or (), part.rows.spans)) for part in records]
         return records
     latest.warn_of_ordinary_marker(topic)
     is_useful = has_bases(topic.row.config) or (use_caches and not scan.deletes)
@@ -129,12 +134,27 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
     ranges = {}
     for p in needed:
         end, lineage = scan.ends.get(p) or (lasts.get(p, ends[p]), lineages.get(p))
-        first = firsts.get(p, starts[p])
+        first = scan.starts.get(p, firsts.get(p, starts[p]))
         end = min(end, lasts.get(p, end))
         # With `sequence_by`, a record before the start can still beat a later one.
         start = min(first, starts[p]) if scan.current and topic.config.sequence_by else first
         ranges[p] = TablePart(p, start, end, lineage, ((first, end),) if first < end else (), times.get(p))
     return ranges, bases
+
+
+def _with_backdated_rows(scan: Scan, ranges: Mapping[int, TablePart]) -> dict[int, TablePart]:
+    """Returns the ranges that change because backdated rows are selected by their own timestamps."""
+    if scan.changes:  # a feed goes by when changes became visible
+        return {}
+    end = "latest" if scan.current else scan.end  # a table at a time has its own rules
+    offsets = {partition: (rows.start, rows.end) for partition, rows in ranges.items()}
+    limits = {partition: limit for partition, (limit, _) in scan.ends.items()}
+    by_time = backdated.spans_by_time(scan.topic, scan.start, end, offsets, limits, skip=scan.skip)
+    changed = {}
+    for partition, spans in by_time.items():
+        rows = ranges[partition]
+        changed[partition] = rows._replace(end=max(rows.end, backdated.end_of(spans)), spans=tuple(spans))
+    return changed
 
 
 def _warn_of_feed_start(scan: Scan, offsets: Sequence[PartitionOffsets], firsts: Mapping[int, int]) -> None:
@@ -156,6 +176,9 @@ def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
     history.check_replaced(topic, ends)
     history.check_rollbacks(topic, ends)
     if not topic.key:
+        ends_before_emptying = any(isinstance(end, At) and end.us < last_emptied(topic.row) for end in ends)
+        if ends_before_emptying and topic.config.cleanup_policy == "compact":
+            history.check_history(topic, tables, "earliest", scan.end, dict)
         return
     starts = parse_for(scan.start, topic.partitions, "start", now)
     history.check_history(topic, tables, "earliest", scan.end, dict)

@@ -50,6 +50,7 @@ class Scan:
     as_of: bool = False  # without `current`, a time as `end` selects the topic that had the table at that time
     exact: bool = False  # with `as_of`, it also selects whole commits, and records that were removed since are a loss
     is_resolved: bool = False  # by `past.resolve_scan`
+    starts: Mapping[int, int] = field(default_factory=dict)  # where a read that began at `start` continues
 
     def selection(self) -> tuple[pa.Schema, tuple[str, ...]]:
         """The columns and metadata of the result."""

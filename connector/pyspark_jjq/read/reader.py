@@ -27,6 +27,7 @@ from jjq.integration import (
     Part,
     Predicate,
     Scan,
+    intersect,
     plan_pieces,
     read_feed,
     read_parts,
@@ -332,7 +333,7 @@ class BatchReader(DataSourceReader):
                         divided += self._scan(view, partitions, policy)
                     else:
                         self._check_base(view, partitions)
-                        planned = self._slices(view, start, end, policy)
+                        planned = self._slices_in_range(view, start, end, policy)
                         logs = [planned[p] for p in partitions if planned.get(p)]
                         self._unpruned += [
                             layouts.offset_range(view.id, pieces[0].partition, pieces[0].start, pieces[-1].end)
@@ -379,6 +380,19 @@ class BatchReader(DataSourceReader):
         if options.change_feed and self._is_reused and not options.live_read:
             return [replace(table, part=replace(table.part, is_fixed=True)) for table in divided]
         return divided
+
+    def _slices_in_range(
+        self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
+    ) -> dict[int, list[Slice]]:
+        """Plan each partition. A range of time can have backdated rows after its end, and lack some before that."""
+        by_time = scans.backdated_spans(self.options, topic, start, end, policy)
+        ends = dict(end.partitions)
+        for p, spans in by_time.items():
+            if spans:
+                _, last = spans[-1]
+                ends[p] = replace(ends[p], offset=last)
+        planned = self._slices(topic, start, replace(end, partitions=ends), policy)
+        return planned | {p: intersect(planned.get(p, ()), spans) for p, spans in by_time.items()}
 
     def _slices(
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy

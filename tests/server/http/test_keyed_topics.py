@@ -7,6 +7,8 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 
+from tests.support.dated_rows import create_backdated, day
+
 ARROW = {"accept": "application/vnd.apache.arrow.stream"}
 JSON = {"content-type": "application/json"}
 
@@ -168,3 +170,18 @@ def test_all_records_of_a_topic_without_keys_are_paged(front, query, first):
         found, start = found + [each["value"]["n"] for each in page["records"]], page["next"]
         topic.push({"n": 99}, partition=2)
     assert sorted(found) == list(range(first, 30))
+
+
+@pytest.mark.parametrize(
+    ("days", "expected"),
+    [({"start": 1, "end": 3}, [10, 21, 22]), ({"start": 3, "end": 4}, [30, 31]), ({"start": 3}, [30, 40, 31, 50])],
+)
+def test_pages_of_a_range_of_time_have_its_backdated_rows(front, days, expected):
+    create_backdated(front.store)
+    query = {name: day(number).isoformat() for name, number in days.items()}
+    found = []
+    while query["start"] is not None:
+        page = front.json("GET", "/api/topics/t/table", params=query | {"all_records": True, "max": 1})
+        found += [record["value"]["n"] for record in page["records"]]
+        query = {"start": page["next"]}
+    assert found == expected

@@ -6,9 +6,10 @@ from typing import Any
 
 from jjq import wire
 from jjq.api.topic import Topic
-from jjq.base.checks import check_int, flag
+from jjq.base.checks import MAX_INT, check_int, flag
 from jjq.errors import InvalidArgument
 from jjq.history.continuation import Copied
+from jjq.history.swap_record import Backdated
 from jjq.history.versions import ANY_VERSION
 from jjq.model import PartitionOffsets, TopicOffsets, check_name
 from jjq.scans.listing import list_versions
@@ -49,6 +50,19 @@ def begin_copy(call: Call, topic_id: Any, copied: Any, removed: Any = None, is_s
             )
         )
     draft.begin_copy(parts, None if removed is None else check_int(removed, "removed"), flag(is_strict, "is_strict"))
+
+
+@action
+def note_backdated(call: Call, topic_id: Any, spans: Any, if_carried: Any = False) -> None:
+    """Tell a draft which rows are out of the order of time. Each `partition, start, end` counts back from the end."""
+    draft = call.topic("commit", topic_id)
+    checked = []
+    for entry in listed(spans, "spans"):
+        numbers = [check_int(number, "spans", -MAX_INT) for number in listed(entry, "spans")]
+        if len(numbers) != len(Backdated._fields):
+            raise InvalidArgument("spans must be a list of partition, start, end")
+        checked.append(Backdated(*numbers))
+    draft.note_backdated(checked, flag(if_carried, "if_carried"))
 
 
 @action

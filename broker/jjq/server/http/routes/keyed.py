@@ -14,11 +14,12 @@ from jjq.base.checks import size_of
 from jjq.base.clock import iso
 from jjq.columns.records import METADATA, to_records
 from jjq.model import Positions, Record
+from jjq.scans.backdated import times_of
 from jjq.scans.past import replaced_ids, resolve_scan
 from jjq.scans.reading import open_scan
 from jjq.scans.scan import Part, Scan
 from jjq.server.http.bodies import Body, check, parse_json
-from jjq.server.http.cursors import checked_start, format_cursor, moved, parse_cursor, places_of, topic_key
+from jjq.server.http.cursors import checked_start, format_cursor, moved, offsets_of, parse_cursor, places_of, topic_key
 from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import PARTITION_FILTER, TOPIC, max_records
 from jjq.server.http.records import plain_bytes, record_json
@@ -32,7 +33,8 @@ from jjq.server.operations.json_rows import row_for
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 
 table = Table("Records")
-_UNTIL = "~"  # joins the parts of a page's `next`: where to continue, where the table ends, and any producer time
+# Joins the parts of a page's `next`: where to continue, where the table ends, and any end and start times that still matter.
+_UNTIL = "~"
 _DECODED_ROWS = 256  # at a time, since a page may end early
 
 
@@ -114,6 +116,7 @@ def _page(request: Request, topic: Topic) -> dict[str, Any]:
     given = request.arguments
     start, _, until = (given["start"] or "earliest").partition(_UNTIL)
     until, _, moment = until.partition(_UNTIL)
+    moment, _, since = moment.partition(_UNTIL)
     if until:
         cursor = parse_cursor(until) or {}
         if topic_key(topic.id) not in cursor:  # the topic may have been replaced since the first page
@@ -121,7 +124,8 @@ def _page(request: Request, topic: Topic) -> dict[str, Any]:
             topic = topic_of_table(request, topic, next(kept, topic.id))
     scan = Scan(
         topic,
-        start=checked_start(start, lambda: topic),
+        start=since or checked_start(start, lambda: topic),
+        starts=offsets_of(places_of(topic, start)) if since else {},
         end=moment or checked_start(until or given["end"] or "latest", lambda: topic),
         columns=names_in(given["columns"]),
         metadata=METADATA,
@@ -145,19 +149,25 @@ def _page(request: Request, topic: Topic) -> dict[str, Any]:
         for chunk in chunks:
             for record in to_records(topic.name, chunk, raw):
                 if len(records) == given["max"] or size >= RESPONSE_BYTES:
-                    return _answer(topic, records, _next_page(parts, record))
+                    return _answer(topic, records, _next_page(scan, parts, record))
                 records.append(record)
                 size += bytes_of(record)
     return _answer(topic, records, None)
 
 
-def _next_page(parts: list[Part], record: Record) -> str:
+def _next_page(scan: Scan, parts: list[Part], record: Record) -> str:
     last = {each.rows.partition: (each.rows.end, each.rows.lineage or 0) for each in parts}
     unread = {each.rows.partition: each.first for each in parts if each.rows.partition > record.partition}
     following = last | moved(last, unread | {record.partition: record.offset})
     cursors = [format_cursor({parts[0].topic_id: each}) for each in (following, last)]
-    time = parts[0].rows.before  # the same in all partitions
-    return _UNTIL.join(cursors if time is None else [*cursors, iso(time)])
+    since = None
+    until = parts[0].rows.before  # a producer time, which is the same in all partitions
+    if scan.topic.row.swap.backdated:  # offsets alone cannot select those rows
+        since = times_of(scan.topic, scan.start).get(record.partition)
+        if not scan.current:
+            until = times_of(scan.topic, scan.end).get(record.partition)
+    times = ["" if time is None else iso(time) for time in (until, since)]
+    return _UNTIL.join([*cursors, *times]).rstrip(_UNTIL)
 
 
 @table.operation(

@@ -1,0 +1,80 @@
+"""Records the offsets of a topic's backdated rows, which `scans/backdated.py` describes and reads."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from jjq.access.kept_offsets import translate
+from jjq.errors import InvalidArgument
+from jjq.history.continuation import Copied
+from jjq.history.swap_record import Backdated
+from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow
+from jjq.storage.context import Context
+
+# For each partition. Beyond that, the oldest spans are joined, and the records between them count as backdated too.
+_MAX_SPANS = 8
+
+
+def note(context: Context, draft_id: str, spans: Sequence[Backdated], if_carried: bool) -> None:
+    """See `TopicLog.note_backdated`."""
+    context.check_open(write=True)
+
+    def attempt() -> None:
+        with context.storage.topics.lock(draft_id) as lock:
+            draft = context.topic_row(draft_id)
+            if not draft.name.startswith(DRAFT):
+                raise InvalidArgument(f"topic {draft.name!r} is not a draft")
+            if not all(0 <= span.partition < draft.partitions and span.start < span.end <= 0 for span in spans):
+                raise InvalidArgument("backdated rows need a partition, and offsets that count back from its end")
+            state = draft.swap._replace(backdated_from_end=spans, backdated_if_carried=if_carried)
+            lock.save(replace(draft, config=draft.config | {SWAP: state.stored()}))
+
+    context.catalog.retry(attempt)
+
+
+def after_swap(
+    draft: TopicRow,
+    new: TopicRow,
+    offsets: Sequence[PartitionOffsets],
+    corrected: TopicRow | None = None,
+    corrected_offsets: Sequence[PartitionOffsets] = (),
+) -> TopicRow:
+    """Gives `new`, which was the draft, the spans that its writer noted and those of the topic that it corrects."""
+    spans = []
+    noted = [Backdated(*entry) for entry in draft.swap.backdated_from_end]
+    if corrected is not None:
+        for partition, start, end in corrected.swap.backdated:
+            first = translate(new, corrected, partition, start).offset
+            last = translate(new, corrected, partition, end).end
+            spans.append(Backdated(partition, first, last))
+        if draft.swap.backdated_if_carried:
+            read_ends = [Copied(*entry).end for entry in draft.swap.copied]
+            carried = {bounds.partition for bounds in corrected_offsets if bounds.end > read_ends[bounds.partition]}
+            noted = [span for span in noted if span.partition in carried]
+    for span in noted:
+        end = offsets[span.partition].end
+        spans.append(Backdated(span.partition, end + span.start, end + span.end))
+    if not spans:
+        return new
+    state = new.swap._replace(backdated=[list(span) for span in _normalised(spans, offsets)])
+    return replace(new, config=new.config | {SWAP: state.stored()})
+
+
+def _normalised(spans: Iterable[Backdated], offsets: Sequence[PartitionOffsets]) -> list[Backdated]:
+    """Cuts the spans to the topic's offsets, sorts and joins them, and limits their number."""
+    by_partition: dict[int, list[Backdated]] = {}
+    for partition, start, end in sorted(spans):
+        bounds = offsets[partition]
+        span = Backdated(partition, max(start, bounds.start), min(end, bounds.end))
+        if span.end <= span.start:
+            continue
+        own = by_partition.setdefault(partition, [])
+        if own and span.start <= own[-1].end:
+            previous = own.pop()
+            span = previous._replace(end=max(previous.end, span.end))
+        own.append(span)
+        if len(own) > _MAX_SPANS:
+            oldest = own.pop(0)
+            own[0] = own[0]._replace(start=oldest.start)
+    return [span for own in by_partition.values() for span in own]

@@ -66,6 +66,7 @@ MODULES = (
     "kafka.port",
     "kafka.ingest",
     "kafka.steady",
+    "kafka.space",
     "kafka.transactions",
     "services",
     "services.delivery",

@@ -24,6 +24,8 @@ from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
 from pyspark.sql.types import StructType
 
+from tests.bench.orders import json_values
+
 KAFKA_ROW = (
     "key binary, value binary, topic string, partition int, offset bigint, timestamp timestamp, timestampType int"
 )
@@ -38,9 +40,7 @@ def kafka_batch(rows: int, value_bytes: int, topic: str = "measured") -> pa.Reco
     """Rows in the layout of a topic without a schema."""
     arrays = [
         pa.nulls(rows, pa.binary()),
-        pa.array(
-            [i.to_bytes(8, "big") * (value_bytes // 8) + b"\0" * (value_bytes % 8) for i in range(rows)], pa.binary()
-        ),
+        pa.array(json_values(rows, value_bytes), pa.binary()),
         pa.repeat(pa.scalar(topic), rows),
         pa.repeat(pa.scalar(0, pa.int32()), rows),
         pa.array(range(rows), pa.int64()),

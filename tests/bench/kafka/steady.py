@@ -28,6 +28,7 @@ import pyarrow.compute as pc
 from confluent_kafka import Producer
 
 import jjq
+from tests.bench.orders import event
 from tests.bench.run import Run, percentile
 from tests.bench.table import Row, plain
 from tests.compat.harness import ROOT, V0_12
@@ -38,11 +39,6 @@ from tests.support.host_processes import descendants
 
 CURRENT = "current"
 RELEASE = "release 0.12.0"
-EVENT = (
-    b'{"id":%d,"n":%d,"customer":"customer-%d","country":"%s","status":"%s","cents":%d,"at":"%s",'
-    b'"page":"/shop/items/%d?source=newsletter"}'
-)
-COUNTRIES = (b"NO", b"DE", b"US", b"BR", b"JP")
 PRODUCERS = 4
 BURST = 50  # events between two looks at the clock
 SAMPLE_S = 0.25
@@ -75,6 +71,7 @@ class Sent(NamedTuple):
 class Size(NamedTuple):
     bytes: int
     files: int
+    database_bytes: int = 0  # a part of `bytes`
 
 
 class Usage(NamedTuple):
@@ -98,11 +95,9 @@ class Window:
     memory_bytes: int
     processes: int
     stored_bytes: int
+    database_bytes: int
+    obsolete_bytes: int  # as jjq reports them; release 0.12.0 does not
     files: int
-
-
-def event(order: int, number: int, noise: int, status: bytes, at: bytes) -> bytes:
-    return EVENT % (order, number, noise % 999_983, COUNTRIES[noise % 5], status, noise % 49_999, at, noise % 9973)
 
 
 def send(address: str, workload: Workload, began: float) -> Sent:
@@ -191,7 +186,7 @@ class SharedStore:
         objects = self.bucket.sizes()
         with psycopg.connect(self.database.url) as connection:
             (in_database,) = connection.execute("SELECT pg_database_size(current_database())").fetchone()
-        return Size(in_database + sum(objects.values()), len(objects))
+        return Size(in_database + sum(objects.values()), len(objects), in_database)
 
 
 @contextlib.contextmanager
@@ -238,6 +233,8 @@ def observe(
         usage = usage_of(broker)
         cores = (usage.cpu_s - before.cpu_s) / (time.time() - opened)
         size = store.size()
+        reported = client.stats()["store"]
+        parts = reported.get("disk") or reported.get("bucket") or {}
         yield Window(
             minute=elapsed / 60,
             delay_s=statistics.median(delays),
@@ -248,6 +245,8 @@ def observe(
             memory_bytes=usage.memory_bytes,
             processes=usage.processes,
             stored_bytes=size.bytes,
+            database_bytes=size.database_bytes,
+            obsolete_bytes=parts.get("obsolete_bytes", 0),
             files=size.files,
         )
 

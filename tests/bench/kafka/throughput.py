@@ -14,6 +14,7 @@ from pyspark.sql.streaming import StreamingQuery
 
 import jjq
 from tests.bench.kafka.broker import CONSUMER, PRODUCER, Kafka
+from tests.bench.orders import json_values
 from tests.bench.run import Run
 from tests.bench.shared import needs_servers
 from tests.bench.spark_session import memory_stream, place, read_rate, with_adapter
@@ -28,7 +29,7 @@ CONNECTOR = "Spark's Kafka connector"
 def fill(topic: jjq.Topic, rows: int, value_bytes: int) -> None:
     """Write `rows` rows to sealed files, divided evenly among the partitions."""
     for p in range(PARTITIONS):
-        values = [i.to_bytes(8, "big") + bytes(value_bytes - 8) for i in range(p, rows, PARTITIONS)]
+        values = json_values(rows // PARTITIONS, value_bytes, seed=p)
         table = pa.table({"value": pa.array(values, pa.binary())})
         topic.push_table(table, partition=p, writer_id=f"{topic.name}-{p}", batch_id=0)
 
@@ -168,6 +169,7 @@ def sink(run: Run, kafka: Kafka) -> list[Row]:
             ours = {"topic": name, "path": str(here.store.path)}
             theirs = kafka.options(topic=name)
             large = theirs | PRODUCER
+            compressed = large | {"kafka.compression.type": "zstd", "kafka.compression.zstd.level": 1}
 
             def adapted(options: dict[str, str] = ours, frame: Callable[[], DataFrame] = incoming) -> float:
                 with with_adapter():
@@ -179,6 +181,7 @@ def sink(run: Run, kafka: Kafka) -> list[Row]:
                     "plain": lambda o=ours, i=incoming: stream_rate(here.run_stream(i(), "jjq", **o)),
                     "kafka": lambda o=theirs, i=incoming: stream_rate(here.run_stream(i(), "kafka", **o)),
                     "tuned": lambda o=large, i=incoming: stream_rate(here.run_stream(i(), "kafka", **o)),
+                    "zstd": lambda o=compressed, i=incoming: stream_rate(here.run_stream(i(), "kafka", **o)),
                 },
                 ROUNDS,
             )
@@ -186,6 +189,7 @@ def sink(run: Run, kafka: Kafka) -> list[Row]:
             peer = f"{CONNECTOR}, at least once"
             rows.append(Row(what, peer, "/s", figures["ours"], figures["kafka"]))
             rows.append(Row(what, f"{peer}, large batches", "/s", figures["ours"], figures["tuned"]))
+            rows.append(Row(what, f"{peer}, large batches with zstd", "/s", figures["ours"], figures["zstd"]))
             rows.append(Row(what, "jjq without its adapter", "/s", figures["ours"], figures["plain"]))
             topic.empty()
     return rows

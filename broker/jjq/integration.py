@@ -77,7 +77,7 @@ from jjq.plans.provenance import Provenance
 from jjq.plans.rebasing import rebase
 from jjq.plans.target import DATABASE_BYTES, Owner
 from jjq.scans.as_of import ends_as_of
-from jjq.scans.backdated import spans_by_time
+from jjq.scans.backdated import count_older_rows, spans_by_time
 from jjq.scans.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
 from jjq.scans.dividing import Divided, divide, plan_pieces
 from jjq.scans.feed_commits import (
@@ -201,6 +201,7 @@ __all__ = [
     "compute",
     "conform",
     "convertible",
+    "count_older_rows",
     "counted",
     "declare",
     "declare_sequence",

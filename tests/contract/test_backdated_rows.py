@@ -51,6 +51,47 @@ def test_each_day_has_its_rows_in_a_spark_batch(store, options):
     assert [read_in_spark(store, day(number), day(number + 1), **options) for number in range(1, 6)] == DAYS
 
 
+def stream_available(store, **options):
+    reader = readers.stream(store, **options)
+    try:
+        reader.prepareForTriggerAvailableNow()
+        _, batches = readers.drain(reader, reader.initialOffset())
+    finally:
+        reader.stop()
+    return [row["n"] for batch in batches for row in batch]
+
+
+@pytest.mark.embedded
+def test_a_stream_refuses_to_end_before_rows_of_its_period(store):
+    create_backdated(store)
+    start = day(2).isoformat()
+    end = day(3).isoformat()
+    with pytest.raises(jjq.DataLoss):
+        stream_available(store, startingTimestamp=start, endingTimestamp=end)
+    assert stream_available(store, startingTimestamp=start, endingTimestamp=end, failOnDataLoss=False) == []
+    in_period = f"_timestamp < '{end}'"
+    assert stream_available(store, startingTimestamp=start, metadata="_timestamp", where=in_period) == [21, 22]
+
+
+@pytest.mark.embedded
+def test_a_stream_of_a_later_period_runs_and_warns_of_older_rows(store, caplog):
+    create_days(store, {10: 1, 30: 3, 40: 4})
+    store.overwrite_topic("t", dated({21: 2}), "n = 21")
+    start = day(3).isoformat()
+    assert stream_available(store, startingTimestamp=start, endingTimestamp=day(4).isoformat()) == [30]
+    assert stream_available(store, startingTimestamp=start) == [30, 40, 21]
+    assert ("t", 1) in [record.args for record in caplog.records]
+
+
+def test_rows_from_before_the_first_record_have_their_day(store):
+    create_days(store, {30: 3})
+    topic = store.overwrite_topic("t", dated({21: 2}), "n = 21")
+    assert read(topic, day(2), day(3)) == [21]
+    assert read_in_spark(store, day(2), day(3)) == [21]
+    with pytest.raises(jjq.DataLoss):
+        read(topic, day(1), day(2))
+
+
 def test_days_keep_their_rows_in_versions_and_copies(store):
     version = create_backdated(store).versions()[0].version
     store.delete_rows("t", "n IN (21, 40)")

@@ -7,9 +7,11 @@ import contextlib
 import functools
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import cast
 
 from jjq.access.read_point import last_emptied
 from jjq.access.topic_state import TopicState
+from jjq.base.clock import iso
 from jjq.catalog import versions
 from jjq.catalog.commit_times import has_commit_times, seeks_by_commit, thinned_until
 from jjq.catalog.removal_times import last_removal
@@ -17,8 +19,10 @@ from jjq.engine.swaps import hidden_topics
 from jjq.errors import DamagedSegment, DataLoss, StoreError, StoreReadOnly, TopicDeleted
 from jjq.history.versions import Version
 from jjq.model import PastState, TopicRow, visible_name
+from jjq.scans.backdated import count_older_rows
 from jjq.scans.history import check_replaced, first_starts, was_away
 from jjq.scans.past import find_gap
+from jjq.scans.source import TableSource
 from jjq.start import At
 from jjq.storage.context import Context
 
@@ -44,12 +48,17 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
 
     Records that a correction copied have their original timestamps, and can still be selected by them.
     """
-    if was_away(topic, ts_us):
-        reader = context.reader(topic.id, topic.name)
-        partitions = range(topic.partitions)
-        found = zip(reader.source.offsets(partitions), reader.seek_times(partitions, ts_us), strict=True)
-        if all(offsets.start == (offsets.end if end is None else end) for offsets, end in found):
-            check_replaced(topic, [At(ts_us)])
+    if not was_away(topic, ts_us):
+        return
+    reader = context.reader(topic.id, topic.name)
+    partitions = range(topic.partitions)
+    found = list(zip(reader.source.offsets(partitions), reader.seek_times(partitions, ts_us), strict=True))
+    if any(offsets.start != (offsets.end if end is None else end) for offsets, end in found):
+        return
+    starts = {offsets.partition: offsets.start for offsets, _ in found}
+    if topic.row.swap.backdated and count_older_rows(cast(TableSource, topic), iso(ts_us), starts):
+        return
+    check_replaced(topic, [At(ts_us)])
 
 
 def list_versions(context: Context, topic: TopicRow, count: int | None, newest: int | None) -> list[Version]:

@@ -77,13 +77,18 @@ def times_of(topic: TableSource, position: Any) -> dict[int, int]:
     return {partition: at.us for partition, at in parsed.items() if isinstance(at, At)}
 
 
+def count_older_rows(topic: TableSource, position: Any, offsets: Mapping[int, int]) -> int:
+    """Counts the backdated rows that are older than a time, but follow the `offsets` to which it was resolved."""
+    if not topic.row.swap.backdated:
+        return 0
+    following = {partition: (offset, MAX_INT) for partition, offset in offsets.items()}
+    older = _older_rows(LogAccess(topic, skip=True), position, following)
+    return sum(end - start for spans in older.values() for start, end in spans)
+
+
 def warn_of_untrimmed(topic: TableSource, before: Any, starts: Mapping[int, int]) -> None:
     """Warns if a trim by time, which has led to these `starts`, has left older rows."""
-    if not topic.row.swap.backdated:
-        return
-    remaining = {partition: (start, MAX_INT) for partition, start in starts.items()}
-    older = _older_rows(LogAccess(topic, skip=True), before, remaining)
-    count = sum(end - start for spans in older.values() for start, end in spans)
+    count = count_older_rows(topic, before, starts)
     if count:
         _log.warning(
             "topic %r still has %s from before that time, which an overwrite wrote after newer records; "

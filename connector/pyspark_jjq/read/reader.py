@@ -37,7 +37,7 @@ from jjq.integration import (
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST
 from pyspark_jjq.options.parse import BrokerUrl, SharedUrl, SourceOptions
-from pyspark_jjq.read import feed_ranges, layouts, ranges, scans, table_tasks
+from pyspark_jjq.read import backdated, feed_ranges, layouts, ranges, scans, table_tasks
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column, selection
 from pyspark_jjq.read.event_time.redactions import report_erased_times
@@ -385,7 +385,7 @@ class BatchReader(DataSourceReader):
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
     ) -> dict[int, list[Slice]]:
         """Plan each partition. A range of time can have backdated rows after its end, and lack some before that."""
-        by_time = scans.backdated_spans(self.options, topic, start, end, policy)
+        by_time = backdated.batch_spans(self.options, topic, start, end, policy)
         ends = dict(end.partitions)
         for p, spans in by_time.items():
             if spans:

@@ -17,7 +17,6 @@ from jjq.integration import (
     behind,
     check_feed_start,
     resolve_times,
-    spans_by_time,
     store_time_us,
     stream_starts,
     warn_of_inexact_feed,
@@ -26,7 +25,7 @@ from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, 
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import feed_ranges, ranges
 from pyspark_jjq.read.offsets import Position, TopicPositions
-from pyspark_jjq.stores import TopicView, open_store, open_topics, pinned_topic
+from pyspark_jjq.stores import TopicView, open_store, open_topics
 
 
 def await_ending(options: SourceOptions) -> None:
@@ -62,24 +61,6 @@ def position(options: SourceOptions, boundary: Boundary, view: TopicView) -> obj
         return inside.word
     words = {ranges.EARLIEST_OFFSET: EARLIEST.word, ranges.LATEST_OFFSET: LATEST.word}
     return {p: words.get(offset, offset) for p, offset in inside.items()}
-
-
-def backdated_spans(
-    options: SourceOptions, view: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
-) -> dict[int, list[tuple[int, int]]]:
-    """Return the offsets of a batch read by time, for the partitions in which backdated rows change them."""
-    starting = options.starting or EARLIEST
-    ending = options.ending or LATEST
-    if not any(isinstance(boundary, Instant | TimesByTopic) for boundary in (starting, ending)):
-        return {}
-    topic = pinned_topic(options.path, view.id)
-    if not topic.row.swap.backdated:
-        return {}
-    offsets = {p: (at.offset, end.partitions[p].offset) for p, at in start.partitions.items()}
-    limits = {p: bounds.end for p, bounds in view.offsets.items()}
-    first = position(options, starting, view)
-    last = position(options, ending, view)
-    return spans_by_time(topic, first, last, offsets, limits, skip=not policy.fail)
 
 
 def before_bases(

@@ -17,7 +17,7 @@ from jjq import InvalidArgument, JjqError, PartitionOffsets, Topic
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read import limits, ranges, scans, sizes
+from pyspark_jjq.read import backdated, limits, ranges, scans, sizes
 from pyspark_jjq.read.corrections import SkippedCorrections
 from pyspark_jjq.read.emptied import EmptiedFeeds
 from pyspark_jjq.read.event_time.column import NULL_TIME, check_topics
@@ -128,7 +128,11 @@ class BaseStreamReader(DataSourceStreamReader):
         ranges.check_topics(boundary, views, self.options, end=end)
         found = {name: ranges.resolve(view, boundary, self.options, end=end) for name, view in views.items()}
         if end:
+            for name, at in found.items():
+                backdated.check_stream_end(self.options, views[name], boundary, at, self.policy)
             return Offsets(found)
+        for name, at in found.items():
+            backdated.check_stream_start(self.options, views[name], boundary, at)
         starts = {
             name: scans.before_bases(self.options, views[name], at, boundary, self.policy) for name, at in found.items()
         }

@@ -1,0 +1,77 @@
+"""Starting and ending times in a topic whose overwrites have written old rows after newer records."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+
+from jjq import TopicDeleted
+from jjq.integration import count_older_rows, spans_by_time
+from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, Instant, TimesByTopic
+from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read import ranges
+from pyspark_jjq.read.offsets import TopicPositions
+from pyspark_jjq.read.scans import position
+from pyspark_jjq.stores import TopicView, pinned_topic
+
+_log = logging.getLogger("jjq.spark")
+
+
+def batch_spans(
+    options: SourceOptions, view: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
+) -> dict[int, list[tuple[int, int]]]:
+    """Return the offsets of a batch read by time, for the partitions in which backdated rows change them."""
+    starting = options.starting or EARLIEST
+    ending = options.ending or LATEST
+    if not any(isinstance(boundary, Instant | TimesByTopic) for boundary in (starting, ending)):
+        return {}
+    topic = pinned_topic(options.path, view.id)
+    if not topic.row.swap.backdated:
+        return {}
+    offsets = {p: (at.offset, end.partitions[p].offset) for p, at in start.partitions.items()}
+    limits = {p: bounds.end for p, bounds in view.offsets.items()}
+    first = position(options, starting, view)
+    last = position(options, ending, view)
+    return spans_by_time(topic, first, last, offsets, limits, skip=not policy.fail)
+
+
+def check_stream_start(options: SourceOptions, view: TopicView, boundary: Boundary, start: TopicPositions) -> None:
+    """Warn if a stream will also get rows from before its starting time."""
+    count = _count_older(options, view, boundary, start)
+    if count:
+        _log.warning(
+            "the stream of topic %r may also get rows from before its starting time (%d), because an overwrite wrote them "
+            "after newer records; filter on the record timestamp to leave them out",
+            view.name,
+            count,
+        )
+
+
+def check_stream_end(
+    options: SourceOptions, view: TopicView, boundary: Boundary, end: TopicPositions, policy: ranges.LossPolicy
+) -> None:
+    """Report a loss if a stream would end before rows of its period. A checkpoint cannot pass only some records."""
+    count = _count_older(options, view, boundary, end)
+    if count and options.starting is not None:
+        count -= _count_older(options, view, options.starting, end)
+    if count > 0:
+        policy.lost(
+            f"the stream of topic {view.name!r} would miss rows from before its ending time ({count}), because an "
+            "overwrite wrote them after newer records; use a batch read, or replace the ending option with a filter "
+            "on the record timestamp",
+            topic=view.name,
+        )
+
+
+def _count_older(options: SourceOptions, view: TopicView, boundary: Boundary, at: TopicPositions) -> int:
+    """Count the backdated rows from a position on that are older than a boundary. A feed goes by commits instead."""
+    if options.change_feed or not isinstance(boundary, Instant | TimesByTopic):
+        return 0
+    if isinstance(boundary, TimesByTopic) and view.name not in boundary.topics:
+        return 0
+    offsets = {p: place.offset for p, place in at.partitions.items()}
+    with contextlib.suppress(TopicDeleted):  # reported when its records are planned
+        topic = pinned_topic(options.path, view.id)
+        if topic.row.swap.backdated:
+            return count_older_rows(topic, position(options, boundary, view), offsets)
+    return 0

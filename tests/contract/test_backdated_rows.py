@@ -64,12 +64,13 @@ def stream_available(store, **options):
 @pytest.mark.embedded
 def test_a_stream_refuses_to_end_before_rows_of_its_period(store):
     create_backdated(store)
+    store.overwrite_topic("t", dated({11: 1}), "n = 11")
     start = day(2).isoformat()
     end = day(3).isoformat()
     with pytest.raises(jjq.DataLoss):
         stream_available(store, startingTimestamp=start, endingTimestamp=end)
     assert stream_available(store, startingTimestamp=start, endingTimestamp=end, failOnDataLoss=False) == []
-    in_period = f"_timestamp < '{end}'"
+    in_period = f"_timestamp >= '{start}' AND _timestamp < '{end}'"
     assert stream_available(store, startingTimestamp=start, metadata="_timestamp", where=in_period) == [21, 22]
 
 

@@ -57,8 +57,8 @@ def check_stream_end(
     if count > 0:
         policy.lost(
             f"the stream of topic {view.name!r} would miss rows from before its ending time ({count}), because an "
-            "overwrite wrote them after newer records; use a batch read, or replace the ending option with a filter "
-            "on the record timestamp",
+            "overwrite wrote them after newer records; use a batch read, or remove the ending option and filter the "
+            "record timestamp by both ends of the period",
             topic=view.name,
         )
 

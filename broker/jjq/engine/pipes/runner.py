@@ -39,6 +39,9 @@ _REGISTRY_WAIT_S = 0.1  # after this, the other pipes have their turn
 _REST_FACTOR = 4
 _MIN_REST_S = 0.1
 _MAX_REST_S = 2.0
+# A batch of this many records is worth its commit, so a long rest after it would mostly add delay.
+_LARGE_BATCH_RECORDS = 5000
+_MAX_BUSY_REST_S = 0.5
 
 
 class _Active:
@@ -49,6 +52,7 @@ class _Active:
         self.source = open_topic(context, context.topic_row(worker.pipe.source_id))
         self.partitions: list[int] = []
         self.shares = Counter[int]()  # records by partition in the last batch of a pipe with a backlog
+        self.last_records = 0  # in the last batch
         self.due_at = 0.0
         self.failed = False
         self.backoff = Backoff(0.2, 10.0)
@@ -220,7 +224,7 @@ class Runner:
             self._fail(active, failed_parts, error)
         else:
             elapsed = time.monotonic() - began
-            rest = min(max(_REST_FACTOR * elapsed, _MIN_REST_S), _MAX_REST_S)
+            rest = _rest_s(elapsed, active.last_records)
             active.due_at = time.monotonic() + rest if is_caught_up else 0.0
             active.backoff.reset()
         if worker.pipe.problem is not None:
@@ -240,6 +244,12 @@ class Runner:
         elif any(progress.delay != reason for progress in before.values()):
             log.warning("%s is delayed: %s", _label(worker.pipe), reason, exc_info=not isinstance(error, JjqError))
             worker.move({partition: progress._replace(delay=reason) for partition, progress in before.items()})
+
+
+def _rest_s(elapsed_s: float, records: int) -> float:
+    """Returns how long a pipe rests after the batch with which it has caught up."""
+    longest = _MAX_BUSY_REST_S if records >= _LARGE_BATCH_RECORDS else _MAX_REST_S
+    return min(max(_REST_FACTOR * elapsed_s, _MIN_REST_S), longest)
 
 
 def _label(pipe: PipeRow) -> str:
@@ -265,6 +275,7 @@ def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
         if source is None or source.partitions != len(active.partitions):
             raise Overtaken  # a new partition may have earlier records
     batches, ends, losses = _read_records(parts)
+    active.last_records = sum(map(len, batches))
     if losses:
         _handle_losses(worker, losses)
         return False

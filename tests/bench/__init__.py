@@ -18,6 +18,7 @@ Benchmark = Callable[["Run"], list["Row"]]
 # These are on the manual's page, and run by default.
 HEADLINE = (
     *("ingest-path", "ingest-sustained", "ingest-acks", "ingest-large", "ingest-java", "ingest-linger"),
+    *("space", "steady-disk"),
     *("spark-start", "spark-first-run", "spark-unused-columns", "kafka-source", "kafka-sink", "kafka-latency"),
     *("delta-queries", "delta-keyed", "delta-update", "delete-rows", "reload-day", "sql-queries"),
     *("delivery", "workers", "import", "push-always", "push-table", "poll", "channel", "shared-push"),

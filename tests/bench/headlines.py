@@ -34,6 +34,10 @@ HEADLINES = {
         Headline("GROUP BY on 4 million rows", "delta-queries", "group by"),
         Headline("UPDATE of all 10 million rows", "delta-update", "UPDATE"),
     ),
+    "Disk space for two million JSON events": (
+        Headline("Their log, against Kafka's with zstd", "space", "the log"),
+        Headline("Their table and its history, against Delta's current rows", "space", "their keyed table"),
+    ),
 }
 Ratios = dict[str, dict[str, float]]
 _WIDTH, _LINE, _PLOT_LEFT, _PLOT_WIDTH = 700, 22, 370, 290
@@ -41,7 +45,7 @@ _FASTER, _SLOWER = "#1f6fb2", "#c8551b"
 
 
 def time_ratios(entries: dict[str, Any]) -> Ratios:
-    """jjq's time divided by the baseline's, by group and label. Leaves out a headline that has no result."""
+    """jjq's time or size divided by the baseline's, by group and label. Leaves out a headline that has no result."""
     ratios: Ratios = {}
     for group, headlines in HEADLINES.items():
         for headline in headlines:
@@ -74,7 +78,7 @@ def chart(ratios: Ratios) -> str:
     def text(left: float, y: int, content: str, attributes: str = "") -> str:
         return f'<text x="{left:g}" y="{y}"{attributes}>{escape(content, quote=False)}</text>'
 
-    title = "jjq's time divided by the other system's. Below 1, jjq is faster."
+    title = "jjq's time or size divided by the other system's. Below 1, jjq needs less."
     shapes, y = [text(10, _LINE, title, ' font-size="15"')], 2 * _LINE
     for group, figures in ratios.items():
         y += _LINE // 2

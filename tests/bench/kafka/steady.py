@@ -55,6 +55,7 @@ class Workload:
     keep: str | None = None  # the log's retention, the table's history, and a bucket's grace period
     partitions: int = 12
     window_s: float = 60
+    caches: str | None = None  # the broker's `hot_bytes` and `cache_bytes`
 
     @property
     def events(self) -> int:
@@ -270,6 +271,8 @@ def measure(run: Run, workload: Workload, side: str) -> dict[tuple[str, str], fl
     with contextlib.ExitStack() as stack:
         directory = stack.enter_context(run.place())
         variables = {}
+        if workload.caches:
+            variables = {"JJQ_HOT_BYTES": workload.caches, "JJQ_CACHE_BYTES": workload.caches}
         if side == RELEASE:
             variables["PYTHONPATH"] = V0_12.export(directory / "release")["PYTHONPATH"]
         store = stack.enter_context(new_store(workload, directory / "store"))
@@ -331,6 +334,7 @@ def main() -> None:
     parser.add_argument("--keys", type=int, help="number of orders, after which all events are updates")
     parser.add_argument("--keep", metavar="DURATION", help="retention of the log and history of the table, such as 2m")
     parser.add_argument("--partitions", type=int)
+    parser.add_argument("--caches", metavar="SIZE", help="the broker's hot_bytes and cache_bytes, such as 32MB")
     parser.add_argument("--window-s", type=float, help="seconds for each printed line")
     parser.add_argument("--no-baseline", action="store_true", help="run only the current code")
     parser.add_argument("--dir", type=Path, default=ROOT / "out" / "bench", help="working directory")

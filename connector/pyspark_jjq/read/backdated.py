@@ -50,7 +50,10 @@ def check_stream_start(options: SourceOptions, view: TopicView, boundary: Bounda
 def check_stream_end(
     options: SourceOptions, view: TopicView, boundary: Boundary, end: TopicPositions, policy: ranges.LossPolicy
 ) -> None:
-    """Report a loss if a stream would end before rows of its period. A checkpoint cannot pass only some records."""
+    """Report a loss if rows from the stream's time range are stored after its ending offsets.
+
+    A checkpoint has one offset for each partition, so a stream cannot skip newer records to reach those rows.
+    """
     count = _count_older(options, view, boundary, end)
     if count and options.starting is not None:
         count -= _count_older(options, view, options.starting, end)
@@ -64,7 +67,10 @@ def check_stream_end(
 
 
 def _count_older(options: SourceOptions, view: TopicView, boundary: Boundary, at: TopicPositions) -> int:
-    """Count the backdated rows from a position on that are older than a boundary. A feed goes by commits instead."""
+    """Count the backdated rows at or after the offsets `at` whose timestamp is before `boundary`.
+
+    Return 0 for a change feed, which selects rows by their commit time.
+    """
     if options.change_feed or not isinstance(boundary, Instant | TimesByTopic):
         return 0
     if isinstance(boundary, TimesByTopic) and view.name not in boundary.topics:

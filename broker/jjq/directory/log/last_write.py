@@ -1,7 +1,9 @@
 """A note of a partition's last indexed message, which a writer leaves in the `lock` file when it closes the store.
 
-An index that has lost only its last write looks like that of a writer that died before indexing it. The note tells the two
-apart. It names one message exactly, so a note that is stale, torn or missing proves nothing, and it needs no lock or sync.
+A message can lack its index entry for two reasons: its writer died before adding the entry, or the index was truncated later.
+If the note names the message, the entry once existed, so the index was truncated.
+
+The note names one message exactly, so a note that is stale, torn or missing proves nothing, and it needs no lock or sync.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from jjq import InvalidArgument
 from jjq.integration import short_repr, topics_in
 
 RESUME = "resume"
+_POSITION_KEYS = ("v", "topics", "backlog", "unselected", "pattern", "assigned")
 
 
 class ResumeMark(NamedTuple):
@@ -52,7 +53,7 @@ def position_in(logged: str) -> str:
     if topics_in(logged) is None:
         return logged
     offsets = json.loads(logged)
-    position = {key: offsets[key] for key in ("v", "topics", "backlog", "unselected") if key in offsets}
+    position = {key: offsets[key] for key in _POSITION_KEYS if key in offsets}
     # A change feed must still know of which topics it has read nothing.
     unread = {name: start for name, start in offsets.get("since", {}).items() if offsets["topics"].get(name) == start}
     if unread:

@@ -16,6 +16,7 @@ from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.read.reader import read_slices
 from pyspark_jjq.read.resuming import ResumingStreamReader
 from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.selection_keys import with_selection
 from pyspark_jjq.stores import with_retries
 
 Json = dict[str, object]
@@ -45,7 +46,9 @@ class AdapterStream(ResumingStreamReader):
             return start
         at = self._parse_start(start)
         end = with_retries(lambda: self._advance(at, True, before, waits=False))
-        return start if end == at else self._marked(start, self._tasks.record(at, end))
+        if end == at:
+            return start
+        return self._marked(start, with_selection(self._tasks.record(at, end), self.options.selection))
 
 
 @dataclass(frozen=True)

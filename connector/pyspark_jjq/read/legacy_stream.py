@@ -20,6 +20,7 @@ from pyspark_jjq.read import ranges
 from pyspark_jjq.read.offsets import INITIAL, Offsets
 from pyspark_jjq.read.resuming import ResumingStreamReader
 from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.selection_keys import with_selection
 from pyspark_jjq.stores import snapshot, with_retries
 from pyspark_jjq.versions import unsupported
 
@@ -74,6 +75,7 @@ class LegacyStreamReader(ResumingStreamReader):
         self._check_rows(views)
         ends = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
         end = {**self._corrections.with_versions(ends).to_json(), INITIAL: initial}
+        end = with_selection(end, self.options.selection)
         if mark is None:
             return end
         return mark.added_to(end)

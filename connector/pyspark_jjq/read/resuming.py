@@ -16,6 +16,7 @@ from jjq.integration import RunId, topics_in
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import INITIAL, Offsets
+from pyspark_jjq.read.selection_keys import with_selection
 from pyspark_jjq.read.stream import NO_OFFSETS, BaseStreamReader
 from pyspark_jjq.resume_marks import ResumeMark
 from pyspark_jjq.stores import open_store, snapshot, with_retries
@@ -46,11 +47,14 @@ class ResumingStreamReader(BaseStreamReader):
             self._initial_error = error
             return NO_OFFSETS.to_json()
         if mark is None:
-            return super().initialOffset()
+            return self._start_from_options()
         if mark.start is None:
-            return mark.added_to(super().initialOffset())
+            return mark.added_to(self._start_from_options())
         self._checkpoint.asked_for_start()
         return mark.added_to(json.loads(mark.start))
+
+    def _start_from_options(self) -> Json:
+        return with_selection(super().initialOffset(), self.options.selection)
 
     def _find_mark(self) -> ResumeMark | None:
         """Look the writer up once. Returns None without the option."""
@@ -67,17 +71,8 @@ class ResumingStreamReader(BaseStreamReader):
     def _next_end(self, start: Json, *, limited: bool) -> Json:
         end = super()._next_end(start, limited=limited)
         if end != start:
-            end = self._with_unselected(end)
+            end = with_selection(end, self.options.selection)
         return self._marked(start, end)
-
-    def _with_unselected(self, end: Json) -> Json:
-        """Name the topics that are only kept for their positions, so that the writer's lag does not count them."""
-        topics = end["topics"]
-        assert isinstance(topics, dict)
-        unselected = [name for name in topics if not self.options.selection.wants(name)]
-        if not unselected:
-            return end
-        return {**end, "unselected": unselected}
 
     def _marked(self, start: Json, end: Json) -> Json:
         """Add the mark to the end of a micro-batch that begins at the query's start."""

@@ -9,9 +9,8 @@ import pytest
 import jjq
 from jjq.base.environment import DISK_CACHE_BYTES
 from jjq.engine.read import Part, Wanted
-from jjq.storage import spilled_batches
-from jjq.storage.bucket import disk_cache
-from jjq.storage.bucket.disk_cache import DISK
+from jjq.storage import disk_cache, spilled_batches
+from jjq.storage.disk_cache import DISK
 from tests.support.layouts import fetches
 from tests.support.shared import local_shared, wait_until
 

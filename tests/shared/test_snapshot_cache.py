@@ -6,7 +6,7 @@ import pytest
 
 import jjq
 from jjq.engine.snapshots import caching
-from jjq.storage.bucket.disk_cache import DISK
+from jjq.storage.disk_cache import DISK
 from tests.support.shared import Shared, wait_until
 
 pytestmark = pytest.mark.slow

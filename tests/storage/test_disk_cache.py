@@ -10,7 +10,7 @@ import pytest
 
 import jjq
 from jjq.base.environment import DISK_CACHE_BYTES
-from jjq.storage.bucket import disk_cache
+from jjq.storage import disk_cache
 
 
 class Object:
@@ -93,4 +93,29 @@ def test_limit_must_be_a_number_and_zero_turns_the_cache_off(cache, monkeypatch)
         cache.admit("a")
     monkeypatch.setenv(DISK_CACHE_BYTES, "0")
     read_all(cache, Object())
+    assert cache.bytes == 0
+
+
+def test_mapped_file_counts_its_real_size_and_needs_no_descriptor(cache, tmp_path):
+    open_before = len(os.listdir("/dev/fd"))
+    mapping = cache.put_mapped("a", 10, lambda file: file.write(b"x" * 2000))
+    assert mapping.to_pybytes() == b"x" * 2000
+    assert len(os.listdir("/dev/fd")) <= open_before
+    assert cache.put_mapped("b", 10, lambda file: file.write(b"y" * 2000)) is None
+    assert (cache.bytes, list(tmp_path.iterdir())) == (2000, [])
+
+
+def test_owner_of_a_mapped_file_learns_of_its_eviction(cache, monkeypatch):
+    monkeypatch.setattr(disk_cache, "_PROTECTED_S", 0)
+    dropped = []
+    cache.put_mapped("a", 2000, lambda file: file.write(b"x" * 2000), lambda: dropped.append("a"))
+    assert cache.touch("a")
+    cache.set_share(0.5)
+    assert (dropped, cache.touch("a"), cache.bytes) == (["a"], False, 0)
+
+
+def test_mapped_file_that_fails_or_is_dropped_while_written_takes_no_space(cache):
+    with pytest.raises(ZeroDivisionError):
+        cache.put_mapped("a", 100, lambda _: 1 / 0)
+    assert cache.put_mapped("b", 100, lambda _: cache.drop("b")) is None
     assert cache.bytes == 0

@@ -5,8 +5,7 @@ import os
 import pyarrow as pa
 
 import jjq
-from jjq.storage import large_batches, spilled_batches
-from jjq.storage.bucket import disk_cache
+from jjq.storage import disk_cache, large_batches, spilled_batches
 from tests.support.cold import evict_everything
 from tests.support.redaction import add_sealed, email, people, short_recheck, without  # noqa: F401
 

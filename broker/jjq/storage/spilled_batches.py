@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import pyarrow as pa
 
 from jjq.format.layout import Columns
-from jjq.storage.bucket.disk_cache import DISK
+from jjq.storage.disk_cache import DISK
 
 _PIECE_BYTES = 512 << 10
 _IDLE_S = 60.0  # an unused batch is dropped within twice this time, since another process may have redacted it

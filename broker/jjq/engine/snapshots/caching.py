@@ -9,8 +9,8 @@ import weakref
 
 from jjq.errors import JjqError
 from jjq.model import Segment
-from jjq.storage.bucket.disk_cache import DISK
 from jjq.storage.context import Context
+from jjq.storage.disk_cache import DISK
 
 CHECK_S = 60.0
 _IDLE_S = 3600.0

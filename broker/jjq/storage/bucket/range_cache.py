@@ -11,8 +11,8 @@ from collections.abc import Callable
 
 import pyarrow as pa
 
-from jjq.storage.bucket.disk_cache import DISK
 from jjq.storage.bucket.object_store import ObjectFile
+from jjq.storage.disk_cache import DISK
 
 
 class RangeCache:

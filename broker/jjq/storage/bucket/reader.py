@@ -28,11 +28,11 @@ from jjq.format.sealed import BATCH_SUMMARIES, MAGIC, SealedReader, unpack_summa
 from jjq.format.shifted_arrays import find_damage
 from jjq.format.stream import damaged
 from jjq.model import Segment, Slice
-from jjq.storage.bucket.disk_cache import DISK
 from jjq.storage.bucket.object_store import ObjectFile, ObjectStore
 from jjq.storage.bucket.packs import part_of
 from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.bucket.request_pool import WIDTH
+from jjq.storage.disk_cache import DISK
 from jjq.system import files
 
 READ_AHEAD_BYTES = 24 << 20

@@ -1,6 +1,7 @@
-"""A process-wide cache on local disk of the bytes fetched from chosen objects, which never change, or decoded from them.
+"""The cache's disk tier, which all stores of a process share.
 
-Each object has an unnamed temporary file, so nothing outlives the process. A fault of the disk never fails a read.
+It holds ranges fetched from chosen objects, which never change, and mapped files of decoded data. Each key has an
+unnamed temporary file, so nothing outlives the process. A full or missing temporary directory never fails a read.
 """
 
 from __future__ import annotations
@@ -14,22 +15,31 @@ import threading
 import time
 import weakref
 from collections import OrderedDict
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import BinaryIO, NamedTuple, Protocol
 
 import pyarrow as pa
 
 from jjq.base.environment import process_settings
 from jjq.base.forks import register_at_fork
 from jjq.format.codec import crc32c
-from jjq.storage.bucket.object_store import ObjectFile
+from jjq.format.mapping import mapped
 from jjq.system import descriptors, files
 
 _FREE_BYTES = 1 << 30  # left for the temporary files that writes need
 _EXTENT_BYTES = 256 << 10  # an extent is read and verified as a unit
 _PROTECTED_S = 60  # a file used this recently is not evicted; otherwise repeated scans over the limit always miss
 _OFF_S = 600
+_MAX_FILES = 4096  # a mapped file needs no descriptor, but the kernel limits mappings too
 _log = logging.getLogger("jjq.topic")
+
+
+class RemoteFile(Protocol):
+    @property
+    def key(self) -> str: ...
+
+    def read(self, position: int, length: int) -> pa.Buffer: ...
 
 
 class _Extent(NamedTuple):
@@ -40,9 +50,11 @@ class _Extent(NamedTuple):
 
 
 class _Copy:
-    """The cached parts of one object. Its file closes when the last reader has finished."""
+    """The cached ranges of one object, or a mapped file. Its space is freed when the last reader has finished."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_mapped: bool = False) -> None:
+        self.is_mapped = is_mapped
+        self.on_drop: Callable[[], object] | None = None
         self.extents: list[_Extent] = []  # sorted and disjoint
         self.fd = -1
         self.size = 0
@@ -70,7 +82,7 @@ class _Copy:
             file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
             self.fd = file.fileno()
             weakref.finalize(self, file.close)
-        if (disk := os.fstatvfs(self.fd)).f_bavail * disk.f_frsize < _FREE_BYTES:
+        if _spare_bytes(self.fd) < 0:
             raise OSError(errno.ENOSPC, "the temporary directory is almost full")
         for low, high in self.find(start, start + len(data))[1]:
             for at in range(low, high, _EXTENT_BYTES):
@@ -78,6 +90,11 @@ class _Copy:
                 files.pwrite(self.fd, piece, self.size)
                 bisect.insort(self.extents, _Extent(at, at + len(piece), self.size, crc32c(piece)))
                 self.size += len(piece)
+
+
+def _spare_bytes(fd: int) -> int:
+    disk = os.fstatvfs(fd)
+    return disk.f_bavail * disk.f_frsize - _FREE_BYTES
 
 
 class DiskCache:
@@ -90,29 +107,94 @@ class DiskCache:
         self._mutex = threading.Lock()
         self._copies: OrderedDict[str, _Copy] = OrderedDict()  # by key, least recently used first
         self._limit = 0
+        self._share = 1.0
         self._off_until = 0.0
 
     @property
     def bytes(self) -> int:
         return sum(copy.size for copy in list(self._copies.values()))
 
+    @property
+    def limit_bytes(self) -> int:
+        return int(process_settings().disk_cache_bytes * self._share)
+
+    def set_share(self, share: float) -> None:
+        """Limits this process to a fraction of the budget. Files beyond it are evicted once they are idle."""
+        with self._mutex:
+            self._share = share
+            self._limit = self.limit_bytes
+            self._make_room_locked(0)
+
     def admit(self, key: str) -> bool:
         """Caches an object's reads until it is dropped or evicted. Returns False if the cache is off or full."""
         with self._mutex:
-            self._limit = process_settings().disk_cache_bytes
+            self._limit = self.limit_bytes
             if key not in self._copies:
                 if not self._limit or time.monotonic() < self._off_until:
                     return False
-                if len(self._copies) >= descriptors.share(8) and not self._evict_locked():
-                    return False
+                while sum(not copy.is_mapped for copy in self._copies.values()) >= descriptors.share(8):
+                    if not self._evict_locked():
+                        return False
                 self._copies[key] = _Copy()
             return self._use_locked(key) is not None
 
     def drop(self, key: str) -> None:
         with self._mutex:
-            self._copies.pop(key, None)
+            self._drop_locked(key)
 
-    def read(self, file: ObjectFile, position: int, length: int) -> pa.Buffer:
+    def touch(self, key: str) -> bool:
+        """Protects a file from eviction for a while. Returns False if it has been dropped."""
+        with self._mutex:
+            return self._use_locked(key) is not None
+
+    def put_mapped(
+        self, key: str, size: int, write: Callable[[BinaryIO], object], on_drop: Callable[[], object] | None = None
+    ) -> pa.Buffer | None:
+        """Has `write` fill a file of about `size` bytes, and maps it. Returns None if there is no room.
+
+        Only the caller holds the mapping, and must release it in `on_drop`, which runs under the cache's lock.
+        """
+        copy = self._reserve(key, size)
+        if copy is None:
+            return None
+        mapping = None
+        try:
+            mapping = _write_mapped(size, write)
+        except OSError as error:
+            self._turn_off(error)
+        finally:
+            is_cached = self._end_reservation(key, copy, mapping, on_drop)
+        return mapping if is_cached else None
+
+    def _reserve(self, key: str, size: int) -> _Copy | None:
+        with self._mutex:
+            self._drop_locked(key)
+            self._limit = self.limit_bytes
+            if size >= self._limit or time.monotonic() < self._off_until or not self._make_room_locked(size):
+                return None
+            if len(self._copies) >= _MAX_FILES and not self._evict_locked():
+                return None
+            self._copies[key] = _Copy(is_mapped=True)
+            self._copies[key].size = size
+            return self._use_locked(key)
+
+    def _end_reservation(
+        self, key: str, copy: _Copy, mapping: pa.Buffer | None, on_drop: Callable[[], object] | None
+    ) -> bool:
+        """Replaces a reservation with the written file. Returns False if that is missing, dropped or too large."""
+        with self._mutex:
+            if self._copies.get(key) is not copy:
+                return False
+            del self._copies[key]
+            if mapping is None or not self._make_room_locked(len(mapping)):
+                return False
+            copy.size = len(mapping)
+            copy.on_drop = on_drop
+            copy.used_at = time.monotonic()
+            self._copies[key] = copy
+            return True
+
+    def read(self, file: RemoteFile, position: int, length: int) -> pa.Buffer:
         """Like `file.read`. It fetches only from the first missing byte to the last."""
         end = position + length
         with self._mutex:
@@ -186,14 +268,29 @@ class DiskCache:
         oldest = next(iter(self._copies.values()), None)
         if oldest is None or time.monotonic() - oldest.used_at < _PROTECTED_S:
             return False
-        self._copies.popitem(last=False)
+        self._drop_locked(next(iter(self._copies)))
         return True
+
+    def _drop_locked(self, key: str) -> None:
+        copy = self._copies.pop(key, None)
+        if copy is not None and copy.on_drop is not None:
+            copy.on_drop()
 
     def _turn_off(self, error: OSError) -> None:
         with self._mutex:
-            self._copies.clear()
+            for key in list(self._copies):
+                self._drop_locked(key)
             self._off_until = time.monotonic() + _OFF_S
         _log.warning("the disk cache is off for %d minutes: %s", _OFF_S // 60, str(error))
+
+
+def _write_mapped(size: int, write: Callable[[BinaryIO], object]) -> pa.Buffer | None:
+    with tempfile.TemporaryFile() as file:
+        if _spare_bytes(file.fileno()) < size:
+            return None
+        write(file)
+        file.flush()
+        return mapped(Path(f"/dev/fd/{file.fileno()}"))  # Python's `mmap` would keep a descriptor open
 
 
 DISK = DiskCache()

@@ -11,15 +11,17 @@ import pyarrow as pa
 
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import short_repr
-from jjq.columns.buffers import key_to_bytes
+from jjq.columns.buffers import binaries, integers, key_to_bytes
 from jjq.columns.coercion import as_mapping
-from jjq.columns.declared_key import DELETED
+from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.frames import is_frame, to_table
 from jjq.columns.json_rows import decode_json, fit_row
 from jjq.columns.json_values import decode_base64
 from jjq.columns.row_format import RowFormat
 from jjq.columns.schema import match_names
 from jjq.errors import InvalidArgument
+
+_BULK_KEYS = 16  # fewer keys are encoded faster one by one
 
 
 def listed(topic: TopicState, keys: Any, single: str) -> Iterable[Any]:
@@ -107,6 +109,54 @@ def record_keys(topic: TopicState, keys: Iterable[Any]) -> list[bytes]:
 
     found: list[bytes] = topic.retry_schema(encode)
     return found
+
+
+def distinct_keys(topic: TopicState, keys: Any) -> pa.Array:
+    """`record_keys` as an array, for any argument of `get_many`. Keys of exactly the right types are encoded in bulk."""
+    columns = _exact_columns(topic, keys)
+    if columns is not None:
+        encoded = encode_columns(topic, columns)
+        if not encoded.null_count:
+            return encoded.unique()
+    return binaries(record_keys(topic, listed(topic, keys, "get")))
+
+
+def encode_columns(topic: TopicState, keys: pa.Table) -> pa.Array:
+    """The record key of each row of a table that has the key columns in their own types, or null if it has a null."""
+    assert topic.key
+    keys = keys.select(topic.key)
+    return KeyFormat(keys.schema, topic.key).of_columns(keys.columns).combine_chunks()
+
+
+def _exact_columns(topic: TopicState, keys: Any) -> pa.Table | None:
+    """Returns many keys as the key columns, or None if their values need conversions or checks."""
+    is_sized = isinstance(keys, (list, range, set, pa.Array, pa.ChunkedArray, pa.Table, pa.RecordBatch))
+    if not topic.key or not is_sized or len(keys) < _BULK_KEYS:
+        return None
+    schema = topic.select(topic.key)
+    if KeyFormat(schema, topic.key).has_fixed_lengths:
+        return None
+    if isinstance(keys, (pa.Table, pa.RecordBatch)):
+        columns = [keys[name] for name in topic.key if keys.schema.names.count(name) == 1]
+    elif isinstance(keys, (pa.Array, pa.ChunkedArray)):
+        columns = [keys]
+    else:
+        column = _plain_column(keys, schema.types[0])
+        columns = [] if column is None else [column]
+    if [column.type for column in columns] != schema.types:
+        return None
+    return pa.Table.from_arrays(columns, schema.names)
+
+
+def _plain_column(values: Iterable[Any], column_type: pa.DataType) -> pa.Array | None:
+    """Converts Python's integers or strings. Returns None for other values, and for any that do not fit."""
+    classes = set(map(type, values))
+    with contextlib.suppress(OverflowError, ValueError):
+        if classes == {int} and pa.types.is_integer(column_type):
+            return integers(values, pa.int64()).cast(column_type)
+        if classes == {str} and column_type == pa.string():
+            return binaries(list(map(str.encode, values)), column_type)
+    return None
 
 
 def _key_columns(row: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import pyarrow as pa
 
@@ -30,6 +30,16 @@ from jjq.model import (
     TableSnapshot,
     TopicRow,
 )
+
+
+class KeyRead(NamedTuple):
+    """A lookup of at least one key in a keyed topic. `skip` is the policy for data loss."""
+
+    definition: TopicRow  # from which `user` was chosen
+    keys: pa.Array  # distinct record keys
+    user: pa.Schema
+    metadata: tuple[str, ...]
+    skip: bool
 
 
 class Appender(Protocol):
@@ -231,6 +241,13 @@ class TopicLog(TopicSource, Protocol):
 
         It plans before it returns, and raises DataLoss then.
         """
+
+    def read_keys(self, topic: Any, request: KeyRead) -> list[pa.RecordBatch] | None:
+        """The current rows of the keys in any order, checking the definition and the log's ends in one round trip.
+
+        None means that the caller must refresh `topic` and use `read_table`.
+        """
+        return None
 
     def outlines(self, topic: Any, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
         """The batches of snapshots by ID, for splitting and pruning a read. Those that are unusable have none."""

@@ -59,8 +59,9 @@ from jjq.model import (
 from jjq.scans.backdated import plan_spans, spans_by_time, warn_of_untrimmed
 from jjq.scans.change_feed import open_feed
 from jjq.scans.listing import list_versions, warn_of_newer
+from jjq.scans.lookups import current_rows
 from jjq.scans.planning import plan, warn_of_omitted_base
-from jjq.scans.reading import lookup, open_scan
+from jjq.scans.reading import open_scan
 from jjq.scans.scan import Scan, check_selection
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import check_order
@@ -508,8 +509,9 @@ class Topic(HidesInternals, TableSource):
         `key` is as in `delete`. Without a declared key, it is a record key and the whole table is read; without a
         schema, the result is the value. Raises SchemaMismatch if a key column cannot hold the given value.
         """
-        _, _, batches = lookup(self, [key], columns, (), skips_loss(on_data_loss))
-        for batch in batches:
+        skip = skips_loss(on_data_loss)
+        record_keys = row_keys.distinct_keys(self, [key])
+        for batch in current_rows(self, record_keys, columns, (), skip=skip).batches:
             for value in to_values(batch, self.schema is None):
                 return value
         return None
@@ -529,12 +531,13 @@ class Topic(HidesInternals, TableSource):
         """
         metadata_names = self._metadata_of(metadata)
         with_key = tuple(dict.fromkeys((*metadata_names, "_key")))
-        listed_keys = row_keys.listed(self, keys, "get")
-        record_keys, schema, batches = lookup(self, listed_keys, columns, with_key, skips_loss(on_data_loss))
-        rows = pa.Table.from_batches(batches, output_schema(schema, with_key))
-        row_of_each_key = pc.index_in(pa.array(record_keys, pa.binary()), rows["_key"])
+        skip = skips_loss(on_data_loss)
+        record_keys = row_keys.distinct_keys(self, keys)
+        current = current_rows(self, record_keys, columns, with_key, skip=skip)
+        rows = current.table()
+        row_of_each_key = pc.index_in(record_keys, rows["_key"])
         rows = rows.take(row_of_each_key.drop_null())
-        return rows.select([*schema.names, *metadata_names])
+        return rows.select([*current.user.names, *metadata_names])
 
     def plan_read(
         self,

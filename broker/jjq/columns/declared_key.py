@@ -129,21 +129,31 @@ class KeyFormat:
                 raise _unpadded(name, length, 0, 1)
         return key
 
+    def of_columns(self, columns: Sequence[Any]) -> Any:
+        """The keys of a topic's columns, without checks. A key is null if any of its values is."""
+        texts = []
+        for _, path, kind in self._parts:
+            texts.append(_texts(_values_at(columns, path)))
+            if len(self._parts) > 1 and kind in (pa.string(), pa.binary()):
+                for special in (_ESCAPE, _SEPARATOR):
+                    texts[-1] = pc.replace_substring(texts[-1], special, _ESCAPE + special)
+        return texts[0] if len(texts) == 1 else pc.binary_join_element_wise(*texts, _SEPARATOR)
+
+    @property
+    def has_fixed_lengths(self) -> bool:
+        return bool(self._char_lengths)
+
     def apply(self, columns: Sequence[Any], given: Any = None) -> tuple[Any, list[Any]]:
         """The keys of a topic's columns, and those columns with false for a missing `_deleted`.
 
         Raises SchemaMismatch if a key is null, or differs from a value of the binary array `given`.
         """
-        texts = []
-        for name, (first, *inner), kind in self._parts:
-            values = pc.struct_field(columns[first], inner) if inner else columns[first]
-            if values.null_count:
-                raise _null_key(name, pc.index(values.is_null(), True).as_py(), len(values))
-            texts.append(_texts(values))
-            if len(self._parts) > 1 and kind in (pa.string(), pa.binary()):
-                for special in (_ESCAPE, _SEPARATOR):
-                    texts[-1] = pc.replace_substring(texts[-1], special, _ESCAPE + special)
-        keys = texts[0] if len(texts) == 1 else pc.binary_join_element_wise(*texts, _SEPARATOR)
+        keys = self.of_columns(columns)
+        if keys.null_count:
+            for name, path, _ in self._parts:
+                values = _values_at(columns, path)
+                if values.null_count:
+                    raise _null_key(name, pc.index(values.is_null(), True).as_py(), len(values))
         if given is not None and (i := pc.index(pc.equal(given, keys), False).as_py()) >= 0:
             raise self._other_key(given[i].as_py(), keys[i].as_py(), i, len(keys))
         if self._sequence is not None:
@@ -182,6 +192,11 @@ class KeyFormat:
             f"{short_repr(key)}, not {short_repr(given)}; leave the key out",
             record=record,
         )
+
+
+def _values_at(columns: Sequence[Any], path: Sequence[int]) -> Any:
+    column, *fields = path
+    return pc.struct_field(columns[column], fields) if fields else columns[column]
 
 
 def _prefix(record: int, rows: int) -> str:
@@ -249,7 +264,7 @@ def _texts(values: Any) -> Any:
     """`_text` for a column."""
     kind = values.type
     if pa.types.is_decimal(kind):
-        distinct = values.unique()
+        distinct = values.unique().drop_null()
         return pa.array(map(_text, distinct.to_pylist()), pa.binary()).take(pc.index_in(values, distinct))
     if pa.types.is_temporal(kind):
         values = values.cast(pa.int32() if kind.bit_width == 32 else pa.int64())

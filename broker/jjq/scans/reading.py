@@ -5,16 +5,13 @@ from __future__ import annotations
 import functools
 import heapq
 import itertools
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
 
 import pyarrow as pa
 
-from jjq.access import row_keys
 from jjq.access.topic_state import TopicState
-from jjq.columns import compute as pc
-from jjq.errors import DamagedSegment, DataLoss, SchemaMismatch, TopicDeleted
+from jjq.errors import DamagedSegment, DataLoss, TopicDeleted
 from jjq.filters.pruning import intersect, spans_of
 from jjq.format.projection import output_schema
 from jjq.format.sealed import BATCH_BYTES, rebatch
@@ -216,27 +213,3 @@ def read_latest(
         rows = merged(topic, None, own, read_own, spans.get(own[0].partition, ()), marked, stored, on_keyless=report)
         kept = (each if keep_deletes else latest.without_deletes(topic, each) for each in rows)
         yield from rebatch((each.select([*user.names, *metadata]) for each in kept), target_bytes)
-
-
-def lookup(
-    topic: TableSource, keys: Iterable[Any], columns: Sequence[str] | None, metadata: tuple[str, ...], skip: bool
-) -> tuple[list[bytes], pa.Schema, list[pa.RecordBatch]]:
-    """The distinct record keys, the chosen columns and the current rows."""
-    topic.refresh()
-    wanted = row_keys.record_keys(topic, keys)
-    user = latest.table_columns(topic, columns)
-    while topic.key and topic._log.reads_tables(skip=False):
-        row = topic.row
-        request = TableRead(planning.lookup_parts(topic, wanted), user, metadata, skip)
-        try:
-            return wanted, user, list(topic.read_table(request))
-        except (DataLoss, SchemaMismatch):
-            topic.refresh()
-            if topic.row == row:  # otherwise the topic has just been emptied or widened
-                raise
-            user = latest.table_columns(topic, columns)
-    stored = list(dict.fromkeys((*metadata, "_key")))
-    values = pa.array(wanted, pa.binary())
-    with open_scan(Scan(topic, columns=user.names, metadata=stored, current=True, skip=skip))[1] as rows:
-        found = [each.filter(pc.is_in(each["_key"], values)).select([*user.names, *metadata]) for each in rows]
-    return wanted, latest.table_columns(topic, user.names), found

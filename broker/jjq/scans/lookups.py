@@ -1,0 +1,105 @@
+"""Reads the current rows of given keys."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from jjq.access import row_keys
+from jjq.access.topic_log import KeyRead
+from jjq.columns import compute as pc
+from jjq.errors import DataLoss, InvalidArgument, SchemaMismatch
+from jjq.format.projection import output_schema
+from jjq.model import TableRead
+from jjq.scans import latest, planning
+from jjq.scans.reading import open_scan
+from jjq.scans.scan import Scan
+from jjq.scans.source import TableSource
+
+
+class CurrentRows(NamedTuple):
+    """At most one row for each key, in any order. The batches have the columns `user` and then `metadata`."""
+
+    user: pa.Schema
+    metadata: tuple[str, ...]
+    batches: list[pa.RecordBatch]
+
+    def table(self) -> pa.Table:
+        return pa.Table.from_batches(self.batches, output_schema(self.user, self.metadata))
+
+
+class AlignedRows(NamedTuple):
+    """One row for each given key. Where `is_found` is false, the row has only nulls."""
+
+    rows: pa.Table
+    is_found: pa.BooleanArray
+
+
+def aligned_rows(topic: TableSource, keys: pa.Table, columns: Sequence[str]) -> AlignedRows:
+    """Looks up each row of `keys`, which has a keyed topic's key columns in their own types.
+
+    Keys may repeat, and a key with a null has no match.
+    """
+    record_keys = row_keys.encode_columns(topic, keys)
+    distinct_keys = record_keys.unique().drop_null()
+    rows = current_rows(topic, distinct_keys, columns, ("_key",), skip=False).table()
+    row_numbers = pc.index_in(record_keys, rows["_key"])
+    return AlignedRows(rows.take(row_numbers).select(columns), row_numbers.is_valid())
+
+
+def current_rows(
+    topic: TableSource, keys: pa.Array, columns: Sequence[str] | None, metadata: tuple[str, ...], *, skip: bool
+) -> CurrentRows:
+    """Looks up distinct record keys."""
+    if topic.key and len(keys):
+        rows = _read_without_refresh(topic, keys, columns, metadata, skip)
+        if rows is not None:
+            return rows
+    topic.refresh()
+    if topic.key and topic._log.reads_tables(skip=False):
+        return _read_parts(topic, keys, columns, metadata, skip)
+    return _scan_table(topic, keys, columns, metadata, skip)
+
+
+def _read_without_refresh(
+    topic: TableSource, keys: pa.Array, columns: Sequence[str] | None, metadata: tuple[str, ...], skip: bool
+) -> CurrentRows | None:
+    """Takes one round trip. Returns None if the handle's definition of the topic may be out of date."""
+    definition = topic.row
+    try:
+        user = latest.table_columns(topic, columns)
+    except InvalidArgument:  # the column may be new
+        return None
+    try:
+        batches = topic._log.read_keys(topic, KeyRead(definition, keys, user, metadata, skip))
+    except (DataLoss, SchemaMismatch):  # the topic may just have been emptied or widened
+        return None
+    return None if batches is None else CurrentRows(user, metadata, batches)
+
+
+def _read_parts(
+    topic: TableSource, keys: pa.Array, columns: Sequence[str] | None, metadata: tuple[str, ...], skip: bool
+) -> CurrentRows:
+    while True:
+        definition = topic.row
+        user = latest.table_columns(topic, columns)
+        request = TableRead(planning.lookup_parts(topic, keys.to_pylist()), user, metadata, skip)
+        try:
+            return CurrentRows(user, metadata, list(topic.read_table(request)))
+        except (DataLoss, SchemaMismatch):
+            topic.refresh()
+            if topic.row == definition:  # otherwise the topic has just been emptied or widened
+                raise
+
+
+def _scan_table(
+    topic: TableSource, keys: pa.Array, columns: Sequence[str] | None, metadata: tuple[str, ...], skip: bool
+) -> CurrentRows:
+    names = latest.table_columns(topic, columns).names
+    with_key = list(dict.fromkeys((*metadata, "_key")))
+    _, reader = open_scan(Scan(topic, columns=names, metadata=with_key, current=True, skip=skip))
+    with reader:
+        batches = [batch.filter(pc.is_in(batch["_key"], keys)).select([*names, *metadata]) for batch in reader]
+    return CurrentRows(latest.table_columns(topic, names), metadata, batches)

@@ -70,14 +70,15 @@ spec:
             failureThreshold: 150
           # /livez fails when the broker hangs. Unlike /healthz it passes on a full disk, which a restart would not repair.
           # Do not use tcpSocket here: the kernel accepts connections even for a hung process.
-          # With tls_client_ca, httpGet cannot connect. Use exec probes that request these paths with a client certificate.
+          # With tls_client_ca, httpGet cannot connect. Use exec probes that request this path with a client certificate.
           livenessProbe:
             httpGet: {path: /livez, port: http, scheme: HTTPS}
             periodSeconds: 10
             timeoutSeconds: 8
             failureThreshold: 6
+          # /readyz fails on a full disk. The Service would then lose its only pod, and no consumer could drain the backlog.
           readinessProbe:
-            httpGet: {path: /readyz, port: http, scheme: HTTPS}
+            httpGet: {path: /livez, port: http, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 5
           resources:

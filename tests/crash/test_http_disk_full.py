@@ -4,10 +4,17 @@ import os
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.support.http import http_serving
 from tests.support.small_disks import small_disk as small_disk
 from tests.support.stores import assert_intact
+
+
+def kubernetes_probe_paths():
+    _, stateful = yaml.safe_load_all((Path(__file__).parents[2] / "conf" / "kubernetes.yaml").read_text())
+    (container,) = stateful["spec"]["template"]["spec"]["containers"]
+    return [container[probe]["httpGet"]["path"] for probe in ("livenessProbe", "readinessProbe")]
 
 
 @pytest.mark.slow
@@ -33,6 +40,8 @@ def test_health_fails_on_a_full_disk_and_recovers_when_space_is_freed(
             size //= 2
         for path_of in ("/healthz", "/readyz"):
             assert "No space" in front.json("GET", path_of, status=503)["reason"]
+        for path_of in kubernetes_probe_paths():
+            assert front.json("GET", path_of) == {"status": "ok"}
         assert front.client.get("/ping").status_code == 500
         for size in (100_000, 1_000_000):  # one body is buffered before writing, the other is streamed
             assert front.code("POST", "/api/topics/t/objects", content=bytes(size)) == (503, "store_error")

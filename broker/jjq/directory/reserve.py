@@ -59,6 +59,18 @@ def measure(path: Path) -> Room:
     return Room(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
 
 
+def _count_bytes(root: Path, limit: int) -> int:
+    """Return the space that a store's files take. The count stops once it reaches `limit`."""
+    total_bytes = 0
+    for directory, _, names in os.walk(root):
+        for name in names:
+            with contextlib.suppress(OSError):
+                total_bytes += os.stat(os.path.join(directory, name)).st_blocks * 512
+            if total_bytes >= limit:
+                return total_bytes
+    return total_bytes
+
+
 class Reserve:
     """A store's reserve file. It has no contents, so it needs no lock or sync, and errors are ignored."""
 
@@ -66,12 +78,20 @@ class Reserve:
         self._root = root
         self._path = root / layout.RESERVE
         self._ample_until = 0.0
+        self._stored_bytes: int | None = None  # at this process's first check
 
     def _size(self) -> int:
         try:
             return self._path.stat().st_size
         except OSError:
             return 0
+
+    def fill_if_large(self, written_bytes: int) -> None:
+        """Call `fill`, unless the file would be larger than the store. `written_bytes` counts this process's records."""
+        if self._stored_bytes is None:
+            self._stored_bytes = _count_bytes(self._root, _RESERVE_BYTES)
+        if self._stored_bytes + written_bytes >= measure(self._root).reserve:
+            self.fill()
 
     def fill(self) -> None:
         """Create or restore the file, if the disk has room for it."""

@@ -16,14 +16,13 @@ from pathlib import Path
 from jjq.base.blocking import before_blocking
 from jjq.directory import layout, reserve
 from jjq.errors import StoreError
-from jjq.storage.space import IS_DRAINING, Reclaim
+from jjq.storage.space import PURPOSE, Purpose, Reclaim
 from jjq.system import files
 
 _UNCHECKED_BYTES = 16 << 20  # that a process writes to a disk with ample space before it measures again
 _BUSY_STORE_BYTES = 64 << 20  # after writing this much, a process creates the reserve however large the disk is
 _WAIT_S = 10.0  # how long a writer waits for space to be reclaimed
 _QUICK_S = 1.0  # a reclaim that fails after longer than this is not repeated at once
-_CATALOG_SHARE = 8  # rewrites leave one part in this many of the margin
 
 
 class DiskSpace:
@@ -64,6 +63,12 @@ class DiskSpace:
 
     def is_exhausted(self) -> bool:
         return any(room.for_records <= 0 for room in self._rooms())
+
+    def remove_obsolete(self) -> None:
+        stop = threading.Event()
+        stop.set()
+        if self.reclaim is not None:
+            self.reclaim(lambda: False, stop)
 
     def wait_for_room(self, has_room: Callable[[], bool]) -> None:
         """Have space reclaimed, and wait a limited time for that.
@@ -111,14 +116,12 @@ class Disk:
         self.last_directory = directory
         room = reserve.measure(directory)
         if room.free < reserve.AMPLE_BYTES or self._written > _BUSY_STORE_BYTES:
-            self._space.reserve.fill()
+            self._space.reserve.fill_if_large(self._written)
         if room.free - size >= reserve.AMPLE_BYTES:
             self._unchecked_to = self._written + _UNCHECKED_BYTES
             self._unchecked_until = time.monotonic() + reserve.RECHECK_S
             return
-        kept = room.margin
-        if IS_DRAINING.get():
-            kept //= 2
+        kept = int(room.margin * PURPOSE.get(Purpose.GROWTH).value)
 
         def has_room() -> bool:
             return size <= reserve.measure(directory).free - kept
@@ -132,7 +135,7 @@ class Disk:
 def admit_rewrite(directory: Path, size: int) -> None:
     """Like `Disk.admit` for a file that replaces others, which may use most of the margin."""
     room = reserve.measure(directory)
-    kept = room.margin // _CATALOG_SHARE
+    kept = int(room.margin * PURPOSE.get(Purpose.REWRITE).value)
     if size > room.free - kept:
         raise _refusal(directory, kept)
 

@@ -3,36 +3,64 @@
 from __future__ import annotations
 
 import contextlib
+import enum
+import errno
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import NamedTuple, Protocol
 
+from jjq.base.shortages import USE_TEMPORARY
 from jjq.catalog.rows import Driver
+from jjq.errors import StoreError
 
 # Frees space until the given test passes, nothing more can be freed, or the event is set.
+# Obsolete files are removed even if the event is already set.
 Reclaim = Callable[[Callable[[], bool], threading.Event], None]
 
-IS_DRAINING = ContextVar("is_draining", default=False)
+
+class Purpose(enum.Enum):
+    """Why a thread writes. Each value is the share of the disk's margin that such a write must leave free.
+
+    Retention waits for pipes and for rejected jobs. If their backlog has filled the disk, only their writes can free it.
+    """
+
+    GROWTH = 1.0  # new records, and snapshots that only speed up reads
+    PIPE = 0.5
+    DEAD_LETTERS = 0.25
+    REWRITE = 0.125  # the rest is for the catalog
+
+
+PURPOSE = ContextVar[Purpose]("purpose")
 
 
 @contextlib.contextmanager
-def draining() -> Iterator[None]:
-    """Let this thread's writes use some of the space that producers leave free.
-
-    It is for a consumer that must write to advance. If its backlog has filled the disk, nothing else can free that.
-    """
-    token = IS_DRAINING.set(True)
+def writing_for(purpose: Purpose) -> Iterator[None]:
+    """Set how much of the margin this thread's writes may use."""
+    token = PURPOSE.set(purpose)
     try:
         yield
     finally:
-        IS_DRAINING.reset(token)
+        PURPOSE.reset(token)
+
+
+def draining() -> contextlib.AbstractContextManager[None]:
+    """Let a pipe's writes use some of the space that producers leave free."""
+    return writing_for(Purpose.PIPE)
+
+
+def is_out_of_space(error: StoreError) -> bool:
+    """Return whether a write to the store failed because it did not fit."""
+    return error.details.get("errno") == errno.ENOSPC and error.details.get("operation") != USE_TEMPORARY
 
 
 class Space(Protocol):
     """The free space on the disks of a directory store."""
 
     reclaim: Reclaim | None  # called before a write is refused
+
+    def remove_obsolete(self) -> None:
+        """Remove all obsolete files now. The caller may hold the maintenance lock, but no partition lock."""
 
     def is_short(self) -> bool:
         """Whether a disk has so little room that obsolete files should not wait."""

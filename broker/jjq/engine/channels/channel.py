@@ -32,6 +32,7 @@ from jjq.errors import StoreClosed
 from jjq.model import ChannelCounts, ChannelRow, ConsumerInfo
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Membership
+from jjq.storage.space import Purpose, writing_for
 
 _CLOSE_S = 5.0  # how long `close` waits for the database of a shared store
 _log = logging.getLogger("jjq.channel")
@@ -234,7 +235,8 @@ class EngineChannel(Channel):
 
     def _bury(self, leases: Sequence[Lease], now: int) -> None:
         try:
-            dead_letters.bury(self._context, self._topic, self.row, self._state, leases, now)
+            with writing_for(Purpose.DEAD_LETTERS):
+                dead_letters.bury(self._context, self._topic, self.row, self._state, leases, now)
             self.row = replace(self.row, dead_letter=self._state.row().dead_letter)
         except FATAL_ERRORS:
             pass  # the next call raises it

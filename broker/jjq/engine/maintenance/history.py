@@ -17,12 +17,13 @@ from jjq.engine.maintenance.snapshots import TAIL_SHARE, Snapshots
 from jjq.engine.maintenance.tombstones import Tombstones
 from jjq.engine.snapshots.files import SnapshotFile
 from jjq.engine.topic_log import open_topic
-from jjq.errors import DataLoss
+from jjq.errors import DataLoss, StoreError
 from jjq.model import TablePart, TableSnapshot, TopicRow
 from jjq.storage.bucket import cold
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.reader import LOST
+from jjq.storage.space import is_out_of_space
 from jjq.storage.upkeep import Expired, Housekeeping, MaintenanceRun
 
 _SMALL_BASE_BYTES = 64 << 10  # copies of such a base cost less to store than to upload
@@ -31,7 +32,15 @@ _SMALL_BASE_BYTES = 64 << 10  # copies of such a base cost less to store than to
 class History:
     """The history's part of one maintenance run."""
 
-    def __init__(self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, snapshots: Snapshots) -> None:
+    def __init__(
+        self,
+        context: Context,
+        housekeeping: Housekeeping,
+        run: MaintenanceRun,
+        snapshots: Snapshots,
+        remove_obsolete: Callable[[], None],
+    ) -> None:
+        self._remove_obsolete = remove_obsolete
         self._context = context
         self._catalog = context.catalog
         self._housekeeping = housekeeping
@@ -82,8 +91,55 @@ class History:
                     f"{topic.name} partition {wanted.partition}: keeping a few old records, because the base in object "
                     "storage was rewritten recently"
                 )
-        if parts:
+        space = self._context.storage.space
+        if parts and space is not None and space.is_short():
+            self._move_singly(topic, parts, starts)
+        elif parts:
             self._build(topic, parts, partial(self._commit, topic, starts))
+
+    def _move_singly(self, topic: TopicRow, parts: Sequence[TablePart], starts: Mapping[int, int]) -> None:
+        """Moves one base at a time, so that each can use the space that the earlier ones have freed."""
+        refusal = None
+        for part in sorted(parts, key=lambda part: part.end - part.start):
+            try:
+                self._move_in_steps(topic, part, starts[part.partition])
+            except StoreError as error:
+                if not is_out_of_space(error):
+                    raise
+                refusal = error
+        if refusal is not None:
+            raise refusal
+
+    def _move_in_steps(self, topic: TopicRow, part: TablePart, start_offset: int) -> None:
+        """Moves a base to the end of `part`. If it does not fit, drops the topic's caches, and then tries shorter moves."""
+        end_offset = part.end
+        while start_offset < part.end:
+            self._remove_obsolete()
+            step = part._replace(end=end_offset, spans=((part.start, end_offset),))
+            try:
+                self._build(topic, [step], partial(self._commit, topic, {part.partition: start_offset}))
+            except StoreError as error:
+                if not is_out_of_space(error):
+                    raise
+                if self._drop_caches(topic):
+                    continue
+                _, segments = self._catalog.segments(topic.id, part.partition)
+                earlier_ends = [segment.end for segment in segments if segment.end < end_offset]
+                if not earlier_ends:
+                    raise
+                end_offset = earlier_ends[len(earlier_ends) // 2]
+            else:
+                start_offset = self._catalog.partition(topic.id, part.partition).start_offset
+                if start_offset != end_offset:
+                    return  # the topic has changed, or the store is closing
+                end_offset = part.end
+
+    def _drop_caches(self, topic: TopicRow) -> bool:
+        """Drops the snapshots that only speed up reads. Returns whether there were any."""
+        caches = [snapshot for snapshot in self._catalog.snapshots.usable(topic.id) if not snapshot.is_base]
+        if caches:
+            self._catalog.snapshots.drop(caches, self._snapshots.due_at())
+        return bool(caches)
 
     def expired_deletes(self, topics: Sequence[TopicRow]) -> list[tuple[TopicRow, list[TableSnapshot]]]:
         """The bases to pass to `drop_deletes`. A recent one is left out, because its next move drops them too."""

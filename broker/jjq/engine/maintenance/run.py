@@ -35,9 +35,11 @@ from jjq.model import TableSnapshot, TopicRow, is_hidden
 from jjq.reports import MaintenanceReport, Progress
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Duty
+from jjq.storage.space import Purpose, writing_for
 from jjq.storage.upkeep import URGENT_BACKLOG, Expired, MaintenanceRun
 
 _EPHEMERAL_IDLE_US = 3_600_000_000  # an ephemeral topic without holders is deleted after this long
+_WORTH_SEALING_BYTES = 64 << 10  # reclaiming leaves a topic open if all its active segments are smaller
 _COLLECT_S = 10.0  # between the garbage collections of a long run
 
 
@@ -107,7 +109,7 @@ class Maintenance:
             context, self._housekeeping, run, self._garbage.rewritten_due_at, self._between_steps
         )
         self._snapshots = Snapshots(context, self._housekeeping, run, self._garbage)
-        self._history = History(context, self._housekeeping, run, self._snapshots)
+        self._history = History(context, self._housekeeping, run, self._snapshots, self._remove_all_obsolete)
 
     def __enter__(self) -> Maintenance:
         self._catalog.check_not_replaced()  # never touch the files of a store that has replaced this one
@@ -240,6 +242,9 @@ class Maintenance:
             self._try("garbage", step)
             self._context.release_removed_files()
 
+    def _remove_all_obsolete(self) -> None:
+        self.remove_obsolete(lambda: False)
+
     def make_room(self, has_room: Callable[[], bool]) -> None:
         """Runs the steps that free space, cheapest first, until there is room."""
         retired = hidden_topics.retired(self._context)
@@ -249,15 +254,31 @@ class Maintenance:
         steps: list[Callable[[], object]] = [
             partial(self.expire, *expiring),
             *(partial(hidden_topics.delete_retired, self._context, topic_id) for topic_id in retired),
-            self.seal,
-            partial(self.expire, *expiring),  # `seal` has closed the old active segments
+            partial(self._roll, valid),
+            partial(self.expire, *expiring),
             partial(self._drop_history, expiring),
+            self.seal,
+            partial(self._seal_active, valid),
+            partial(self.expire, *expiring),
         ]
         for step in steps:
             if has_room() or self._stop.is_set():
                 return
             self._try("reclaiming space", step)
             self.remove_obsolete(has_room)
+
+    def _seal_active(self, topics: list[TopicRow]) -> None:
+        """Closes and seals the active segments, which are neither compressed nor subject to retention."""
+        for topic in topics:
+            if not is_hidden(topic.name) and not topic.config.get("ephemeral"):
+                self._try(topic.name, self._close_if_large, topic)
+        self.seal()
+
+    def _close_if_large(self, topic: TopicRow) -> None:
+        sizes = (self._active_bytes(topic, row) or 0 for row in self._catalog.partitions(topic.id))
+        if any(size >= _WORTH_SEALING_BYTES for size in sizes):
+            with self._context.storage.topics.lock(topic.id) as lock:
+                early_closes.close_early(self._context, lock, self._context.topic_row(topic.id))
 
     # Retention
 
@@ -330,7 +351,8 @@ class Maintenance:
 
     def _build_caches(self, topic: TopicRow) -> None:
         for _, parts in self._snapshots.due_caches([topic]):  # another process may have built them before the claim
-            self._snapshots.build_caches(topic, parts)
+            with writing_for(Purpose.GROWTH):
+                self._snapshots.build_caches(topic, parts)
 
     def _build(self, step: Callable[..., object], topic: TopicRow, *arguments: object) -> None:
         """Runs a step that writes a topic's snapshots. A cache must not be built while the base below it moves."""

@@ -19,6 +19,7 @@ from jjq.storage.contracts import OffsetRange
 from jjq.storage.coordinator import wait_for
 from jjq.storage.reader import LOST
 from jjq.storage.rewriter import SegmentWriter
+from jjq.storage.space import Space, is_out_of_space
 from jjq.storage.upkeep import Batches, MaintenanceRun
 
 WAIT_S = 20.0  # for maintenance; Kafka's clients allow a request 30 s
@@ -40,20 +41,75 @@ def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[
         with _maintenance_lock(context, topic):
             if any(offsets[row.partition] > row.end_offset for row in due):
                 context.catalog.retry(lambda: _close_active(context, topic))
-            while not _cut(context, topic, {row.partition: offsets[row.partition] for row in due}):
-                pass
-            run = MaintenanceRun(
-                MaintenanceReport(),
-                progress=None,
-                grace_us=None,
-                now=context.now_us,
-                stop=None,
-                release_files=_unused,
-                active_bytes=_unused,
-            )
-            context.storage.housekeeping(run).save_topic(topic)
+            starts = {row.partition: offsets[row.partition] for row in due}
+            space = context.storage.space
+            if space is None:
+                _trim_at_once(context, topic, starts)
+            elif space.is_exhausted() or not _trim_if_room(context, topic, starts):
+                _trim_in_steps(context, space, topic, starts)
         rows = context.catalog.partitions(topic.id)
     return {row.partition: row.start_offset for row in rows}
+
+
+def _trim_at_once(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> None:
+    while not _cut(context, topic, offsets):
+        pass
+    context.storage.housekeeping(_new_run(context)).save_topic(topic)
+
+
+def _trim_if_room(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
+    """Trims all partitions in one transaction. Returns False if the disk has no room for all their copies."""
+    try:
+        _trim_at_once(context, topic, offsets)
+    except StoreError as error:
+        if not is_out_of_space(error):
+            raise
+        return False
+    return True
+
+
+def _trim_in_steps(context: Context, space: Space, topic: TopicRow, offsets: Mapping[int, int]) -> None:
+    """Drops the segments that need no copy, and then cuts the others one at a time, with the smallest copy first."""
+    segments_to_cut: dict[int, Segment] = {}
+    for partition, offset in offsets.items():
+        _, segments = context.catalog.segments(topic.id, partition)
+        for segment in segments:
+            if segment.base < offset < segment.end and segment.kind != LOST:
+                segments_to_cut[partition] = segment
+
+    def estimate_copy_bytes(partition: int) -> int:
+        segment = segments_to_cut[partition]
+        return segment.length * (segment.end - offsets[partition]) // segment.rows
+
+    boundaries = {partition: segment.base for partition, segment in segments_to_cut.items()}
+    _trim_at_once(context, topic, {**offsets, **boundaries})
+    space.remove_obsolete()
+    for partition in sorted(segments_to_cut, key=estimate_copy_bytes):
+        try:
+            _trim_at_once(context, topic, {partition: offsets[partition]})
+        except StoreError as error:
+            if not is_out_of_space(error):
+                raise
+            segment = segments_to_cut[partition]
+            raise StoreError(
+                f"the trim of topic {topic.name!r} stopped at offset {segment.base} of partition {partition}, because "
+                f"the disk has no room to copy the rest of that segment; trim that partition to offset {segment.end}, "
+                "which needs no copy, or free some space, and then repeat this trim",
+                **error.details | {"partition": partition, "segment_end": segment.end},
+            ) from error
+        space.remove_obsolete()
+
+
+def _new_run(context: Context) -> MaintenanceRun:
+    return MaintenanceRun(
+        MaintenanceReport(),
+        progress=None,
+        grace_us=None,
+        now=context.now_us,
+        stop=None,
+        release_files=_unused,
+        active_bytes=_unused,
+    )
 
 
 def _unused(*_: object) -> None:

@@ -70,7 +70,7 @@ from jjq.plans.corrections import Correction
 from jjq.plans.edits import EditRecords
 from jjq.plans.losses import check_losses, warn_of_unknown_read
 from jjq.plans.overwrites import Overwrite, plan_overwrite
-from jjq.plans.partition_values import matching_values
+from jjq.plans.partition_values import PartitionColumn, matching_values
 from jjq.plans.plan import ALL_ROWS, Admitted, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append
 from jjq.plans.preconditions import APPEND_ONLY, Precondition, check_may_change
 from jjq.plans.provenance import Provenance
@@ -163,6 +163,7 @@ __all__ = [
     "Overwrite",
     "Owner",
     "Part",
+    "PartitionColumn",
     "Precondition",
     "Predicate",
     "Probe",

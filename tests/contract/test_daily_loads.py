@@ -10,7 +10,7 @@ import pytest
 
 import jjq
 from jjq.integration import Overwrite, Provenance, WriterBatch
-from jjq.plans.partition_values import distinct_values, matching_values
+from jjq.plans.partition_values import PartitionColumn, distinct_values, matching_values
 from tests.support.write_plans import create, failed_precondition, start, table
 from tests.support.write_plans import load as static
 
@@ -144,9 +144,12 @@ def test_a_swap_refuses_files_that_were_staged_for_another_topic(store, days):
 def test_the_condition_matches_exactly_the_written_combinations(values):
     column = pa.array(values)
     rows = pa.record_batch({"a": column.take([0, 1, None] * 3), "b": column.take([0] * 3 + [1] * 3 + [None] * 3)})
+    columns = [PartitionColumn("a"), PartitionColumn("b")]
     for written in ([], [0, 4], [1, 2, 8], [0, 3, 6]):
-        arrays = [distinct_values(pa.table(rows.take([i, i])), ["a", "b"], False) for i in written]
-        assert [i for i, match in enumerate(matching_values(arrays).mask(rows).to_pylist()) if match] == written
+        arrays = [distinct_values(pa.table(rows.take([i, i])), columns, False) for i in written]
+        assert [
+            i for i, match in enumerate(matching_values(arrays, columns).mask(rows).to_pylist()) if match
+        ] == written
 
 
 @both_plans

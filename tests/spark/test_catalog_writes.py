@@ -197,21 +197,72 @@ def test_daily_loads_replace_only_their_partitions(spark, store):
     check_loads(spark, "jjq.visits", "jjq")
 
 
-def test_a_dynamic_overwrite_is_refused_until_it_can_keep_the_other_partitions(spark, store, setting, tmp_path):
-    def writer():
-        return spark.sql("SELECT 4L id, 'Bob' name").write.format("jjq").mode("overwrite")
+def test_partition_by_keeps_the_other_partitions_of_a_table_that_declares_none(spark, store, setting):
+    def writer(row_id):
+        frame = spark.sql(f"SELECT {row_id}L id, 'Bob' name")
+        return frame.write.format("jjq").mode("overwrite").partitionBy("name")
 
     setting(SESSION_MODE, "dynamic")
-    refused(spark, "CREATE TABLE jjq.new (ts TIMESTAMP) PARTITIONED BY (days(ts))")
-    with pytest.raises(Exception, match="partition"):
-        writer().partitionBy("name").save(str(tmp_path / "store"), topic="log")
-    with pytest.raises(Exception, match=PARTITIONED_BY):
-        writer().partitionBy("name").saveAsTable("jjq.log")
-    spark.sql(f"ALTER TABLE jjq.log SET TBLPROPERTIES ('{PARTITIONED_BY}' 'name')")
-    with pytest.raises(Exception, match="InvalidArgument"):
-        writer().save(str(tmp_path / "store"), topic="log")
-    writer().partitionBy("name").saveAsTable("jjq.log")
+    writer(4).save(store.location, topic="log")
     assert stored(store, "log") == [ANN, CY, (4, "Bob")]
+    writer(5).saveAsTable("jjq.log")
+    with pytest.raises(Exception, match="partitionedBy"):
+        writer(6).save(store.location, topic="log", partitionedBy="id")
+    assert stored(store, "log") == [ANN, CY, (5, "Bob")]
+    writer(7).save(store.location, topic="log", partitionOverwriteMode="static")
+    assert stored(store, "log") == [(7, "Bob")]
+    with pytest.raises(Exception, match=PARTITIONED_BY):
+        writer(8).partitionBy("id").saveAsTable("jjq.log")
+
+
+def test_backfill_after_a_format_stream_is_refused_until_it_names_its_columns(spark, store, setting, tmp_path):
+    def stream(checkpoint):
+        writer = spark.readStream.table("jjq.log").writeStream.trigger(availableNow=True)
+        return writer.option("checkpointLocation", str(tmp_path / checkpoint))
+
+    stream("format").format("jjq").partitionBy("name").start(store.location, topic="sales").awaitTermination()
+    frame = spark.sql("SELECT 4L id, 'Bob' name")
+    dynamic = {"mode": "overwrite", "partitionOverwriteMode": "dynamic"}
+    for session_mode in ("dynamic", "static"):
+        setting(SESSION_MODE, session_mode)
+        for write in (
+            lambda: frame.write.format("jjq").save(store.location, topic="sales", **dynamic),
+            lambda: frame.write.saveAsTable("jjq.sales", **dynamic),
+            lambda: frame.select("name").write.saveAsTable("jjq.sales", **dynamic),
+            frame.writeTo("jjq.sales").overwritePartitions,
+        ):
+            with pytest.raises(Exception, match=PARTITIONED_BY):
+                write()
+    frame.writeTo("jjq.sales").option("partitionedBy", "name").overwritePartitions()
+    spark.sql(f"ALTER TABLE jjq.sales SET TBLPROPERTIES ('{PARTITIONED_BY}' 'name')")
+    frame.writeTo("jjq.sales").overwritePartitions()
+    assert stored(store, "sales") == [ANN, CY, (4, "Bob")]
+
+    stream("table").toTable("jjq.plain").awaitTermination()  # this would have passed on a partitionBy
+    frame.writeTo("jjq.plain").overwritePartitions()
+    assert stored(store, "plain") == [(4, "Bob")]
+
+
+@pytest.mark.parametrize(
+    ("transform", "shown", "kept_ids"),
+    [
+        ("hours", "hours", [2, 3, 4, 5]),
+        ("day", "days", [3, 4, 5]),
+        ("months", "months", [4, 5]),
+        ("years", "years", [5]),
+    ],
+)
+def test_dynamic_overwrite_replaces_utc_periods_in_any_time_zone(spark, store, transform, shown, kept_ids):
+    session = spark.newSession()
+    register_catalog(session, path=store.location)
+    session.conf.set("spark.sql.session.timeZone", "Asia/Kolkata")
+    session.conf.set(SESSION_MODE, "dynamic")
+    times = ["2024-01-01 00:59", "2024-01-01 23:59", "2024-01-31 23:59", "2024-12-31 23:59", "2023-12-31 23:59"]
+    values = ", ".join(f"({index}, TIMESTAMP '{time}:00Z')" for index, time in enumerate(times, 1))
+    session.sql(f"CREATE TABLE jjq.t PARTITIONED BY ({transform}(ts)) AS SELECT * FROM VALUES {values} v(id, ts)")
+    assert f"PARTITIONED BY ({shown}(ts))" in session.sql("SHOW CREATE TABLE jjq.t").first()[0]
+    session.sql("INSERT OVERWRITE jjq.t VALUES (9, TIMESTAMP '2024-01-01 00:00:00Z')")
+    assert [row[0] for row in stored(store, "t")] == [*kept_ids, 9]
 
 
 @pytest.mark.exhaustive

@@ -120,6 +120,9 @@ def daily_loads(spark, store, _):
     spark.sql("CREATE TABLE jjq.days PARTITIONED BY (id) AS SELECT * FROM jjq.log")
     spark.sql("SELECT 2L AS id, 'Bo' AS name").writeTo("jjq.days").overwritePartitions()
     assert stored(store, "days") == [ANN, (2, "Bo"), CY]
+    backfill = spark.sql("SELECT 2L AS id, 'Bob' AS name").write.format("jjq").mode("overwrite").partitionBy("id")
+    backfill.save(store.location, topic="days", partitionOverwriteMode="dynamic")
+    assert stored(store, "days") == [ANN, (2, "Bob"), CY]
 
 
 def merge_of_a_view_without_a_key(spark, store, _):

@@ -79,6 +79,7 @@ class QueryRecord:
     has_state: bool = False
     resumed_at: tuple[str, ...] = ()  # in a first micro-batch: the source offsets that it took from the writer
     first_batch: int = 0  # the writer's number for this query's micro-batch 0
+    is_to_table: bool = False  # the sink is a table of the catalog, and not format("jjq")
 
     def to_text(self) -> str:
         """Return printable JSON without spaces."""
@@ -96,6 +97,7 @@ class QueryRecord:
                 has_state=_typed(values["has_state"], bool),
                 resumed_at=_texts(values["resumed_at"]),
                 first_batch=_typed(values["first_batch"], int),
+                is_to_table=_typed(values.get("is_to_table", False), bool),
             )
         except (ValueError, LookupError, TypeError, RecursionError):
             return None

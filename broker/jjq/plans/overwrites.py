@@ -20,7 +20,7 @@ from jjq.plans.holds import hold
 from jjq.plans.losses import check_losses, is_compacted
 from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
 from jjq.plans.partial_swap import required_keys
-from jjq.plans.partition_values import distinct_values, matching_values
+from jjq.plans.partition_values import PartitionColumn, distinct_values, matching_values
 from jjq.plans.plan import (
     ALL_ROWS,
     Admitted,
@@ -131,19 +131,22 @@ class Overwrite(WritePlan):
     read_at: ReadPoint
     rows: Provenance
     replaces: Predicate
-    columns: tuple[str, ...] = ()
+    columns: tuple[PartitionColumn, ...] = ()
     is_keyed: bool = False
     is_compacted: bool = False
     matches_nothing: bool = False  # it is known to replace no record at `read_at`, so it only appends
     held_by: str | None = None  # see `holds.py`
 
     @classmethod
-    def of(cls, topic: Topic, rows: Provenance, where: Predicate = ALL_ROWS, columns: Sequence[str] = ()) -> Overwrite:
+    def of(
+        cls, topic: Topic, rows: Provenance, where: Predicate = ALL_ROWS, columns: Sequence[PartitionColumn | str] = ()
+    ) -> Overwrite:
         """Leave the choice between appending, changing rows and swapping to the commit."""
         topic, point = latest(topic) if rows.read_at is None else (topic, rows.read_at)
         with losing_as_conflict(topic.name):
             check_may_overwrite(topic, point, rows)
-        return cls(point, replace(rows, read_at=point), where, tuple(columns), bool(topic.key), is_compacted(topic))
+        partitioning = tuple(PartitionColumn(column) if isinstance(column, str) else column for column in columns)
+        return cls(point, replace(rows, read_at=point), where, partitioning, bool(topic.key), is_compacted(topic))
 
     def holding(self, store: WriteStore) -> Overwrite:
         """The plan for a job that may take long."""
@@ -175,7 +178,9 @@ class Overwrite(WritePlan):
     def _commit(
         self, store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, admitted: Sequence[Admitted]
     ) -> Commit:
-        where = matching_values(Admitted.joined(admitted).partition_values) if self.columns else self.replaces
+        where = self.replaces
+        if self.columns:
+            where = matching_values(Admitted.joined(admitted).partition_values, self.columns)
         with losing_as_conflict(self.read_at.topic):
             topic = store.topic_by_id(self.read_at.topic_id)
         if self.matches_nothing:

@@ -28,15 +28,16 @@ from pyspark_jjq.adapter.views import check_no_view, view_of
 from pyspark_jjq.schemas import DETAILS, check_details, spark_field
 from pyspark_jjq.write.columns import looks_like_kafka
 from pyspark_jjq.write.partition_columns import (
-    DECLARE,
     PARTITIONED_BY,
+    PERIODS,
     SESSION_MODE,
     declared_in,
     is_dynamic,
     is_partitioned,
-    partition_columns,
+    property_text,
     resolve_columns,
 )
+from pyspark_jjq.write.stream_targets import check_no_format_stream
 
 log = logging.getLogger("jjq.spark")
 
@@ -61,8 +62,10 @@ def _arguments(request: CatalogRequest) -> dict[str, Any]:
     changes = is_changes(request["namespace"])
     arguments = topic_arguments(_schema(request), request["properties"], request["options"], changes=changes)
     properties = arguments.get("properties", {})
-    if columns := resolve_columns(_partition_clause(request) or declared_in(properties), arguments["schema"]):
-        arguments["properties"] = properties | {PARTITIONED_BY: ",".join(columns)}
+    options = {name.lower(): value for name, value in request["options"].items()}
+    declared = _partition_clause(request) or declared_in(properties) or options.get("partitionedby", "")
+    if columns := resolve_columns(declared, arguments["schema"]):
+        arguments["properties"] = properties | {PARTITIONED_BY: property_text(columns)}
     return arguments
 
 
@@ -80,19 +83,25 @@ def _partition_clause(request: CatalogRequest) -> str:
     """The columns of PARTITIONED BY or partitionBy, in the form of the property."""
     if request.get("partitioned"):  # an older jar does not name the columns
         raise InvalidArgument("this jar cannot create a partitioned table; write it again with `jjq spark-jar`")
-    transforms = request.get("partitioning", ())
-    for transform in transforms:
-        if transform["name"] in ("bucket", "sorted_bucket", "cluster_by"):
-            raise InvalidArgument(
-                "a topic is not clustered or bucketed; remove that clause. Filters still skip files, by their min/max "
-                "statistics"
-            )
-        if transform["name"] != "identity" or len(transform["column"]) > 1 or "," in transform["column"][0]:
-            raise InvalidArgument(
-                f"a table is partitioned only by plain columns, not by {transform['text']}; add a column with that "
-                "value, such as to_date(ts) AS day, and use PARTITIONED BY (day)"
-            )
-    return ",".join(transform["column"][0] for transform in transforms)
+    return ",".join(map(_partition_term, request.get("partitioning", ())))
+
+
+def _partition_term(transform: dict[str, Any]) -> str:
+    name = transform["name"].lower()
+    if name in ("bucket", "sorted_bucket", "cluster_by"):
+        raise InvalidArgument(
+            "a topic is not clustered or bucketed; remove that clause. Filters still skip files, by their min/max "
+            "statistics"
+        )
+    if name in PERIODS and "column" not in transform:
+        raise InvalidArgument(f"this jar cannot partition by {transform['text']}; write it again with `jjq spark-jar`")
+    path: list[str] = transform.get("column", [])
+    if name not in ("identity", *PERIODS) or len(path) != 1 or "," in path[0]:
+        raise InvalidArgument(
+            "a table is partitioned only by top-level columns, or by their hours, days, months or years, not by "
+            f"{transform['text']}; add a column with that value, and name it in PARTITIONED BY"
+        )
+    return path[0] if name == "identity" else f"{PERIODS[name]}s({path[0]})"
 
 
 def create(request: CatalogRequest) -> dict[str, Any] | None:
@@ -132,9 +141,10 @@ def prepare(request: CatalogRequest) -> dict[str, Any]:
         if is_partial or (
             is_save and (options.get("overwriteschema") == "false" or _has_definition(old, request, arguments))
         ):
-            _check_same_partitioning(old, declared)
             of_jar = {"dynamic": dynamic} if "session" in request else {}  # an older jar does not send the session
-            return describe(request, old) | {"write": {"overwrite": True, **of_jar}}
+            return describe(request, old) | {"write": {"overwrite": True, "partitioned_by": declared, **of_jar}}
+        if is_dynamic(options.get("partitionoverwritemode")):
+            check_no_format_stream(store_of(request), old)
         if is_save:
             resolve_columns(declared or declared_in(dict(old.config.properties)), arguments["schema"])
             mode = "overwrite"
@@ -142,14 +152,6 @@ def prepare(request: CatalogRequest) -> dict[str, Any]:
     store = store_of(request, create=True)
     plan = Swap.begin(store, name, mode, **_with_properties(arguments, provider))
     return describe(request, store.topic(plan.draft), name) | {"write": {"draft": plan.draft}}
-
-
-def _check_same_partitioning(old: Topic, declared: str) -> None:
-    if declared and declared.lower() != (stored := ",".join(partition_columns(old))).lower():
-        raise InvalidArgument(
-            f"this write is partitioned by {declared}, but table {old.name!r} by {stored or 'no column'}; first "
-            f"declare the columns, as in {DECLARE}"
-        )
 
 
 def _is_save_as_table(request: CatalogRequest) -> bool:

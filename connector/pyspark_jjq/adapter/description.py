@@ -10,7 +10,7 @@ from typing import Any
 from pyspark.sql.types import BooleanType, StructField, StructType
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED
+from jjq.integration import DELETED, PartitionColumn
 from pyspark_jjq.adapter import views
 from pyspark_jjq.adapter.definition import DEFAULT_KEY, LENGTH_KEY
 from pyspark_jjq.adapter.messages import CatalogRequest
@@ -59,13 +59,15 @@ def describe(request: CatalogRequest, topic: Topic, future_name: str | None = No
     properties = properties_of(topic)
     stored = properties.pop(PROVIDER, None)
     properties["provider"] = stored if stored in Connection(request["store"]).formats else "jjq"
+    partitioning = _partitioning(topic)
     return {
         "name": ".".join([request["catalog"], *([CHANGES] if table.changes else []), name]),
         "table": table.to_json(),
         "columns": columns.jsonValue(),
         "metadata": metadata.jsonValue(),
         "properties": [{"name": name, "value": value} for name, value in properties.items()],
-        "partitioning": _partitioning(topic),
+        "partitioning": [column.name for column in partitioning],
+        "periods": [column.period for column in partitioning],
         "counted": is_counted(table, topic),
         "target": bool(privileges),
         # Spark then passes on the frame's own columns and types.
@@ -85,7 +87,7 @@ def _fit_default(column: StructField) -> None:
         column.metadata[DEFAULT_KEY] = f"rpad({text}, {width})" if kind == "char" else f"substr({text}, 1, {width})"
 
 
-def _partitioning(topic: Topic) -> list[str]:
+def _partitioning(topic: Topic) -> list[PartitionColumn]:
     try:
         return partition_columns(topic)
     except InvalidArgument:  # the table must stay readable; `writes.begin` refuses an overwrite

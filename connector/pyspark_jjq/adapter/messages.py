@@ -75,6 +75,9 @@ class WriteRequest(Request, total=False):
     columns: SchemaText
     overwrite: bool
     dynamic: bool
+    overwrites_partitions: bool  # the caller is overwritePartitions()
+    session_mode: str  # the session's partitionOverwriteMode, in a write of the format
+    partitioned_by: str  # the partitionBy of saveAsTable
     where: list[Json]
     # What the statement has read:
     read_at: str | None

@@ -85,6 +85,7 @@ def sink(request: WriteRequest) -> Sink:
     elif request["aggregates"]:  # Spark requires update mode even of a query that only appends
         check_update_mode(target)
     target.warn()
+    target.declare_partitioning(open_store(options.path))
     if request.get("resumes") and "table" in request:
         warn_if_new(open_store(options.path).topic(request["table"]["topic"]))
     if "query_id" in request:

@@ -27,7 +27,7 @@ from pyspark_jjq.write import writer
 from pyspark_jjq.write.checkpoints import LoggedBatch
 from pyspark_jjq.write.destination import Destination
 from pyspark_jjq.write.identity import QUERY_ID, RUN_ID, SOURCE_OPTION, run_id_of
-from pyspark_jjq.write.partition_columns import partition_columns
+from pyspark_jjq.write.partition_columns import SESSION_MODE, is_dynamic, partition_columns
 from pyspark_jjq.write.planning import Statement
 from pyspark_jjq.write.transactions import batch_owner
 
@@ -90,6 +90,7 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
         source="itself" if own_reads else "elsewhere",
         may_read_later=None in own_reads,
         is_dynamic=request.get("dynamic", False),
+        overwrites_partitions=_overwrites_partitions(request),
     )
     found = writer.BatchWriter(_options(request), schema, overwrite, statement)
     store = store_of(request)
@@ -99,6 +100,13 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
             if None in own_reads:
                 warn_of_unknown_read(topic.row.origin, topic.name)
     return found
+
+
+def _overwrites_partitions(request: WriteRequest) -> bool:
+    """Return whether the write itself asks for dynamic mode, and not only its session."""
+    if is_dynamic(request.get("session", {}).get(SESSION_MODE)):
+        return request.get("overwrites_partitions", False)
+    return request.get("dynamic", False)
 
 
 def _selected_by(request: WriteRequest) -> list[str]:
@@ -115,6 +123,9 @@ def _format_writer(request: WriteRequest, schema: StructType) -> writer.BatchWri
         with contextlib.suppress(StoreNotFound):
             if options.topic is not None and (topic := find_topic(open_store(options.path), options.topic)):
                 statement = _format_overwrite(topic, points_of(request["reads"], topic))
+        if "session_mode" in request:  # an older jar does not send it
+            mode = options.partition_overwrite_mode or request["session_mode"]
+            statement = replace(statement, is_dynamic=is_dynamic(mode))
     return writer.BatchWriter(given, schema, overwrite, statement)
 
 
@@ -198,7 +209,10 @@ def _options(request: WriteRequest) -> dict[str, str]:
 
 def sink_options_of(request: WriteRequest) -> dict[str, str]:
     if "format" not in request:
-        return Connection(request["store"]).write(request["table"]["topic"], request["options"])
+        given = Connection(request["store"]).write(request["table"]["topic"], request["options"])
+        if request.get("partitioned_by"):
+            given["partitionedby"] = request["partitioned_by"]
+        return given
     given = options_of(request)
     if given.get(_ASYNC_PROGRESS, "").lower() == "false":  # real-time mode needs this option
         del given[_ASYNC_PROGRESS]

@@ -147,6 +147,7 @@ class SinkOptions:
     merge_schema: bool = False
     overwrite_schema: bool = False
     replace_where: str | None = None
+    partitioned_by: str = ""
     partition_overwrite_mode: str | None = None
     partitions: int | None = None
     key: tuple[str, ...] | None = None
@@ -270,6 +271,7 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
         merge_schema=_bool(given, "mergeSchema", False),
         overwrite_schema=_bool(given, "overwriteSchema", False),
         replace_where=given.get("replacewhere"),
+        partitioned_by=given.get("partitionedby", ""),
         partition_overwrite_mode=given.get("partitionoverwritemode")
         and _one_of(given, "partitionOverwriteMode", ("static", "dynamic"), "static"),
         partitions=_positive(given, "partitions", MAX_PARTITIONS),

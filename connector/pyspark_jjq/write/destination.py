@@ -29,6 +29,7 @@ from jjq.integration import (
     match_names,
     merge_schemas,
     plan_append,
+    visible_name,
 )
 from jjq.integration import compute as pc
 from pyspark_jjq.options.parse import TOPIC_SETTINGS, SinkOptions, warn_ignored
@@ -46,6 +47,16 @@ from pyspark_jjq.write.columns import (
     delete_column,
     looks_like_kafka,
     timestamp_column,
+)
+from pyspark_jjq.write.partition_columns import (
+    DECLARE,
+    PARTITIONED_BY,
+    declare_columns,
+    is_declared,
+    is_partitioned,
+    partition_columns,
+    property_text,
+    resolve_columns,
 )
 
 # The last columns of a DELETE, UPDATE or MERGE: an updated row's headers, and whether the row is an insert.
@@ -104,10 +115,10 @@ def _destination(options: SinkOptions, schema: StructType, streaming: bool) -> D
     """Look up the topic, check the options and columns against it, and choose the kind of target."""
     store = _store(options)
     if options.topic is None:
-        return _rows_with_topics(options, schema, new=store is None)
+        return _with_partition_columns(_rows_with_topics(options, schema, new=store is None), None)
     topic = None if store is None else _topic(store, options.topic, options)
     if topic is None:
-        return _new_topic(options, schema, options.topic)
+        return _with_partition_columns(_new_topic(options, schema, options.topic), None)
     _check_partitions(topic, options.partitions, may_have_grown=streaming or options.batch_id is not None)
     _check_producer_time(topic, options)
     check_declared_key(options, topic.key or (), schema.names)
@@ -128,12 +139,28 @@ def _destination(options: SinkOptions, schema: StructType, streaming: bool) -> D
         if name in options.settings and topic.config.changed({name: options.settings[name]}) != topic.config
     ]
     return replace(
-        target,
+        _with_partition_columns(target, topic),
         plan=plan_append(topic),
         topic_id=topic.id,
         origin=topic.row.origin,
         ignored_settings=", ".join(differing),
     )
+
+
+def _with_partition_columns(target: Destination, topic: Topic | None) -> Destination:
+    """Check the partition columns that the write names, and add them if the topic does not declare them yet."""
+    columns = resolve_columns(target.options.partitioned_by, target.wanted)
+    if not columns:
+        return target
+    if topic is not None and is_partitioned(topic):
+        if is_declared(topic, columns):
+            return target
+        if not target.options.overwrite_schema:
+            raise InvalidArgument(
+                f"this write is partitioned by {property_text(columns)}, but table {topic.name!r} by "
+                f"{property_text(partition_columns(topic))}; name the table's columns, or first change them, as in {DECLARE}"
+            )
+    return replace(target, new_partitioning=property_text(columns))
 
 
 def _with_other_columns(options: SinkOptions, schema: StructType, topic: Topic) -> Destination | None:
@@ -304,6 +331,7 @@ class Destination(abc.ABC):
     replaces_schema: bool = False  # `wanted` need not hold the topic's rows
     has_change_columns: bool = False  # batches go on with CHANGE_COLUMNS after those of `schema`
     needs_static_session: bool = False  # it replaces all partition values, and only its tasks see the session's mode
+    new_partitioning: str = ""  # the value that the write gives the property PARTITIONED_BY
     topic_id: str = ""  # if the topic existed
     origin: str = ""  # see `TopicRow.origin`
     driver_path: DriverPath | None = None
@@ -374,7 +402,14 @@ class Destination(abc.ABC):
             settings["key"] = self.key
         if self.options.sequence_by is not None:
             settings["sequence_by"] = self.options.sequence_by
+        if self.new_partitioning:
+            settings["properties"] = {PARTITIONED_BY: self.new_partitioning}
         return {"partitions": self.options.partitions, "schema": self.wanted, **self.options.settings, **settings}
+
+    def declare_partitioning(self, store: Store) -> None:
+        """Give an existing topic the write's partition columns. Call it after the commit, which may add those columns."""
+        if self.new_partitioning and not self.new:
+            declare_columns(store, visible_name(str(self.options.topic)), self.new_partitioning)
 
     def add_columns(self, store: Store) -> None:
         """Apply mergeSchema's new columns for a write without rows, which has no staged file to carry them."""

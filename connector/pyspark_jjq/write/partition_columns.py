@@ -2,17 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+import re
+from collections.abc import Iterable, Mapping
 
 import pyarrow as pa
 
-from jjq import InvalidArgument, Topic
-from pyspark_jjq.predicate_columns import comparable
+from jjq import Forbidden, InvalidArgument, JjqError, Store, Topic
+from jjq.integration import PartitionColumn
+from pyspark_jjq.predicate_columns import Fields, comparable
 from pyspark_jjq.schemas import spark_field
+
+log = logging.getLogger("jjq.spark")
 
 PARTITIONED_BY = "jjq.partitionedBy"  # the property, with the names separated by commas
 SESSION_MODE = "spark.sql.sources.partitionOverwriteMode"
 DECLARE = f"ALTER TABLE … SET TBLPROPERTIES ('{PARTITIONED_BY}' 'day')"
+# The period of each transform, under all the names that Iceberg accepts.
+PERIODS = {
+    **dict.fromkeys(("hours", "hour", "date_hour"), "hour"),
+    **dict.fromkeys(("days", "day", "date"), "day"),
+    **dict.fromkeys(("months", "month"), "month"),
+    **dict.fromkeys(("years", "year"), "year"),
+}
+
+_TRANSFORM = re.compile(r"(?P<name>\w+)\s*\((?P<column>.+)\)")
+_forbidden_topics = set[tuple[str, str]]()  # store IDs and topic names, so that a stream asks and warns only once
 
 
 def declared_in(properties: Mapping[str, str | None]) -> str:
@@ -27,24 +42,73 @@ def is_partitioned(topic: Topic) -> bool:
     return bool(declared_in(dict(topic.config.properties)))
 
 
-def partition_columns(topic: Topic) -> list[str]:
+def partition_columns(topic: Topic) -> list[PartitionColumn]:
     """Return the topic's partition columns. Raises InvalidArgument if the property does not fit its schema."""
     return resolve_columns(declared_in(dict(topic.config.properties)), topic.schema)
 
 
-def resolve_columns(text: str, schema: pa.Schema | None) -> list[str]:
+def resolve_columns(text: str, schema: pa.Schema | None) -> list[PartitionColumn]:
     """Return the columns that the property's text names, as the schema spells them."""
     if not text:
         return []
-    fields = {field.name: spark_field(field) for field in schema or ()}
+    if schema is None:
+        raise InvalidArgument(
+            f"only a topic with a schema can be partitioned by {text!r}; write to one that has that column"
+        )
+    fields = {field.name: spark_field(field) for field in schema}
     try:
-        names = [comparable([name.strip()], fields).path[0] for name in text.split(",")]
-        return list(dict.fromkeys(names))
+        columns = [_resolve_column(term.strip(), fields) for term in text.split(",")]
+        return list(dict.fromkeys(columns))
     except ValueError as error:
         raise InvalidArgument(
-            f"the table cannot be partitioned by {text!r}: {str(error).partition(';')[0]}. In PARTITIONED BY or the "
-            f"property {PARTITIONED_BY}, name columns of a type such as DATE, INT or STRING, without a collation"
+            f"the table cannot be partitioned by {text!r}: {str(error).partition(';')[0]}. In partitionBy, PARTITIONED "
+            f"BY or the property {PARTITIONED_BY}, name columns of a type such as DATE, INT or STRING, without a "
+            "collation, or the hours, days, months or years of a timestamp, as in days(ts)"
         ) from None
+
+
+def _resolve_column(term: str, fields: Fields) -> PartitionColumn:
+    """Resolve `day` or `days(ts)`. Raises ValueError."""
+    transform = _TRANSFORM.fullmatch(term)
+    if transform is None or term.lower() in map(str.lower, fields):  # Spark gives columns names such as year(ts)
+        return PartitionColumn(comparable([term], fields).path[0])
+    period = PERIODS.get(transform["name"].lower())
+    if period is None:
+        raise ValueError(f"the transform {transform['name']} is not supported")
+    column = comparable([transform["column"].strip()], fields)
+    [name] = column.path
+    has_period = pa.types.is_timestamp(column.type) or (pa.types.is_date(column.type) and period != "hour")
+    if not has_period:
+        raise ValueError(f"column {name!r} is {fields[name].dataType.simpleString()}, which has no {period}s")
+    return PartitionColumn(name, period)
+
+
+def property_text(columns: Iterable[PartitionColumn]) -> str:
+    return ",".join(map(str, columns))
+
+
+def is_declared(topic: Topic, columns: Iterable[PartitionColumn]) -> bool:
+    """Return whether these are the topic's partition columns. Their order has no effect."""
+    return set(columns) == set(partition_columns(topic))
+
+
+def declare_columns(store: Store, name: str, text: str) -> None:
+    """Store the partition columns that a write has named. A failure only warns, because its rows are committed."""
+    if (store.id, name) in _forbidden_topics:
+        return
+    try:
+        store.alter_topic(name, properties={PARTITIONED_BY: text})
+    except JjqError as error:
+        if isinstance(error, Forbidden):
+            _forbidden_topics.add((store.id, name))
+        log.warning(
+            "the partition columns %s of table %r were not stored (%s). Name them in every dynamic overwrite, or "
+            "declare them with %s",
+            text,
+            name,
+            error,
+            DECLARE,
+        )
 
 
 def is_dynamic(mode: str | None) -> bool:

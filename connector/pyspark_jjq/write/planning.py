@@ -17,6 +17,7 @@ from jjq.integration import (
     Change,
     ChangeRows,
     Overwrite,
+    PartitionColumn,
     Predicate,
     Provenance,
     Swap,
@@ -45,6 +46,7 @@ from pyspark_jjq.write.partition_columns import (
     partition_columns,
     resolve_columns,
 )
+from pyspark_jjq.write.stream_targets import check_no_format_stream
 
 log = logging.getLogger("jjq.spark")
 
@@ -66,6 +68,7 @@ class Statement:
     source: Literal["itself", "elsewhere", "unknown"] = "unknown"  # of an overwrite's rows
     may_read_later: bool = True  # some read of the topic may go beyond `read_at`
     is_dynamic: bool | None = None  # by the statement or the session; None if only the tasks can see the session's mode
+    overwrites_partitions: bool = False  # it is overwritePartitions(), which is dynamic in any session
 
 
 class _InsertMissing(Overwrite):
@@ -88,7 +91,7 @@ class _DynamicBackfill(Overwrite):
     def commit(
         self, store: Any, files: Sequence[StagedFile], batch: WriterBatch | None = None, admitted: Any = ()
     ) -> Commit:
-        where = matching_values(Admitted.joined(admitted).partition_values)
+        where = matching_values(Admitted.joined(admitted).partition_values, self.columns)
         point = rebase(store.topic(self.read_at.topic), self.first_uses, where) or self.rows.read_at
         rebased = replace(self, rows=replace(self.rows, read_at=point))
         return Overwrite.commit(rebased, store, files, batch, admitted)
@@ -142,12 +145,15 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
     if where is not None:
         statement = replace(statement, read_at=rebase(old, statement.first_uses, where) or statement.read_at)
     rows = _provenance(old, target, statement)
-    columns = _dynamic_columns(old, options, where, statement)
-    compared_columns = columns or (path[0] for path in paths(where or ALL_ROWS))
+    columns = _dynamic_columns(old, target, where, statement)
+    if columns or where is not None:
+        target = replace(target, new_partitioning="")  # a changed property would fail parallel loads of other rows
+    column_names = [column.name for column in columns]
+    compared_columns = column_names or (path[0] for path in paths(where or ALL_ROWS))
     _check_comparable(old, target, compared_columns)
     is_mode_unknown = statement.is_dynamic is None and not options.partition_overwrite_mode
     if where is None and is_mode_unknown:
-        target = replace(target, needs_static_session=is_partitioned(old))
+        target = replace(target, needs_static_session=is_partitioned(old) or bool(options.partitioned_by))
     if (target.replaces_schema and where is not None) or (options.overwrite_schema and columns):
         raise InvalidArgument(
             "overwriteSchema replaces all rows, so it takes no condition or dynamic mode; use mergeSchema instead, or "
@@ -155,11 +161,11 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
         )
     if target.replaces_schema:
         # This raises unless the new schema keeps the partition columns.
-        resolve_columns(declared_in(dict(old.config.properties)), target.wanted)
+        resolve_columns(options.partitioned_by or declared_in(dict(old.config.properties)), target.wanted)
         return with_plan(target, plan_overwrite(store, old, None, rows, schema=target.wanted))
     if columns:
-        given = set(match_names(schema.names, columns)).difference(statement.filled_columns)
-        if missing := [name for name in columns if name not in given]:
+        given = set(match_names(schema.names, column_names)).difference(statement.filled_columns)
+        if missing := [name for name in column_names if name not in given]:
             raise SchemaMismatch(
                 f"table {old.name!r} is partitioned by {', '.join(missing)}, which the rows of this dynamic overwrite "
                 "lack; add that column with the value to replace"
@@ -182,15 +188,20 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
     return with_plan(target, Overwrite.of(old, rows, where))
 
 
-def _dynamic_columns(old: Topic, options: SinkOptions, where: Predicate | None, statement: Statement) -> list[str]:
+def _dynamic_columns(
+    old: Topic, target: Destination, where: Predicate | None, statement: Statement
+) -> list[PartitionColumn]:
     """The columns whose written values select the replaced rows, if the overwrite is dynamic."""
+    options = target.options
     by_option = is_dynamic(options.partition_overwrite_mode)
-    if by_option and where is not None and is_partitioned(old):
+    if by_option and where is not None and (options.partitioned_by or is_partitioned(old)):
         raise InvalidArgument("an overwrite takes either a condition or partitionOverwriteMode=dynamic; remove one")
     if where is not None or not (by_option or statement.is_dynamic):
         return []
-    columns = partition_columns(old)
+    columns = resolve_columns(options.partitioned_by, target.wanted) or partition_columns(old)
     if not columns:
+        if by_option or statement.overwrites_partitions:
+            check_no_format_stream(open_store(options.path), old)
         log.warning(
             "table %r has no partition columns, so this dynamic overwrite replaces all its rows; `jjq topic restore` "
             "undoes that. To replace only the values that are written, declare their columns with %s",

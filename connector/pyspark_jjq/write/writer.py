@@ -215,6 +215,7 @@ def commit_messages(
         driver_files = set(files) - set(files_of(messages))
         Append().abort(store, list(driver_files))  # Spark's abort knows only the tasks' files
         raise
+    target.declare_partitioning(store)
     if batch is not None and done.duplicate:
         _log_duplicate(done, batch, files, expects_same_rows=isinstance(target.plan, Append))
         return
@@ -369,6 +370,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         `is_first` marks the first micro-batch of a run of `toTable`, for which Spark has created a missing table.
         """
         self.logged = LoggedBatch.from_option(given.get(SOURCE_OPTION))
+        self.is_table = is_table
         self.is_first = is_first
         options = sink_options(given, schema)
         self.options = options
@@ -402,6 +404,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         assert writer is not None
         logged = _logged_batch(self.logged, self.options, messages, query_id, batchId)
         record = describe(_first_output(messages).names, logged, self.options, batchId, is_sink=True)
+        record = replace(record, is_to_table=self.is_table)
         if record.resumed_at and self.target.new:
             raise TopicNotFound(
                 f"writer {writer!r} has committed before, but topic {self.options.topic!r} does not exist. If it was "

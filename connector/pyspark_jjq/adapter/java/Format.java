@@ -34,7 +34,7 @@ public class Format implements TableProvider {
 
   @Override
   public Table getTable(StructType schema, Transform[] partitioning, Map<String, String> properties) {
-    return new FormatTable(schema, inferredWith != null, this, topicsIn(new CaseInsensitiveStringMap(properties)));
+    return new FormatTable(schema, partitioning, inferredWith != null, this, topicsIn(new CaseInsensitiveStringMap(properties)));
   }
 
   /** Returns the value of the option that selects the topics, or null if the rows of a write name their own. */

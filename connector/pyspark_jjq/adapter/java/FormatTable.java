@@ -21,14 +21,16 @@ final class FormatTable extends BaseTable {
   private static final String SAVED_OPTIONS = "jjq.options"; // see session_tables.py
   private static final String[] NOT_COUNTED = {"where", "latestByKey", "readChangeFeed", "liveRead"};
 
+  private final Transform[] partitioning; // a batch write's partitionBy
   private final boolean isInferred;
   private final Format format;
   private final String name; // for Spark's plans and progress reports
   private final Map<Object, Object> moments = new HashMap<Object, Object>(); // by the options of a read
   private Boolean isAdapted; // at the first use
 
-  FormatTable(StructType schema, boolean isInferred, Format format, String topics) {
+  FormatTable(StructType schema, Transform[] partitioning, boolean isInferred, Format format, String topics) {
     super(schema);
+    this.partitioning = partitioning;
     this.isInferred = isInferred;
     this.format = format;
     this.name = nameFor(topics);
@@ -64,6 +66,11 @@ final class FormatTable extends BaseTable {
   }
 
   @Override
+  public Transform[] partitioning() {
+    return partitioning;
+  }
+
+  @Override
   public ScanBuilder newScanBuilder(CaseInsensitiveStringMap options) {
     if (!isAdapted()) {
       return ((SupportsRead) plain()).newScanBuilder(options);
@@ -92,7 +99,8 @@ final class FormatTable extends BaseTable {
 
   @Override
   @SuppressWarnings("cast") // Janino has no generics
-  public WriteBuilder newWriteBuilder(LogicalWriteInfo info) {
+  public WriteBuilder newWriteBuilder(LogicalWriteInfo given) {
+    LogicalWriteInfo info = PartitionedWrite.of(given, partitioning);
     if (!isAdapted()) {
       return ((SupportsWrite) plain()).newWriteBuilder(info);
     }
@@ -114,6 +122,7 @@ final class FormatTable extends BaseTable {
   StructType beginWrite(ObjectNode arguments, StructType given, Moment moment, String topic) {
     if (arguments.has("overwrite")) {
       Plans.describeFormatReads(arguments.putArray("reads"), topic);
+      arguments.put("session_mode", SQLConf.get().getConfString(Session.OVERWRITE_MODE, "STATIC"));
     }
     return given;
   }

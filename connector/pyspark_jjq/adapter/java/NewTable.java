@@ -35,9 +35,8 @@ final class NewTable implements StagedTable, SupportsWrite {
     ArrayNode transforms = arguments.putArray("partitioning");
     for (Transform transform : partitioning) {
       ObjectNode described = transforms.addObject().put("name", transform.name()).put("text", transform.describe());
-      if (transform.name().equals("identity")) {
-        described.putPOJO("column", transform.references()[0].fieldNames());
-      }
+      boolean hasOneColumn = transform.arguments().length == 1 && transform.references().length == 1;
+      described.putPOJO("column", hasOneColumn ? transform.references()[0].fieldNames() : new String[0]);
     }
     arguments.putPOJO("properties", properties).put("loaded", id.equals(OVERWRITTEN.get())).putObject("options");
     OVERWRITTEN.remove();

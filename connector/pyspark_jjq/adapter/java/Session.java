@@ -9,7 +9,7 @@ final class Session {
   static final String APP_ID = "spark.databricks.delta.write.txnAppId";
   static final String QUERY_ID = "sql.streaming.queryId";
   private static final String VERSION = "spark.databricks.delta.write.txnVersion";
-  private static final String OVERWRITE_MODE = "spark.sql.sources.partitionOverwriteMode";
+  static final String OVERWRITE_MODE = "spark.sql.sources.partitionOverwriteMode";
 
   private Session() {}
 

@@ -71,9 +71,25 @@ final class TopicTable extends BaseTable implements SupportsMetadataColumns, Sup
     String[] names = (String[]) (Object) Call.JSON.convertValue(description.get("partitioning"), String[].class);
     Transform[] transforms = new Transform[names.length];
     for (int i = 0; i < transforms.length; i++) {
-      transforms[i] = Expressions.identity("`" + names[i].replace("`", "``") + "`");
+      String quoted = "`" + names[i].replace("`", "``") + "`";
+      transforms[i] = transform(quoted, description.path("periods").path(i).asText());
     }
     return transforms;
+  }
+
+  private static Transform transform(String column, String period) {
+    switch (period) {
+      case "hour":
+        return Expressions.hours(column);
+      case "day":
+        return Expressions.days(column);
+      case "month":
+        return Expressions.months(column);
+      case "year":
+        return Expressions.years(column);
+      default:
+        return Expressions.identity(column);
+    }
   }
 
   @Override

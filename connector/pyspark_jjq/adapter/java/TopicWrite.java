@@ -41,6 +41,7 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
   @Override
   public WriteBuilder overwriteDynamicPartitions() {
     arguments.put("dynamic", true);
+    arguments.put("overwrites_partitions", Catalog.isCalledBy(".DataFrameWriterV2", "overwritePartitions"));
     return truncate();
   }
 

@@ -9,8 +9,10 @@ services:
     environment:
       JJQ_STORE: postgresql://jjq@postgres:5432/jjq
       JJQ_DATA: s3://jjq/data?endpoint_override=s3:9000&scheme=http&region=us-east-1&allow_bucket_creation=true
-      # Kafka's clients connect to this name after their first request. For clients in containers, set it to `broker`.
+      # Kafka's clients use 127.0.0.1:9092 on this machine, and broker:29092 in other containers.
       JJQ_ADVERTISE_HOST: ${JJQ_ADVERTISE_HOST:-127.0.0.1}
+      JJQ_SECOND_KAFKA_PORT: "29092"
+      JJQ_ADVERTISE_SECOND_KAFKA_HOST: broker
       # Lets other containers, such as Prometheus, reach HTTP by the service's name.
       JJQ_ORIGINS: http://broker:4751
       JJQ_ALLOW_INSECURE: "true"

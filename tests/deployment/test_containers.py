@@ -158,7 +158,7 @@ class BrokerContainer(Container):
 @pytest.mark.exhaustive
 def test_the_compose_services_store_and_decode_kafka_records(compose, monkeypatch):
     monkeypatch.setenv("PATH", str(COMMAND.parent), prepend=os.pathsep)
-    ports = {port: str(free_port()) for port in ("4750", "4751", "9092", "5432", "9000")}
+    ports = {port: str(free_port()) for port in ("4750", "4751", "9092", "29092", "5432", "9000")}
     compose["broker"]["environment"] = (
         {"JJQ_FLIGHT_PORT": "4750", "JJQ_HTTP_PORT": "4751"} | IMAGE_SETTINGS | compose["broker"]["environment"]
     )

@@ -15,15 +15,13 @@ import jjq
 from spark_jobs import demo, nyc2013
 from tests.support import programs, services
 from tests.support.cluster import wait_until
+from tests.support.host_servers import DATA, S3, STORE, give_credentials, start_servers
 from tests.support.hosts import HOME, ROOT, WORK, network, require_namespaces
 from tests.support.kafka_tools import downloaded
 from tests.support.service_fixtures import required
 from tests.support.spark_tuning import JVM
 
 BROKERS, WORKERS = ("broker1", "broker2"), ("worker1", "worker2")
-STORE, PASSWORD = "postgresql://app@servers/events", "dummy-password"
-S3 = "servers:9000"
-DATA = f"s3://{services.BUCKET}/store?endpoint_override={S3}&scheme=http&region={services.REGION}"
 CHECKPOINTS = f"s3a://{services.BUCKET}/checkpoints"
 FLIGHT = f"jjq+tls://{','.join(BROKERS)}"
 CERTIFICATE = f"{HOME}/server.crt"
@@ -75,28 +73,13 @@ def hosts(spark_home, tmp_path):
                 "PYSPARK_PYTHON": sys.executable,
             }
         for name in (*BROKERS, *WORKERS, "driver"):
-            found[name].environment |= {k: v for k, v in services.DUMMY_CREDENTIALS.items() if k.startswith("AWS_")}
-            found[name].write(f"{HOME}/.pgpass", f"servers:5432:events:app:{PASSWORD}\n", 0o600)
+            give_credentials(found[name])
         found["client"].environment["AWS_EC2_METADATA_DISABLED"] = "true"
         start_servers(found["servers"], postgres, minio)
         yield found
     for log in sorted(tmp_path.glob("*.log")):
         lines = [each[:300] for each in log.read_text(errors="replace").splitlines() if not each.startswith("\tat ")]
         print(f"--- {log.name}", *lines[-30:], sep="\n")
-
-
-def start_servers(host, postgres, minio):
-    host.environment |= services.MINIO_SETTINGS | {"PGHOST": "/tmp", "PGUSER": "postgres", "PGDATA": "postgres"}
-    host.environment["PATH"] = f"{postgres.parent}:{host.environment['PATH']}"
-    host.run("mkdir", "-p", f"minio/{services.BUCKET}")
-    s3 = host.start("minio", minio, "server", "minio", "--address", S3)
-    host.run("initdb", "-U", "postgres", "-E", "UTF8", "--no-locale", "--no-sync", user="nobody")
-    host.write(f"{WORK}/postgres/pg_hba.conf", "local all all trust\nhost events app samenet scram-sha-256\n", 0o600)
-    settings = ("--listen_addresses=servers", "--unix_socket_directories=/tmp", "--fsync=off")
-    server = host.start("postgres", postgres, *settings, user="nobody")
-    wait_until(lambda: "ready to accept connections" in server.output() and "API:" in s3.output())
-    host.run("psql", "-c", f"CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'", "-c", "CREATE DATABASE events OWNER app")
-    host.environment["PGDATABASE"] = "events"
 
 
 def start_brokers(hosts):

@@ -24,10 +24,10 @@ def member_of(
         return
     broker_id = uuid.uuid4().hex
     started_at = store_time_us(store)
-    urls = {
-        each.name: each.url(settings.advertised_host, each.advertised_port(settings, port), tls=settings.tls)
-        for each, port in ports.items()
-    }
+    urls = {}
+    for protocol, port in ports.items():
+        host = settings.advertised_host_of(protocol.name)
+        urls[protocol.name] = protocol.url(host, protocol.advertised_port(settings, port), tls=settings.tls)
 
     def describe() -> BrokerInfo:
         clients = sum(each.session_count for each in servers)

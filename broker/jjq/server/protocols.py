@@ -25,8 +25,8 @@ def setting(default: Any, about: str) -> Any:
 class ProtocolSettings:
     """The protocols' part of `ServerSettings`.
 
-    Every protocol has `NAME_port`, where None turns it off. It may have the switch `NAME`, `advertise_NAME_port`, and
-    any settings of its own.
+    Every protocol has `NAME_port`, where None turns it off. It may have the switch `NAME`, `advertise_NAME_port`,
+    `advertise_NAME_host`, and any settings of its own.
     """
 
     flight: bool = setting(True, "Serve Arrow Flight, used by Python, Spark and the command line")
@@ -37,6 +37,9 @@ class ProtocolSettings:
     nsq_port: int | None = setting(None, "NSQ TCP port, usually 4150; off by default, and 0 picks a free one")
     kafka_port: int | None = setting(None, "Kafka port, usually 9092; off by default, and needs the `kafka` extra")
     advertise_kafka_port: int | None = setting(None, "Kafka port for clients, if it is mapped")
+    second_kafka_port: int | None = setting(None, "Kafka port for clients in another network, such as containers")
+    advertise_second_kafka_host: str | None = setting(None, "This broker's name for clients of the second Kafka port")
+    advertise_second_kafka_port: int | None = setting(None, "Second Kafka port for clients, if it is mapped")
     group_retention: str | None = setting(None, "Delete Kafka groups that are unused for this long, such as 7 days")
     group_session_timeout_s: int = setting(45, "Seconds until a silent member with group.protocol=consumer is removed")
     max_transaction_bytes: int = setting(1 << 30, "Size of the records that one Kafka transaction may hold")
@@ -128,6 +131,12 @@ PROTOCOLS = (
         extra="kafka",
     ),
     Protocol(
+        name="second_kafka",
+        server="jjq.server.kafka.server:SecondListener",
+        scheme="kafka",
+        extra="kafka",
+    ),
+    Protocol(
         name="http",
         server="jjq.server.http.server:HttpServer",
         scheme="http",
@@ -148,6 +157,8 @@ def check_ports(settings: ProtocolSettings) -> None:
         for name, lowest in ((f"{each.name}_port", 0), (f"advertise_{each.name}_port", 1)):
             if (port := getattr(settings, name, None)) is not None:
                 check_int(port, name, lowest, 65535)
+    if settings.second_kafka_port is not None and settings.kafka_port is None:
+        raise InvalidArgument("second_kafka_port needs kafka_port; set both, or use kafka_port for a single listener")
     if not enabled(settings):
         raise InvalidArgument("there is nothing to serve: every protocol is off")
     users: dict[int, Protocol] = {}

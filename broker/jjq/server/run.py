@@ -117,6 +117,7 @@ class Broker:
 
     def _start(self, server: ProtocolServer, protocol: Protocol) -> int:
         name = protocol.name
+        flag = f"--{name.replace('_', '-')}-port"
         wanted = protocol.port(self.settings)
         try:
             port = server.start()
@@ -125,9 +126,9 @@ class Broker:
             if isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
                 hint = "--host takes an address of this machine"
             elif error.errno == errno.EACCES:
-                hint = f"use another --{name}-port; ports below 1024 require root"
+                hint = f"use another {flag}; ports below 1024 require root"
             else:
-                hint = f"use another --{name}-port, or stop the process that listens on it"
+                hint = f"use another {flag}, or stop the process that listens on it"
             raise InvalidArgument(
                 f"cannot listen on {self.settings.host}:{wanted} for {name}: {why}; {hint}"
             ) from error

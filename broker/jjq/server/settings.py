@@ -92,10 +92,10 @@ class ServerSettings(ProtocolSettings):
         check_int(self.max_open_transactions, "max_open_transactions", 1, 1_000_000)
         for each in ("max_request_bytes", "max_record_bytes", "max_object_bytes", "buffer_bytes"):
             check_int(getattr(self, each), each, 1024, 1 << 40)
-        if self.advertise_host is not None and not re.fullmatch(r"[\w.-]+|[\w.]*:[\w.]*:[\w.:]*", self.advertise_host):
-            raise InvalidArgument(
-                f"advertise_host must be a name or address without a port, not {short_repr(self.advertise_host)}"
-            )
+        for name in ("advertise_host", "advertise_second_kafka_host"):
+            host = getattr(self, name)
+            if host is not None and not re.fullmatch(r"[\w.-]+|[\w.]*:[\w.]*:[\w.:]*", host):
+                raise InvalidArgument(f"{name} must be a name or address without a port, not {short_repr(host)}")
         check_int(self.default_partitions, "default_partitions", 1, MAX_PARTITIONS)
         parse_duration(self.compact_history, "compact_history")
         if self.child_processes is not None:
@@ -136,8 +136,16 @@ class ServerSettings(ProtocolSettings):
 
     @property
     def advertised_host(self) -> str:
+        return self.advertise_host or self._own_host
+
+    def advertised_host_of(self, protocol: str) -> str:
+        """A listener with a host setting of its own is for another network, so `advertise_host` does not apply to it."""
+        return getattr(self, f"advertise_{protocol}_host", self.advertise_host) or self._own_host
+
+    @property
+    def _own_host(self) -> str:
         everywhere = not self.host.strip("0.:")
-        return self.advertise_host or (socket.gethostname() if everywhere else self.host)
+        return socket.gethostname() if everywhere else self.host
 
     @property
     def on_loopback(self) -> bool:

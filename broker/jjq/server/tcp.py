@@ -48,6 +48,9 @@ class TcpServer(ABC, Generic[Connection, Session]):
         self._sessions: dict[Connection, Session] = {}  # oldest first
         self._tasks: set[asyncio.Task[None]] = set()
         self._grace: Future[float] = Future()  # set by `stop`
+        self._loop: Future[asyncio.AbstractEventLoop] = Future()  # set once it accepts connections
+        self._tls: ssl.SSLContext | None = None
+        self._listeners = contextlib.ExitStack()
         self._thread: threading.Thread | None = None
 
     @abstractmethod
@@ -64,15 +67,22 @@ class TcpServer(ABC, Generic[Connection, Session]):
 
     def start(self) -> int:
         """Serve and return the port. Raises OSError if it cannot listen, or InvalidArgument for a bad certificate."""
-        context = tls_context(self._settings)
-        address = self._settings.host, self.port
-        family = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0][0]
-        listening = socket.create_server(address, family=family, backlog=_BACKLOG)
+        self._tls = tls_context(self._settings)
+        listening = self._listen(self.port)
         self.port = listening.getsockname()[1]
         name = f"jjq-{self._name}"
-        self._thread = threading.Thread(target=self._run, args=(listening, context), name=name, daemon=True)
+        self._thread = threading.Thread(target=self._run, args=(listening,), name=name, daemon=True)
         self._thread.start()
         return self.port
+
+    def _listen(self, port: int) -> socket.socket:
+        address = self._settings.host, port
+        family = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0][0]
+        return socket.create_server(address, family=family, backlog=_BACKLOG)
+
+    def _add_listener(self, listening: socket.socket) -> None:
+        """Also serve the clients of another socket, until the server stops. Call it after `start`."""
+        asyncio.run_coroutine_threadsafe(self._accept_from(listening), self._loop.result()).result()
 
     def stop(self, grace: float) -> None:
         """Give received requests `grace` seconds to finish."""
@@ -90,23 +100,29 @@ class TcpServer(ABC, Generic[Connection, Session]):
         """Return the connected clients. Thread-safe."""
         return list(self._sessions.copy().values())
 
-    def _run(self, listening: socket.socket, context: ssl.SSLContext | None) -> None:
+    def _run(self, listening: socket.socket) -> None:
         try:
             with listening, asyncio.Runner(loop_factory=new_loop) as runner:
-                runner.run(self._serve(listening, context))
+                runner.run(self._serve(listening))
         except Exception:
             logging.getLogger(f"jjq.server.{self._name}").exception("the %s server ended", self._name)
+            self._loop.cancel()  # ends any wait for it
             self._ended()
 
-    async def _serve(self, listening: socket.socket, context: ssl.SSLContext | None) -> None:
+    async def _accept_from(self, listening: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        server = await loop.create_server(lambda: self._new_connection(self._tls), sock=listening, backlog=_BACKLOG)
+        self._listeners.callback(server.close)
+
+    async def _serve(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         loop.set_default_executor(Workers(_WORKERS, f"jjq-{self._name}-call"))
-        server = await loop.create_server(lambda: self._new_connection(context), sock=listening, backlog=_BACKLOG)
-        with contextlib.ExitStack() as running:
-            running.callback(server.close)
+        await self._accept_from(listening)
+        with self._listeners, contextlib.ExitStack() as running:
             running.enter_context(notification.read_in(loop))
-            if context is not None:
-                running.callback(asyncio.create_task(reload_certificates(context, self._settings)).cancel)
+            if self._tls is not None:
+                running.callback(asyncio.create_task(reload_certificates(self._tls, self._settings)).cancel)
+            self._loop.set_result(loop)
             grace = await asyncio.wrap_future(self._grace)
         for connection in self._sessions:
             connection.stop()

@@ -88,9 +88,9 @@ class Cluster:
         """The live brokers, sorted by address. A restarted broker hides the entry of its predecessor."""
         return _by_address(self._oldest_first())
 
-    def serving(self, protocol: str) -> dict[str, str]:
-        """The ID of the live broker that started last, for each URL that is advertised for a protocol."""
-        return {each.urls[protocol]: each.id for each in self._oldest_first() if protocol in each.urls}
+    def serving(self, protocol: str) -> dict[str, BrokerInfo]:
+        """The live broker that started last, for each URL that is advertised for a protocol."""
+        return {broker.urls[protocol]: broker for broker in self._oldest_first() if protocol in broker.urls}
 
     def lacking(self, ability: str) -> list[BrokerInfo]:
         """The live brokers whose version predates a feature."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ssl
 import threading
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any
+from typing import Any, cast
 
 import msgspec  # noqa: F401 - topics with a schema need it, so a broker without it must not start
 
@@ -17,7 +17,7 @@ from jjq.server.kafka.connection import Connection
 from jjq.server.kafka.groups.coordinator import Coordinator
 from jjq.server.kafka.groups.expiry import start_expiry
 from jjq.server.kafka.session import Handler, Session, handlers
-from jjq.server.kafka.state import Client, Node, State, log
+from jjq.server.kafka.state import Address, Client, Node, State, log
 from jjq.server.protocols import ProtocolServer
 from jjq.server.settings import ServerSettings
 from jjq.server.shared_core import SharedCore
@@ -42,6 +42,7 @@ class KafkaServer(TcpServer[Connection, Session]):
         self.requests = Requests()
         self._stopped = threading.Event()
         self._core = SharedCore()
+        self._second_addresses: dict[int, Address] = {}  # the advertised one, by the port that is bound
 
     def start(self) -> int:
         port = super().start()
@@ -49,6 +50,16 @@ class KafkaServer(TcpServer[Connection, Session]):
             self._core.start()
         if (age_us := parse_duration(self._settings.group_retention, "group_retention")) is not None:
             start_expiry(self._store, age_us, self._stopped)
+        return port
+
+    def start_second_listener(self) -> int:
+        """Serve `second_kafka_port` too, and return it. Raises OSError."""
+        settings = self._settings
+        listening = self._listen(settings.second_kafka_port or 0)
+        port: int = listening.getsockname()[1]
+        host = settings.advertised_host_of("second_kafka")
+        self._second_addresses[port] = Address(host, settings.advertise_second_kafka_port or port)
+        self._add_listener(listening)
         return port
 
     def stop(self, grace: float) -> None:
@@ -71,9 +82,34 @@ class KafkaServer(TcpServer[Connection, Session]):
 
     def _begin(self, connection: Connection, peer: tuple[str, int]) -> tuple[Session, Coroutine[Any, Any, None]]:
         state, table = self._shared
-        session = Session(Client(state, peer[0], state.response_memory.hold()), table, self.requests, connection.memory)
+        port = connection.transport.get_extra_info("sockname")[1]
+        client = Client(state, peer[0], state.response_memory.hold(), self._second_addresses.get(port))
+        session = Session(client, table, self.requests, connection.memory)
         return session, connection.serve(session, peer[0])
 
     def _refusal(self, reason: str) -> bytes:
         log.warning("refused a connection: %s", reason)  # the protocol has no message for this
         return b""
+
+
+class SecondListener:
+    """Gives the Kafka server a second port. That server counts the port's clients and requests, and closes it."""
+
+    requests = None
+    session_count = 0
+
+    def __init__(
+        self,
+        store: Store,
+        settings: ServerSettings,
+        guard: Guard,
+        ended: Callable[[], object],
+        peers: Mapping[str, ProtocolServer],
+    ) -> None:
+        self._server = cast(KafkaServer, peers["kafka"])
+
+    def start(self) -> int:
+        return self._server.start_second_listener()
+
+    def stop(self, grace: float) -> None:
+        """The Kafka server's own `stop` closes both ports."""

@@ -48,8 +48,18 @@ _NODES_FRESH_S = 1.0
 _LOGGED = (Code.KAFKA_STORAGE_ERROR, Code.CORRUPT_MESSAGE)
 
 
+class Address(NamedTuple):
+    host: str
+    port: int
+
+    @classmethod
+    def of_url(cls, url: str) -> Address:
+        host, _, port = url.partition("://")[2].rpartition(":")
+        return cls(host.strip("[]"), int(port))
+
+
 class Node(NamedTuple):
-    """A broker. Its ID comes from its address, so that it is the same everywhere and after a restart."""
+    """A broker. Its ID comes from its first listener's address, so that it is the same everywhere and after a restart."""
 
     id: int
     host: str
@@ -63,6 +73,7 @@ class Node(NamedTuple):
 class Nodes(NamedTuple):
     own: Node
     by_id: dict[str, Node]
+    second_addresses: dict[int, Address]  # by node ID, for the brokers that have a second listener
     replaced: bool = False  # another broker advertises the same address, and serves its groups
 
     @property
@@ -94,7 +105,7 @@ class State:
         # A record is copied several times before its size is known and charged, so only a few fetches do that at once.
         self.conversions = threading.Semaphore(CONVERSIONS)
         self.refusals = Refusals(requests)
-        self._nodes = Nodes(node, {str(node.id): node})
+        self._nodes = Nodes(node, {str(node.id): node}, {})
         self._nodes_at = float("-inf")
         self._mutex = threading.Lock()
         self._address_lock: Lock | None = None
@@ -111,17 +122,20 @@ class State:
         if time.monotonic() - self._nodes_at > _NODES_FRESH_S:
             own = self._nodes.own
             cluster = cluster_of(self.store)
-            found = {}
+            broker_ids = {}
+            second_addresses = {}
             own_id = None if cluster is None else cluster.own_id
-            for url, broker_id in ({} if cluster is None else cluster.serving("kafka")).items():
-                host, _, port = url.partition("://")[2].rpartition(":")
-                found[Node.at(host.strip("[]"), int(port))] = broker_id
-            replaced = own_id is not None and found.get(own, own_id) != own_id
+            for url, broker in ({} if cluster is None else cluster.serving("kafka")).items():
+                node = Node.at(*Address.of_url(url))
+                broker_ids[node] = broker.id
+                if "second_kafka" in broker.urls:
+                    second_addresses[node.id] = Address.of_url(broker.urls["second_kafka"])
+            replaced = own_id is not None and broker_ids.get(own, own_id) != own_id
             if cluster is None:
                 replaced = not self._holds_address()
             # Clients on other machines could not reach the partitions and groups of a broker on a loopback address.
-            listed = {each for each in (own, *found) if not is_loopback(each.host)} or {own, *found}
-            self._nodes = Nodes(own, {str(each.id): each for each in sorted(listed)}, replaced)
+            listed = {each for each in (own, *broker_ids) if not is_loopback(each.host)} or {own, *broker_ids}
+            self._nodes = Nodes(own, {str(each.id): each for each in sorted(listed)}, second_addresses, replaced)
             self._nodes_at = time.monotonic()
         return self._nodes
 
@@ -205,6 +219,7 @@ class Client:
     state: State
     host: str
     responses: Hold  # the memory of those that are being built or sent
+    second_address: Address | None = None  # this broker's, if the client came through the second listener
     authenticated: bool = False
     _caller: Caller | None = None
     served: dict[tuple[str, int], Served] = field(default_factory=dict)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any
 
 from jjq.config import DEFAULT_COMPRESSION, MAX_PARTITIONS, TopicConfig
@@ -14,6 +14,7 @@ from jjq.server.auth.guard import ANY, NEEDS
 from jjq.server.kafka import configs, permissions, replicas
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.epochs import epoch_of
+from jjq.server.kafka.listeners import broker_addresses
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client, Nodes, log
 from jjq.server.operations.internals import internals
@@ -39,6 +40,7 @@ def kafka_id(topic_id: str, created_at: int) -> bytes:
 def metadata(client: Client, request: Request) -> Reply:
     store = client.state.store
     nodes = client.state.nodes()
+    addresses = broker_addresses(client, nodes)
     asked = request.body.topics
     caller = client.caller
     everything = asked is None or (not asked and request.version == 0)
@@ -78,15 +80,16 @@ def metadata(client: Client, request: Request) -> Reply:
             client.state.note_topic(name, topic_id, created_at)
             reply["topic_id"] = kafka_id(numbered_by, created_at)
             reply["partitions"] = [
-                _partition(nodes, name, created_at, factors.get(topic_id, 1), *each) for each in enumerate(lineages)
+                _partition(nodes, addresses, name, created_at, factors.get(topic_id, 1), *each)
+                for each in enumerate(lineages)
             ]
         except KafkaError as error:
             reply["error_code"] = error.code
         topics.append(reply)
     reply = {
-        "brokers": [{"node_id": each.id, "host": each.host, "port": each.port} for each in nodes.by_id.values()],
+        "brokers": [{"node_id": node_id, "host": host, "port": port} for node_id, (host, port) in addresses.items()],
         "cluster_id": store.id,
-        "controller_id": nodes.controller.id,
+        "controller_id": nodes.controller.id if nodes.controller.id in addresses else min(addresses),
         "topics": topics,
     }
     if request.body.include_cluster_authorized_operations:
@@ -94,12 +97,16 @@ def metadata(client: Client, request: Request) -> Reply:
     return reply
 
 
-def _partition(nodes: Nodes, name: str, created_at: int, factor: int, partition: int, lineage: int) -> Reply:
+def _partition(
+    nodes: Nodes, reachable_ids: Container[int], name: str, created_at: int, factor: int, partition: int, lineage: int
+) -> Reply:
     leader = replicas.leader(nodes, name, partition)
     listed = replicas.listed(nodes, leader, factor)
+    is_reachable = leader in reachable_ids
     return {
+        "error_code": Code.NONE if is_reachable else Code.LEADER_NOT_AVAILABLE,
         "partition_index": partition,
-        "leader_id": leader,
+        "leader_id": leader if is_reachable else -1,
         "leader_epoch": epoch_of(created_at, lineage),
         "replica_nodes": listed,
         "isr_nodes": listed,

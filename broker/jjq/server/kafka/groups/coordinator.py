@@ -23,6 +23,7 @@ from jjq.server.kafka.groups.consumer_group import JOIN, ConsumerGroup
 from jjq.server.kafka.groups.group import EMPTY, STABLE, Application
 from jjq.server.kafka.groups.saved_groups import AnyGroup, SavedConsumerGroup, SavedGroup, SavedGroups
 from jjq.server.kafka.groups.subscriptions import TopicList, check_size
+from jjq.server.kafka.listeners import broker_addresses
 from jjq.server.kafka.messages import Reply, Request, assigned_partitions, subscribed_topics
 from jjq.server.kafka.state import Client, Nodes, State
 from jjq.server.operations.internals import GroupState
@@ -40,8 +41,13 @@ _MANY_GROUPS_FROM = 8  # the first OffsetFetch version with a list of groups
 def find_coordinator(client: Client, request: Request) -> Reply:
     if request.body.key_type not in _KEY_TYPES:
         return {"error_code": Code.INVALID_REQUEST, "error_message": "unknown key type", "node_id": -1, "port": -1}
-    node = client.state.nodes().coordinator(request.body.key)
-    return {"error_message": None, "node_id": node.id, "host": node.host, "port": node.port}
+    nodes = client.state.nodes()
+    node_id = nodes.coordinator(request.body.key).id
+    address = broker_addresses(client, nodes).get(node_id)
+    if address is None:
+        message = "the coordinator has no second_kafka_port"
+        return {"error_code": Code.COORDINATOR_NOT_AVAILABLE, "error_message": message, "node_id": -1, "port": -1}
+    return {"error_message": None, "node_id": node_id, "host": address.host, "port": address.port}
 
 
 class Coordinator:

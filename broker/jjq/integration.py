@@ -97,6 +97,7 @@ from jjq.scans.feed_commits import (
 from jjq.scans.feed_removals import RemovalWatch
 from jjq.scans.history import check_feed_start, check_history, emptied_at, warn_of_inexact_feed
 from jjq.scans.latest import check_placement, read_before, warn_of_ordinary_marker
+from jjq.scans.lookups import aligned_rows
 from jjq.scans.past import topic_to_read_at, version_of
 from jjq.scans.planning import (
     check_keys_stay,
@@ -182,6 +183,7 @@ __all__ = [
     "WriterBatch",
     "WrittenTopic",
     "across_replacements",
+    "aligned_rows",
     "as_version",
     "behind",
     "cast",

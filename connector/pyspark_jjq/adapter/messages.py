@@ -69,6 +69,10 @@ class StreamRequest(ReadRequest, total=False):
     end: str
     limited: bool
     before: int  # an event time
+    # Of a finished micro-batch:
+    query_id: str
+    checkpoint: str
+    source_offsets: list[str]
 
 
 class WriteRequest(Request, total=False):

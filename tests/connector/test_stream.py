@@ -76,7 +76,7 @@ def test_a_topic_that_appears_is_read_from_its_earliest(store: jjq.Store, starti
 def test_stream_can_start_before_any_topic_exists(store: jjq.Store) -> None:
     reader = stream(store, subscribePattern="t.*")
     start = json_round_trip(reader.initialOffset())
-    assert start == {"v": 1, "topics": {}}
+    assert start == {"v": 1, "topics": {}, "pattern": "t.*"}
     assert advance(reader, start) == (start, [])
     topic = store.create_topic("t1", timestamps="producer")
     topic.push(b"x", timestamp=1_357_034_400_000_000)

@@ -32,6 +32,7 @@ class Features(NamedTuple):
     queries: bool = True  # commits describe their streaming query, and a new query can resume a writer
     failovers: bool = True  # the store lists the periods in which its database may have lost writes
     backdated: bool = True  # a range of time finds the rows that an overwrite could not sort into place
+    job_progress: bool = True  # a query can report a micro-batch that wrote nothing
 
     @classmethod
     def announced(cls, hello: Mapping[str, Any]) -> Features:

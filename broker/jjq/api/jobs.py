@@ -12,6 +12,7 @@ from jjq.errors import Forbidden, JjqError, StoreReadOnly, TopicDeleted
 _log = logging.getLogger("jjq.topic")
 
 Job = dict[str, Any]  # an entry of `stats()["jobs"]`; docs/reference/job-status.md lists its keys
+Reader = dict[str, Any]  # an entry of `stats()["readers"]`, which the same page describes
 
 
 class ExportRun(NamedTuple):
@@ -35,6 +36,9 @@ class Jobs(Protocol):
 
     def record_export(self, run: ExportRun) -> None: ...
 
+    def record_progress(self, query_id: str, checkpoint: str, source_offsets: Sequence[str]) -> None:
+        """Records the end of a finished micro-batch, if the query has written in foreachBatch from this checkpoint."""
+
 
 def report_export(jobs: Jobs, run: ExportRun) -> None:
     """Records a finished export if the caller may write. A failure here does not fail the export."""
@@ -46,7 +50,7 @@ def report_export(jobs: Jobs, run: ExportRun) -> None:
         _log.warning("the export to %s is complete, but `jjq stats` lacks this run: %s", run.location, error.message)
 
 
-def topics_of(job: Job) -> set[str]:
+def topics_of(job: Job | Reader) -> set[str]:
     """Returns the names of this store's topics that a job reads or writes."""
     names = {source["topic"] for source in job["sources"] if source["kind"] == "topic"}
     names.update(job["targets"])

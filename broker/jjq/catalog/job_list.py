@@ -1,4 +1,4 @@
-"""Stores the last run of each Delta export, and which jobs are retired. Older versions ignore these entries of `meta`."""
+"""Stores the last runs of exports, the progress of queries and the retired jobs. Older versions ignore these in `meta`."""
 
 from __future__ import annotations
 
@@ -31,9 +31,17 @@ class ExportRecord(NamedTuple):
         return f"export-{digest[:12]}"
 
 
+class QueryProgress(NamedTuple):
+    """The end of a micro-batch in which a foreachBatch function wrote nothing."""
+
+    finished_at: int
+    source_offsets: tuple[str, ...]
+
+
 class JobEntries(NamedTuple):
     exports: list[ExportRecord]
     retired_writers: dict[str, int]  # the time of the commit after which each was retired
+    progress: dict[str, QueryProgress]  # by writer
 
 
 class JobListCatalog:
@@ -41,14 +49,27 @@ class JobListCatalog:
         self._driver = driver
 
     def entries(self) -> JobEntries:
-        entries = JobEntries([], {})
+        entries = JobEntries([], {}, {})
         unlisted = Meta.UNLISTED.key("")
+        progress = Meta.PROGRESS.key("")
         for key, value in self._driver.rows("job_entries"):
             if key.startswith(unlisted):
                 entries.retired_writers[key.removeprefix(unlisted)] = int(value)
+            elif key.startswith(progress):
+                entries.progress[key.removeprefix(progress)] = _load_progress(value)
             else:
                 entries.exports.extend(_load(value))
         return entries
+
+    def progress(self, writer: str) -> QueryProgress | None:
+        row = self._driver.row("meta", key=Meta.PROGRESS.key(writer))
+        return None if row is None else _load_progress(row[0])
+
+    @transaction
+    def save_progress(self, writer: str, progress: QueryProgress) -> None:
+        key = Meta.PROGRESS.key(writer)
+        with self._driver.scoped(f"meta {key}").write(durable=False) as tx:
+            tx.run("set_meta", key=key, value=json.dumps(progress._asdict()))
 
     def save_export(self, record: ExportRecord) -> None:
         """Replaces the run for the same location, and forgets the table's oldest exports beyond KEPT_EXPORTS."""
@@ -74,6 +95,11 @@ class JobListCatalog:
             (stored,) = tx.row("meta", key=key) or ("[]",)
             changed = change(_load(stored))
             tx.run("set_meta", key=key, value=json.dumps([export._asdict() for export in changed]))
+
+
+def _load_progress(text: str) -> QueryProgress:
+    stored = json.loads(text)
+    return QueryProgress(stored["finished_at"], tuple(stored["source_offsets"]))
 
 
 def _load(text: str) -> list[ExportRecord]:

@@ -48,6 +48,7 @@ class Meta(enum.Enum):
     SEEKS = "seeks {}", SUBSCRIBER, DROP, DROP, KEEP  # it fences only open handles
     # These hold offsets, which a repair may reuse.
     ASLEEP = "asleep:{}", SUBSCRIBER, KEEP, DROP, KEEP
+    PROGRESS = "progress {}", WRITER, KEEP, DROP, KEEP
     EXPORTS = "exports {}", TABLE, KEEP, DROP, KEEP
     OVERWRITES = "overwrites {}", TOPIC, KEEP, DROP, DROP
     TRIMMED = "trimmed {}", TOPIC, KEEP, DROP, DROP

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from jjq.api.features import require
 from jjq.api.jobs import ExportRun, Job
 from jjq.client.session import Session
@@ -29,3 +31,9 @@ class RemoteJobs:
     def record_export(self, run: ExportRun) -> None:
         if self._is_supported:
             self._session.connection.act("record_export", **run._asdict())
+
+    def record_progress(self, query_id: str, checkpoint: str, source_offsets: Sequence[str]) -> None:
+        if self._session.current_features().job_progress:
+            self._session.connection.act(
+                "record_progress", query_id=query_id, checkpoint=checkpoint, source_offsets=list(source_offsets)
+            )

@@ -15,6 +15,7 @@ from jjq.base.clock import now_us
 from jjq.client.connection import Connection
 from jjq.client.direct_read import DirectReader
 from jjq.client.log import Streams
+from jjq.config import MAX_RECORD_BYTES
 from jjq.errors import InvalidArgument, JjqError, StoreReadOnly
 from jjq.history.run_ids import PER_TABLE, RunId
 
@@ -37,6 +38,7 @@ class Session:
         self.create_topics = bool(hello["create_topics"])
         self.default_partitions = int(hello.get("default_partitions", 1))
         self.append_bytes: int = min(TopicLog.append_bytes, hello["max_request_bytes"])
+        self.max_value_bytes: int = hello.get("max_record_bytes", MAX_RECORD_BYTES)  # older brokers do not say
         self.takes_parts = bool(hello.get("parts"))  # whether one append can go to several partitions
         self.features = Features.announced(hello)
         self._announced_by = connection.broker

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import logging
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
 from pyspark.sql.types import IntegerType, StructField, StructType
 
+from jjq import Forbidden, JjqError, StoreReadOnly
 from jjq.integration import paths
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import SourceOptions
@@ -17,12 +19,18 @@ from pyspark_jjq.read.reader import read_slices
 from pyspark_jjq.read.resuming import ResumingStreamReader
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.selection_keys import with_selection
-from pyspark_jjq.stores import with_retries
+from pyspark_jjq.resume_marks import position_in
+from pyspark_jjq.stores import open_store, with_retries
+from pyspark_jjq.write.checkpoints import location_digest
+
+log = logging.getLogger("jjq.spark")
 
 Json = dict[str, object]
 
 
 class AdapterStream(ResumingStreamReader):
+    _may_report = True
+
     @property
     def max_rows(self) -> int | None:
         return self._limits.max_rows
@@ -32,6 +40,19 @@ class AdapterStream(ResumingStreamReader):
 
     def expect_watermark(self) -> None:
         self._disorder.has_watermark = True
+
+    def report_finished(self, query_id: str, checkpoint: str, source_offsets: Sequence[str]) -> None:
+        """Tell the store how far a query with foreachBatch has read. A failure does not stop the query."""
+        if not self._may_report:
+            return
+        positions = [position_in(offsets) for offsets in source_offsets]
+        try:
+            jobs = open_store(self.options.path).backend.jobs()
+            jobs.record_progress(query_id, location_digest(checkpoint), positions)
+        except (Forbidden, StoreReadOnly):
+            self._may_report = False
+        except JjqError as error:
+            log.warning("`jjq job list` may show too much lag until this query's next micro-batch: %s", error.message)
 
     def partition_ends(self) -> Json | None:
         """The ends that the last poll found."""

@@ -242,7 +242,7 @@ class Rows:
             kafka = topics[0].schema is None
             if kafka and pruned:  # the target of an UPDATE also has metadata columns, which identify its rows
                 available = {**available, **{name: StructField(name, kind) for name, kind in METADATA_TYPES.items()}}
-            _check(schema, available, _name(topics), table=pruned or is_table(schema))
+            _check(schema, available, _name(topics), table=pruned or is_table(schema), inferred=inferred)
         else:
             kafka = all(
                 field.name in available and field.dataType == available[field.name].dataType for field in schema.fields
@@ -370,7 +370,9 @@ def _check_options(names: Sequence[str], options: SourceOptions, headers: str, i
         )
 
 
-def _check(schema: StructType, available: Mapping[str, StructField], subject: str, *, table: bool) -> None:
+def _check(
+    schema: StructType, available: Mapping[str, StructField], subject: str, *, table: bool, inferred: bool
+) -> None:
     """Raise InvalidArgument unless each column of `schema` is available in a matching type.
 
     A table keeps its types when the topic is widened, like a running stream, and is readable while values fit.
@@ -390,9 +392,11 @@ def _check(schema: StructType, available: Mapping[str, StructField], subject: st
                     f"column {field.name!r} declares nested values NOT NULL, but they are nullable; remove NOT NULL or "
                     "leave the schema out"
                 )
+            advice = f"leave the schema out and cast afterwards. {widening_advice(field.name, actual)}"
+            if inferred and not table:
+                advice = "it has changed since load(), so call load() again. A query can restart from its checkpoint"
             raise InvalidArgument(
-                f"column {field.name!r} of {subject} is {actual.simpleString()}, not {field.dataType.simpleString()}; "
-                f"leave the schema out and cast afterwards. {widening_advice(field.name, actual)}"
+                f"column {field.name!r} of {subject} is {actual.simpleString()}, not {field.dataType.simpleString()}; {advice}"
             )
 
 

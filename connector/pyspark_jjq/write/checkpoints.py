@@ -37,7 +37,7 @@ class LoggedBatch(NamedTuple):
         offsets = [line.decode(errors="replace") for line in lines]
         if log_entry.startswith(b"v2"):  # each line begins with the source's ID
             offsets = [line.partition(":")[2] for line in offsets]
-        return cls(_digest(b"\n".join(lines)), offsets, _location(checkpoint), has_state)
+        return cls(_digest(b"\n".join(lines)), offsets, location_digest(checkpoint), has_state)
 
     def to_option(self) -> str:
         return json.dumps(self)
@@ -53,7 +53,7 @@ def _digest(text: bytes) -> str:
     return hashlib.sha256(text).hexdigest()[:16]
 
 
-def _location(checkpoint: str) -> str:
+def location_digest(checkpoint: str) -> str:
     """Return a digest that tells a checkpoint from its copies, even from one with the same path on another machine."""
     if not _REMOTE.match(checkpoint):
         with contextlib.suppress(InvalidArgument):

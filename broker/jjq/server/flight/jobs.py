@@ -6,8 +6,9 @@ from typing import Any
 
 from jjq.api.jobs import ExportRun, Job
 from jjq.model import check_name
+from jjq.server.auth.guard import NEEDS
 from jjq.server.flight.actions import Call, action
-from jjq.server.operations.internals import stored_jobs
+from jjq.server.operations.internals import record_query_progress, stored_jobs
 from jjq.server.operations.jobs import visible_jobs
 
 
@@ -31,3 +32,13 @@ def record_export(call: Call, location: Any, topic_id: Any, ends: Any, redacted_
     """Record the last run of a Delta export."""
     topic = call.refreshed("commit", topic_id)
     stored_jobs(call.store).record_export(ExportRun(location, topic.id, ends, redacted_at, version))
+
+
+@action
+def record_progress(call: Call, query_id: Any, checkpoint: Any, source_offsets: Any) -> None:
+    """Record the end of a micro-batch that wrote nothing. The caller must be able to write to the query's targets."""
+
+    def check_target(topic: str | None) -> None:
+        call.caller.may(NEEDS["commit"], topic, named=False)
+
+    record_query_progress(call.store, query_id, checkpoint, source_offsets, check_target)

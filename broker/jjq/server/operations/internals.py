@@ -32,6 +32,7 @@ from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.live import LiveRecords
 from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.event_search import read_matching
+from jjq.engine.jobs.queries import record_progress
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
@@ -366,6 +367,12 @@ class StoredTokens:
 
 def stored_jobs(store: Store) -> Jobs:
     return store.backend.jobs()
+
+
+def record_query_progress(
+    store: Store, query_id: str, checkpoint: str, source_offsets: list[str], check_target: Callable[[str | None], None]
+) -> None:
+    record_progress(store.context, query_id, checkpoint, source_offsets, check_target)
 
 
 def stored_views(store: Store) -> Views:

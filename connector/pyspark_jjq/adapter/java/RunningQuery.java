@@ -110,7 +110,7 @@ final class RunningQuery {
     return state.getFileSystem(SparkSession.active().sessionState().newHadoopConf()).exists(state);
   }
 
-  private static String checkpoint(Object query) {
+  static String checkpoint(Object query) {
     return property(query, "resolvedCheckpointRoot").toString();
   }
 
@@ -123,7 +123,7 @@ final class RunningQuery {
     }
   }
 
-  private static Object property(Object query, String name) {
+  static Object property(Object query, String name) {
     try {
       return query.getClass().getMethod(name).invoke(query);
     } catch (ReflectiveOperationException error) {

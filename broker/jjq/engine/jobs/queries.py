@@ -1,0 +1,109 @@
+"""Finds how far each Spark query has read. A foreachBatch function need not write in every micro-batch."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from jjq.base.checks import list_of
+from jjq.catalog.job_list import JobListCatalog, QueryProgress
+from jjq.catalog.rows import Driver
+from jjq.catalog.writers import last_batches
+from jjq.errors import InvalidArgument
+from jjq.history.queries import QueryRecord
+from jjq.history.run_ids import RunId
+from jjq.storage.context import Context
+
+_ONE_OF_SEVERAL = re.compile(r"spark:[^:]+:\d+:")  # writes in foreachBatch are named spark:QUERY:NUMBER:TOPIC
+
+
+@dataclass(frozen=True)
+class Query:
+    """One writer of a query. `written_at` is the time of the query's last write, which `progress` may have passed."""
+
+    writer: str
+    query_id: str | None
+    record: QueryRecord
+    written_at: int
+    progress: QueryProgress
+
+    @property
+    def name(self) -> str:
+        """The first name that the user has chosen: that of the query, its writer or its application."""
+        info = self.record.info
+        if info.name:
+            return info.name
+        is_generated = self.writer.startswith(f"spark:{self.query_id}")
+        if is_generated and info.application:
+            return info.application
+        return self.writer
+
+    @property
+    def is_in_foreach_batch(self) -> bool:
+        return not self.record.is_sink or _ONE_OF_SEVERAL.match(self.writer) is not None
+
+
+def load_queries(driver: Driver, reported: Mapping[str, QueryProgress]) -> list[Query]:
+    """Returns the writers of queries. `reported` has the progress that their sources have recorded, by writer."""
+    queries = []
+    for writer, query_id, _, updated_at, run_id in driver.rows("writers_with_runs"):
+        record = RunId.parse(run_id).query
+        if record is None:
+            continue
+        committed = QueryProgress(updated_at, record.info.source_offsets)
+        progress = max(committed, reported.get(writer, committed))
+        queries.append(Query(writer, query_id, record, updated_at, progress))
+    return _with_shared_progress(queries)
+
+
+def _with_shared_progress(queries: list[Query]) -> list[Query]:
+    """Gives the writers of one foreachBatch function their latest progress, so that a rare write does not seem stalled."""
+    shared = []
+    writers_by_query: dict[str | None, list[Query]] = {}
+    for query in queries:
+        if query.is_in_foreach_batch:
+            writers_by_query.setdefault(query.query_id, []).append(query)
+        else:
+            shared.append(query)
+    for writers in writers_by_query.values():
+        written_at = max(query.written_at for query in writers)
+        progress = max(query.progress for query in writers)
+        shared += [replace(query, written_at=written_at, progress=progress) for query in writers]
+    return shared
+
+
+def record_progress(
+    context: Context,
+    query_id: str,
+    checkpoint: str,
+    source_offsets: Sequence[str],
+    check_target: Callable[[str | None], None] = lambda _: None,
+) -> None:
+    """See `Jobs.record_progress`. `check_target` may refuse each target of the query, and gets None if it has none."""
+    context.check_open(write=True)
+    offsets = tuple(list_of(source_offsets, str, "source_offsets must be a list of strings"))
+    if not isinstance(query_id, str) or not query_id.isprintable():
+        raise InvalidArgument("query_id must be printable text")
+    batches = last_batches(context.catalog.driver, query_id)
+    if not batches:
+        return
+    last_write = max(batches, key=lambda batch: batch.updated_at)
+    record = last_write.run.query
+    if record is None or record.is_sink:
+        return
+    if record.checkpoint not in ("", checkpoint):  # a trial from a copy must not hide the original's lag
+        return
+    if not record.info.targets:
+        check_target(None)
+    for target in record.info.targets:
+        check_target(target.name)
+    if offsets == record.info.source_offsets:
+        return
+    catalog = JobListCatalog(context.catalog.driver)
+    earlier = catalog.progress(last_write.writer)
+    is_repeat = (
+        earlier is not None and earlier.source_offsets == offsets and earlier.finished_at > last_write.updated_at
+    )
+    if not is_repeat:  # each restart reports again, even if the query then fails
+        catalog.save_progress(last_write.writer, QueryProgress(context.now_us(), offsets))

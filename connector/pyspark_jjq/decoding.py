@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from pyspark_jjq.errors import message_first
+from pyspark_jjq.minimum_spark import require_spark_4
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -78,6 +79,8 @@ def decode(
     to the column `_rescued`. `settings` are `epoch_unit`, `timezone`, `max_columns`, `proto`, `proto_path` and
     `message`; see `Store.create_pipe`.
     """
+    require_spark_4()
+
     import pyarrow as pa
     from pyspark.sql import functions, types
 

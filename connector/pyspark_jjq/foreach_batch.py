@@ -10,6 +10,8 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from pyspark_jjq.minimum_spark import require_spark_4
+
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
@@ -30,6 +32,7 @@ def write_batches(**options: Any) -> BatchFunction:
     """
     from jjq import InvalidArgument
 
+    require_spark_4()
     given = {name.lower(): value for name, value in options.items() if value is not None}
     for name in ("writerId", "batchId", "txnAppId", "txnVersion"):
         if name.lower() in given:

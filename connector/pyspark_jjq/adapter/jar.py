@@ -25,6 +25,8 @@ import pyspark
 from py4j.protocol import Py4JJavaError
 from pyspark.find_spark_home import _find_spark_home
 
+from pyspark_jjq.minimum_spark import require_spark_4
+
 # `register` imports this module before it starts the host, so it imports neither jjq nor `versions`, which load Arrow.
 SPARK = tuple(map(int, pyspark.__version__.split(".")[:2]))
 _VERSIONED = re.compile(rb"// since Spark (\d+)\.(\d+).*?// end", re.DOTALL)
@@ -60,6 +62,7 @@ def _marker() -> str:
 
 def write_jar(target: Path, gateway: Any = None) -> None:
     """Compile the adapter in the JVM of a Py4J gateway, or else in a new one, and replace `target` atomically."""
+    require_spark_4()
     marker = _marker()
     with tempfile.TemporaryDirectory(prefix=".jjq-", dir=target.parent) as scratch:
         classes = Path(scratch, "classes")

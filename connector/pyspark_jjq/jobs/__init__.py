@@ -4,6 +4,11 @@ A job builds its own pipeline with Spark's API, and uses this package for everyt
 `options` expect the result of a `Parser` with the flags that they name.
 """
 
+# ruff: noqa: E402 - Spark 3 cannot import the modules below
+from pyspark_jjq.minimum_spark import require_spark_4
+
+require_spark_4()
+
 from pyspark_jjq.jobs.checks import Refused, column_names, find_topic, has_topic, require_column
 from pyspark_jjq.jobs.files import FileStream, add_file_flags
 from pyspark_jjq.jobs.flags import Parser, instant, local_path, pair, path_or_uri, positive, topic_name

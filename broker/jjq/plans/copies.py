@@ -39,6 +39,8 @@ class Records(NamedTuple):
     current: bool = False
     progress: Progress = no_progress
     parts: Sequence[Divided] | None = None  # some pieces from `plan`, to which reads are limited
+    starts: Mapping[int, int] = {}  # for the partitions that are not read from their beginning
+    skips_loss: bool = False
 
     @classmethod
     def at(cls, topic: Topic, point: ReadPoint, progress: Progress = no_progress) -> Records:
@@ -55,13 +57,19 @@ class Records(NamedTuple):
         columns = [name for name in wanted if name not in METADATA_TYPES]
         metadata = [name for name in wanted if name in METADATA_TYPES]
         return Scan(
-            self.topic, columns=columns, metadata=metadata, current=self.current, with_base=True, ends=self.ends
+            self.topic,
+            columns=columns,
+            metadata=metadata,
+            current=self.current,
+            with_base=True,
+            starts=self.starts,
+            ends=self.ends,
         )
 
     def read(self, names: Iterable[str], where: Filter | None = None) -> Iterator[pa.RecordBatch]:
         """At least these columns and metadata columns. `where` only skips the files that have no match."""
         scan = self._scan(names)
-        log = LogAccess(self.topic, False)
+        log = LogAccess(self.topic, self.skips_loss)
         parts = self.plan(where) if self.parts is None else self.parts
         done = 0
         total = sum(part.rows_in(piece) for part in parts for piece in part.pieces)

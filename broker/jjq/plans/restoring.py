@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -82,13 +82,22 @@ class Restore:
         if not self.source.config.sequence_by or not (bases := self.source._bases()):
             return 0
         ends = {p: (bases[p].end if p in bases else 0, lineage) for p, (_, lineage) in self._places.items()}
-        return sum(base.rows for base in bases.values()) - sum(map(len, Records(self.source, ends).read(())))
+        records = Records(self.source, ends, skips_loss=self._reverts_incomplete_base)
+        return sum(base.rows for base in bases.values()) - sum(map(len, records.read(())))
+
+    @functools.cached_property
+    def _reverts_incomplete_base(self) -> bool:
+        """Whether a revert copies a base that lacks lost records. The copy has no way to report those."""
+        bases = self.source._bases().values() if self._operation == "revert" else ()
+        return any(base.intact_from > base.start for base in bases)
 
     @functools.cached_property
     def forgotten(self) -> str:
         """Describes what the source knows and its copy would not, if there is anything."""
         source = self.source
         subject = f"a {self._operation} of topic {self._topic.name!r} forgets"
+        if self._reverts_incomplete_base:
+            return f"{subject} that records from before its history were lost, so reads no longer report that"
         if self.forgotten_deletes:
             return (
                 f"{subject} {counted(self.forgotten_deletes, 'delete')} from before its history, so a late change with "
@@ -127,12 +136,23 @@ class Restore:
         if self.forgotten:
             _log.warning("%s", self.forgotten)
 
-    def copy_to(self, draft: str, files: list[StagedFile], progress: Progress = no_progress) -> Change:
-        """Copies the earlier records to a draft, as `copy_records` does. Returns the label for its version."""
+    def copy_to(
+        self,
+        draft: str,
+        files: list[StagedFile],
+        progress: Progress = no_progress,
+        *,
+        split: Callable[[Records], Iterable[Records]] = lambda records: [records],
+    ) -> Change:
+        """Copies the earlier records to a draft, as `copy_records` does. Returns the label for its version.
+
+        `split` divides the records into ranges, which are copied in turn.
+        """
         if self.source is self._topic:
             self._removed = sum(self._point.ends.values()) - sum(self.ends.values())
-        records = Records(self.source, self._places, False, progress)
-        copy_records(self._store, draft, records, files, keeps_age=self._operation == "revert")
+        records = Records(self.source, self._places, False, progress, skips_loss=self._reverts_incomplete_base)
+        for record_range in split(records):
+            copy_records(self._store, draft, record_range, files, keeps_age=self._operation == "revert")
         self._note_backdated(draft)
         return Change(self._operation, self._removed)
 

@@ -7,6 +7,7 @@ records in it, so those two cases copy the earlier records.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from jjq.access.read_point import ReadPoint
@@ -16,6 +17,7 @@ from jjq.engine import topics
 from jjq.engine.swaps import swap
 from jjq.engine.swaps.drafts import OpenTopic
 from jjq.engine.swaps.hidden_topics import KEPT_US
+from jjq.engine.swaps.lost_ranges import split_at_gaps
 from jjq.engine.swaps.overwrites import last_load
 from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.errors import CommitConflict, Hint
@@ -126,7 +128,8 @@ class _Copy:
         draft = swap.draft(self._context, self._name, mode, partitions, schema, settings, gap=gap)
         files: list[StagedFile] = []
         with Swap(draft.name).aborting(self._store, files), losing_as_conflict(draft.name):
-            change = self._restore.copy_to(draft.name, files)
+            split = partial(split_at_gaps, self._context, draft.id)
+            change = self._restore.copy_to(draft.name, files, split=split)
             self._store.commit(files)
             swap.swap(
                 self._context,

@@ -1,0 +1,64 @@
+"""Carries the gaps that a repair has left in a topic over to the copy that a revert makes of it.
+
+The copy then reports the same losses, and all its offsets differ from the original's by one number for each partition.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from jjq.catalog.rows import Statements, add_segments, update_partition
+from jjq.model import Segment
+from jjq.plans.copies import Records
+from jjq.storage.context import Context
+from jjq.storage.contracts import OffsetRange
+from jjq.storage.reader import LOST
+
+
+def split_at_gaps(context: Context, draft_id: str, records: Records) -> Iterator[Records]:
+    """Yields the records between gaps. Once the caller has copied them, it appends the gaps that follow to the draft."""
+    ranges = [OffsetRange(partition, 0, end) for partition, (end, _) in records.ends.items()]
+    covered = context.reader(records.topic.id, records.topic.name).source.cover(ranges)
+    gaps = {}
+    for wanted, (_, segments) in zip(ranges, covered, strict=True):
+        lost = [segment for segment in segments if segment.kind == LOST and segment.base < wanted.end]
+        gaps[wanted.partition] = [replace(segment, end=min(segment.end, wanted.end)) for segment in lost]
+    start_offsets: dict[int, int] = {}
+    while any(gaps.values()):
+        next_gaps = {partition: remaining.pop(0) for partition, remaining in gaps.items() if remaining}
+        end_places = dict(records.ends)
+        for partition, gap in next_gaps.items():
+            _, lineage = end_places[partition]
+            end_places[partition] = (gap.base, lineage)
+        yield records._replace(starts=start_offsets, ends=end_places)
+        _append_gaps(context, draft_id, next_gaps)
+        start_offsets = {partition: end for partition, (end, _) in end_places.items()}
+        start_offsets |= {partition: gap.end for partition, gap in next_gaps.items()}
+    yield records._replace(starts=start_offsets)
+
+
+def _append_gaps(context: Context, draft_id: str, gaps: Mapping[int, Segment]) -> None:
+    schema_version = context.topic_row(draft_id).schema_version
+
+    def append(tx: Statements) -> None:
+        for partition, gap in gaps.items():
+            row = context.catalog.read_partition(tx, draft_id, partition)
+            moved_gap = replace(
+                gap,
+                uuid=uuid.uuid4().hex,
+                base=row.end_offset,
+                end=row.end_offset + gap.rows,
+                schema_version=schema_version,
+                prefix_max_ts=row.prefix_max_ts,
+            )
+            add_segments(tx, draft_id, partition, [moved_gap])
+            update_partition(tx, row, end_offset=moved_gap.end)
+
+    def attempt() -> None:
+        with context.storage.topics.lock(draft_id) as lock:
+            lock.close_active("altered")
+            lock.save(context.topic_row(draft_id), also=append)
+
+    context.catalog.retry(attempt)

@@ -1,0 +1,68 @@
+"""The revert of a marked topic brings back the records around the gaps that a repair has left."""
+
+import os
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from jjq import recovery
+from tests.support.stores import assert_intact
+
+
+def create_with_gaps(connect, location, lost_numbers, **settings):
+    """Create a marked topic with one file for each of the numbers 0 to 4 in its first partition, and lose some."""
+    with jjq.open(location, maintenance=False) as store:
+        topic = store.create_topic("t", schema={"n": int}, **settings)
+        topic.keep_offsets()
+        for number in range(5):
+            with store.stage() as stage:
+                stage.write("t", pa.table({"n": [number]}), partition=None if topic.key else 0)
+                store.commit(stage.finish())
+        _, segments = store.context.catalog.segments(topic.id, 0)
+        for number in lost_numbers:
+            segment = segments[number]
+            if segment.key is None:
+                os.remove(topic.directory(0) / f"{segment.uuid}.arrow")
+            else:
+                store.context.cold.objects().delete(segment.key)
+    recovery.repair(location)
+    return connect(maintenance=False)
+
+
+def surviving_numbers(topic):
+    return topic.read(on_data_loss="skip").read_all()["n"].to_pylist()
+
+
+@pytest.mark.parametrize("lost_numbers", [(1, 3), (1, 2, 4)])
+def test_revert_keeps_the_gaps(connect, location, lost_numbers):
+    with create_with_gaps(connect, location, lost_numbers, partitions=2) as store:
+        store.topic("t").push({"n": 5}, partition=1)
+        store.overwrite_topic("t", [{"n": -1}])
+        topic = store.revert_topic("t")
+        assert [bounds.end - bounds.start for bounds in topic.offsets()] == [5, 1]
+        topic.push({"n": 6}, partition=0)
+        assert store.maintain(grace_us=0).errors == []
+        assert sorted(surviving_numbers(topic)) == [number for number in range(7) if number not in lost_numbers]
+        with pytest.raises(jjq.DataLoss):
+            topic.read().read_all()
+    assert_intact(location)
+
+
+def test_reverted_table_still_reports_its_lost_keys(connect, location):
+    with create_with_gaps(connect, location, [1], key="n") as store:
+        store.swap_topic(store.draft_topic("t", mode="overwrite"))
+        topic = store.revert_topic("t")
+        assert surviving_numbers(topic) == [0, 2, 3, 4]
+        with pytest.raises(jjq.DataLoss):
+            topic.table()
+
+
+def test_revert_of_a_base_with_lost_keys_needs_force(connect, location):
+    with create_with_gaps(connect, location, [1], key="n") as store:
+        store.alter_topic("t", history="1 ms")
+        store.maintain()
+        store.swap_topic(store.draft_topic("t", mode="overwrite"))
+        with pytest.raises(jjq.CommitConflict):
+            store.revert_topic("t")
+        assert store.revert_topic("t", force=True).table()["n"].to_pylist() == [0, 2, 3, 4]

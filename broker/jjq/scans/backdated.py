@@ -19,6 +19,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.base.checks import MAX_INT, counted
+from jjq.base.clock import iso
 from jjq.columns import compute as pc
 from jjq.errors import DamagedSegment, DataLoss
 from jjq.filters.pruning import intersect
@@ -54,6 +55,18 @@ def spans_by_time(
         spans = _joined([ranges[partition], *added.get(partition, ())])
         chosen[partition] = _without(spans, removed.get(partition, ()))
     return chosen
+
+
+def spans_before(topic: TableSource, time_us: int, limits: Mapping[int, int]) -> dict[int, list[Span]]:
+    """Returns the offsets before a time and below the `limits`, including those of backdated rows."""
+    time = iso(time_us)
+    end_offsets = topic.resolve(time, partitions=list(limits))
+    offsets = topic.offsets()
+    ranges = {
+        partition: (offsets[partition].start, min(end_offsets[partition], limit)) for partition, limit in limits.items()
+    }
+    plain_spans = {partition: _joined([span]) for partition, span in ranges.items()}
+    return plain_spans | spans_by_time(topic, "earliest", time, ranges, limits, skip=True)
 
 
 def end_of(spans: Sequence[Span]) -> int:

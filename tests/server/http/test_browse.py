@@ -8,6 +8,7 @@ import pytest
 import jjq
 from jjq.recovery import repair
 from jjq.server.operations import browsing
+from tests.support.dated_rows import create_backdated, day
 from tests.support.http import HttpServerFactory, RunningServer
 from tests.support.stores import roll
 
@@ -67,3 +68,25 @@ def test_the_byte_limit_ends_a_page(front: RunningServer, monkeypatch: pytest.Mo
 def test_invalid_queries_are_rejected(front: RunningServer, query: str) -> None:
     front.store.create_topic("t")
     assert front.code("GET", f"/api/topics/t/browse?{query}")[0] == 400
+
+
+@pytest.mark.parametrize("size", [1, 100])
+@pytest.mark.parametrize(
+    ("route", "options", "expected"),
+    [
+        ("browse", {"start": day(2).isoformat()}, [10]),
+        ("browse", {"start": day(3).isoformat()}, [22, 21, 10]),
+        ("browse", {"start": day(4).isoformat()}, [31, 22, 21, 30, 10]),
+        ("search", {"start": day(3).isoformat(), "contains": "1", "order": "newest"}, [21, 10]),
+    ],
+)
+def test_pages_before_a_time_include_its_backdated_rows(front, route, options, expected, size):
+    create_backdated(front.store)
+    page = {"next": options["start"], "end": False}
+    numbers = []
+    while not page["end"]:
+        page = front.json("GET", f"/api/topics/t/{route}", params=options | {"start": page["next"], "max": size})
+        numbers += [record["value"]["n"] for record in page["records"]]
+    assert numbers == expected
+    following = front.json("GET", "/api/topics/t/records", params={"start": page["next"]})
+    assert following["records"][0]["value"] == {"n": 10}

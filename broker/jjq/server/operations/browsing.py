@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Mapping
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
 from jjq.api.topic import Topic
 from jjq.model import Record
+from jjq.scans.backdated import Span
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 
 _MAX_READ_ROWS = 64
@@ -20,13 +22,20 @@ class Page(NamedTuple):
     end: bool
 
 
-def browse(topic: Topic, positions: Mapping[int, int], limit: int, *, backwards: bool) -> Page:
-    """Read the records from `positions` on, or those before them. Each partition's records stay in offset order."""
+def browse(
+    topic: Topic, positions: Mapping[int, int], limit: int, *, backwards: bool, spans: Mapping[int, Sequence[Span]] = {}
+) -> Page:
+    """Read the records from `positions` on, or those before them. Each partition's records stay in offset order.
+
+    A partition in `spans` is limited to those ranges of offsets.
+    """
     partitions = []
     for bounds in topic.offsets():
         if (position := positions.get(bounds.partition)) is not None:
             start, end = (bounds.start, position) if backwards else (max(bounds.start, position), bounds.end)
-            partitions.append(_scan(topic, bounds.partition, start, end, backwards))
+            ranges = sorted(spans.get(bounds.partition, [(start, end)]), reverse=backwards)
+            scans = [_scan(topic, bounds.partition, low, high, backwards) for low, high in ranges]
+            partitions.append(itertools.chain(*scans))
     records: list[Record] = []
     following = dict(positions)
     size = 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import heapq
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -17,6 +17,7 @@ from jjq.columns.records import METADATA, to_records
 from jjq.columns.schema import RAW
 from jjq.errors import JjqError
 from jjq.model import Record, Slice
+from jjq.scans.backdated import Span
 from jjq.server.operations.browsing import Page
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 
@@ -36,13 +37,23 @@ class _Step(NamedTuple):
 
 
 def search(
-    topic: Topic, start: Mapping[int, int], text: str, limit: int, *, ignore_case: bool, backwards: bool = False
+    topic: Topic,
+    start: Mapping[int, int],
+    text: str,
+    limit: int,
+    *,
+    ignore_case: bool,
+    backwards: bool = False,
+    spans: Mapping[int, Sequence[Span]] = {},
 ) -> Page:
-    """Find records from `start` on, one partition at a time. With `backwards`, find those before it, newest first."""
+    """Find records from `start` on, one partition at a time. With `backwards`, find those before it, newest first.
+
+    A backward search of a partition in `spans` is limited to those ranges of offsets.
+    """
     scan = _Scan(topic, text, ignore_case)
     goals = {at.partition: at.start if backwards else at.end for at in topic.offsets() if at.partition in start}
     if backwards:
-        partitions = (scan.backwards(p, goal, start[p]) for p, goal in goals.items())
+        partitions = (scan.backwards(p, spans.get(p, [(goal, start[p])])) for p, goal in goals.items())
         steps = iter(heapq.merge(*partitions, key=attrgetter("timestamp"), reverse=True))
     else:
         steps = (step for p, goal in goals.items() for step in scan.forwards(p, start[p], goal))
@@ -84,7 +95,11 @@ class _Scan:
                     yield _Step(record.timestamp, partition, record.offset + 1, record)
             yield _Step(0, partition, high)
 
-    def backwards(self, partition: int, start: int, end: int) -> Iterator[_Step]:
+    def backwards(self, partition: int, spans: Sequence[Span]) -> Iterator[_Step]:
+        for start, end in reversed(spans):
+            yield from self._backwards_in(partition, start, end)
+
+    def _backwards_in(self, partition: int, start: int, end: int) -> Iterator[_Step]:
         rows = _FIRST_ROWS
         is_ordered = self._topic.config.timestamps == "broker"
         while start < end:

@@ -12,14 +12,26 @@ from starlette.responses import Response, StreamingResponse
 
 from jjq.access.data_loss import ON_DATA_LOSS
 from jjq.api.topic import Topic
+from jjq.base.checks import MAX_INT
 from jjq.errors import TopicDeleted
 from jjq.format.codec import tight
 from jjq.model import Record
+from jjq.scans import backdated
 from jjq.scans.past import resolve_scan
 from jjq.scans.planning import omitted_base_rows
 from jjq.scans.reading import open_scan
 from jjq.scans.scan import Scan
-from jjq.server.http.cursors import Places, checked_start, format_cursor, moved, offsets_of, parse_cursor, places_of
+from jjq.server.http.cursors import (
+    Places,
+    checked_start,
+    format_cursor,
+    moved,
+    offsets_of,
+    parse_cursor,
+    places_of,
+    time_limit_of,
+    with_time_limit,
+)
 from jjq.server.http.errors import RequestError
 from jjq.server.http.long_poll import long_poll
 from jjq.server.http.parameters import LAST_EVENT_ID, OFFSET, PARTITION, PARTITION_FILTER, TICKET, TOPIC, max_records
@@ -213,11 +225,26 @@ async def _answer_page(request: Request, find: Callable[..., Page], *arguments: 
 
     def read(topic: Topic) -> tuple[Page, str]:
         places = _places(request, topic, start, request.arguments["partition"])
-        page = find(topic, offsets_of(places), *arguments, backwards=backwards)
-        return page, format_cursor({topic.id: moved(places, page.next)})
+        positions = offsets_of(places)
+        spans = {}
+        time_us = _start_time(topic, start) if backwards and topic.row.swap.backdated else None
+        if time_us is not None:
+            limits = positions if parse_cursor(start) else dict.fromkeys(positions, MAX_INT)
+            spans = backdated.spans_before(topic, time_us, limits)
+            positions |= {partition: backdated.end_of(ranges) for partition, ranges in spans.items() if ranges}
+        page = find(topic, positions, *arguments, backwards=backwards, spans=spans)
+        cursor = format_cursor({topic.id: moved(places, page.next)})
+        return page, with_time_limit(cursor, time_us)
 
     page, following = await request.read_topic(read)
     return await request.answer({"records": await _shown(request, page.records), "next": following, "end": page.end})
+
+
+def _start_time(topic: Topic, start: str) -> int | None:
+    """Return the time at which the first page began, if it began at one."""
+    if parse_cursor(start):
+        return time_limit_of(start)
+    return min(backdated.times_of(topic, start_of(start)).values(), default=None)
 
 
 async def _read_arrow(request: Request) -> StreamingResponse:

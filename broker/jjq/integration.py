@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from jjq.access.by_name import across_replacements
 from jjq.access.erased_times import erased_times
-from jjq.access.kept_offsets import check_range, resume_at, translate
+from jjq.access.kept_offsets import check_end_offsets, check_range, resume_at, translate
 from jjq.access.read_point import last_emptied, last_redacted
 from jjq.access.row_keys import record_keys
 from jjq.api import table_names
@@ -188,6 +188,7 @@ __all__ = [
     "behind",
     "cast",
     "check_commit_columns",
+    "check_end_offsets",
     "check_feed",
     "check_feed_start",
     "check_history",

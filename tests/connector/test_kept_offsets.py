@@ -210,3 +210,5 @@ def test_a_batch_refuses_a_saved_range_whose_records_were_replaced(store):
     store.overwrite_topic("t", [{"id": 9}])
     with pytest.raises(jjq.OffsetOutOfRange):
         readers.batch(store, startingOffsets=starts, endingOffsets=ends).partitions()
+    with pytest.raises(jjq.OffsetOutOfRange):
+        readers.batch(store, endingOffsets=ends).partitions()

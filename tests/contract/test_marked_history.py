@@ -124,6 +124,22 @@ def test_a_saved_range_whose_records_have_moved_is_refused(store):
     assert read(replaced, 4, 4) == []
 
 
+def test_saved_end_offsets_are_refused_after_a_revert(store):
+    topic = store.create_topic("t", schema={"n": int}, key="n", partitions=2)
+    topic.push({"n": 1})
+    topic.keep_offsets()
+    saved_ends = topic.resolve("latest")
+    emptied = store.swap_topic(store.draft_topic("t", mode="overwrite"))
+    assert len(emptied.table(end=saved_ends)) == 0
+    reverted = store.revert_topic("t")
+    for read_rows in (reverted.table, reverted.read, reverted.change_feed):
+        with pytest.raises(jjq.OffsetOutOfRange):
+            read_rows(end=saved_ends)
+    new_ends = reverted.resolve("latest")
+    reverted.push_many(rows(*range(10)))
+    assert reverted.table(end=new_ends)["n"].to_pylist() == [1]
+
+
 def test_rows_that_are_written_back_stay_in_their_range_of_time(store):
     create_days(store, {10: 1, 20: 2, 21: 2, 30: 3})
     topic = store.overwrite_topic("t", dated({22: 2, 23: 2}), "n BETWEEN 20 AND 29")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from jjq.errors import OffsetOutOfRange
 from jjq.history.continuation import Moved
@@ -57,11 +57,36 @@ def check_range(row: TopicRow, partition: int, start: int | None, end: int, curr
     is_outdated = end < first or (start is not None and start < first)
     has_lost_records = end <= first or end < continuation.highest_floors[partition]
     if is_outdated and has_lost_records and end < current_end(partition):
-        raise OffsetOutOfRange(
-            f"partition {partition} of topic {row.name!r} was corrected or replaced, and now starts at offset {first}, "
-            f"so the range up to offset {end} no longer has its records; read without an end, or read a version that "
-            f"`jjq topic versions {row.name}` lists"
-        )
+        raise _moved_range_error(row, partition, first, end)
+
+
+def check_end_offsets(row: TopicRow, end_offsets: Mapping[int, int]) -> None:
+    """Checks the ends of a read that has no start offsets, for the case that they are where a replacement begins.
+
+    The replaced topic ended there. If the replacement came with records, it never ended there in all partitions, so that
+    raises OffsetOutOfRange. Some partitions may have been empty, so a read of only some gets a warning.
+    """
+    continuation = row.swap.continuation
+    if continuation is None or not continuation.lowest or row.swap.written <= sum(continuation.starts):
+        return
+    first_offsets = dict(enumerate(continuation.starts))
+    if any(end > first_offsets.get(partition, 0) for partition, end in end_offsets.items()):
+        return
+    for partition, lowest in enumerate(continuation.lowest):
+        if end_offsets.get(partition, 0) > lowest:
+            error = _moved_range_error(row, partition, first_offsets[partition], end_offsets[partition])
+            if first_offsets.keys() <= end_offsets.keys():
+                raise error
+            _log.warning("%s", error.message)
+            return
+
+
+def _moved_range_error(row: TopicRow, partition: int, first: int, end: int) -> OffsetOutOfRange:
+    return OffsetOutOfRange(
+        f"partition {partition} of topic {row.name!r} was corrected or replaced, and now starts at offset {first}, "
+        f"so the range up to offset {end} no longer has its records; read without an end, or read a version that "
+        f"`jjq topic versions {row.name}` lists"
+    )
 
 
 @functools.lru_cache(maxsize=4096)

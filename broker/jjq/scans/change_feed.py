@@ -100,6 +100,7 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
     topic.refresh()
     check_feed(topic)
     check_commit_columns(topic, asked)
+    topic._check_ranges(scan.start, scan.end, scan.partitions)
     is_point = isinstance(scan.end, ReadPoint)
     scan = _with_positions(scan, log, first, last)
     if scan.columns is not None:

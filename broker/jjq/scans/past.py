@@ -176,6 +176,7 @@ def _resolved(scan: Scan) -> Scan:
             raise InvalidArgument("version cannot be combined with end or on_data_loss='skip'; remove one of them")
         past = version_of(topic, scan.version)
         return replace(scan, topic=past.topic, start=past.start_of(scan.start), end=past.ends)
+    topic._check_ranges(scan.start, scan.end, scan.partitions)
     if scan.end == "latest" or scan.start != "earliest" or not (scan.current or scan.as_of):
         return scan
     ends = set(parse_for(scan.end, topic.partitions, "end", topic._log.now_us()).values())

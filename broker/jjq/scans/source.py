@@ -13,7 +13,7 @@ from typing import Any, Self, TypeVar
 import pyarrow as pa
 
 from jjq.access.data_loss import plan_or_raise, plan_skipping_loss, read_skipping_loss
-from jjq.access.kept_offsets import check_range, resume_at, translate
+from jjq.access.kept_offsets import check_end_offsets, check_range, resume_at, translate
 from jjq.access.topic_log import TopicLog, TopicReader
 from jjq.access.topic_state import TopicState
 from jjq.config import has_bases, has_snapshots
@@ -140,10 +140,15 @@ class TableSource(TopicState):
         def current_end(partition: int) -> int:
             return offsets()[partition].end
 
+        ends_without_start = {}
         for partition in range(self.partitions):
             last = _given_offset(end, partition)
             if last is not None and (partitions is None or partition in partitions):
-                check_range(self._row, partition, _given_offset(start, partition), last, current_end)
+                first = _given_offset(start, partition)
+                check_range(self._row, partition, first, last, current_end)
+                if first is None:
+                    ends_without_start[partition] = last
+        check_end_offsets(self._row, ends_without_start)
 
     def _fixed(self) -> Self:
         """A handle for a lazy read, which a push through this one cannot move to a successor."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from jjq import Topic, TopicDeleted
-from jjq.integration import check_range, resume_at, translate
+from jjq.integration import check_end_offsets, check_range, resume_at, translate
 from pyspark_jjq.options.boundaries import Boundary, ByTopic, Edge
 from pyspark_jjq.read.offsets import Offsets, TopicPositions
 from pyspark_jjq.stores import TopicView, pinned_topic
@@ -78,6 +78,7 @@ def check_ranges(path: str, view: TopicView, starting: Boundary, ending: Boundar
     if topic is not None:
         for partition, end in ends.items():
             check_range(topic.row, partition, starts.get(partition), end, lambda number: view.offsets[number].end)
+        check_end_offsets(topic.row, {partition: end for partition, end in ends.items() if partition not in starts})
 
 
 def _plain_offsets(boundary: Boundary, name: str) -> dict[int, int]:

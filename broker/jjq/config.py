@@ -238,6 +238,20 @@ def stored_settings(settings: Mapping[str, Any], *, types_changed: bool = False)
     return {**settings, "sync": prefix + TopicConfig.from_dict(settings).sync} if prefix else dict(settings)
 
 
+def retention_warning(name: str, config: TopicConfig, settings: Mapping[str, Any]) -> str | None:
+    """Return a warning if `settings`, which have led to `config`, let retention delete a keyed topic's current rows."""
+    has_limit = config.retention_us or config.retention_bytes or config.retention_segments
+    is_requested = any(
+        settings.get(setting) for setting in ("key", "retention", "retention_bytes", "retention_segments")
+    )
+    if not (config.key and has_limit and is_requested):
+        return None
+    return (
+        f"topic {name!r} has a key, and retention also deletes its current rows, after which reads of its table fail; "
+        "to delete only replaced and deleted rows, remove the retention and set `history` instead"
+    )
+
+
 def has_bases(settings: Mapping[str, Any]) -> bool:
     """Whether a topic has ever had a `history`, so that rows may be in a base instead of its log."""
     return bool(settings.get("history_us") or settings.get(HAD_HISTORY))

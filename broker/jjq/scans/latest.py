@@ -138,7 +138,7 @@ def report_keyless(topic: TopicState, partition: int, offsets: pa.Array, *, skip
             "topic cannot be read by key",
             hint=Hint(
                 "to get all records, use read().read_all() or to_pandas(); to leave such records out, pass on_data_loss='skip'",
-                cli="to get all records, omit --latest-by-key; to leave such records out, add --on-data-loss skip",
+                cli=f"to get all records, run `jjq export {topic.name}`; to leave such records out, add --on-data-loss skip",
                 http="to get all records, use the route /records; to leave such records out, add on_data_loss=skip",
                 spark="to get all records, remove latestByKey; to leave such records out, set failOnDataLoss to false",
             ),

@@ -42,7 +42,7 @@ from jjq.base.patterns import check_pattern
 from jjq.base.suggestions import suggest_keywords
 from jjq.columns.definitions import to_schema
 from jjq.columns.evolution import reordered_structs
-from jjq.config import HOT_BYTES, Duration, check_partitions
+from jjq.config import HOT_BYTES, Duration, check_partitions, retention_warning
 from jjq.errors import Forbidden, InvalidArgument, StoreError, TopicNotFound
 from jjq.format.sealed import BATCH_BYTES
 from jjq.history.continuation import CORRECT
@@ -196,6 +196,7 @@ class Store(AsyncClosing, HidesInternals):
         partitions = _optional(check_partitions, partitions)
         wanted = _optional(to_schema, schema)
         topic = backend.create_topic(checked_name, partitions, wanted, flag(exist_ok, "exist_ok"), settings)
+        _warn_of_retention(name, topic, settings)
         for struct in reordered_structs(topic.schema or (), wanted or ()):
             logging.getLogger("jjq").warning(
                 "topic %r has nested fields in the order %r, and a plain tuple fills them in that order; "
@@ -267,13 +268,15 @@ class Store(AsyncClosing, HidesInternals):
         Raises SchemaMismatch for other schema changes, and InvalidArgument for fewer partitions. The key and the
         partitions of a keyed topic cannot change.
         """
-        return self._open(write=True).alter_topic(
+        topic = self._open(write=True).alter_topic(
             check_topic(name),
             _optional(check_partitions, partitions),
             _optional(to_schema, add_columns, "add_columns"),
             settings,
             _optional(to_schema, change_columns, "change_columns"),
         )
+        _warn_of_retention(name, topic, settings)
+        return topic
 
     def delete_topic(self, name: str) -> None:
         """Deletes a topic with its records, consumers, drafts and replaced topics. Its users get TopicDeleted."""
@@ -290,13 +293,15 @@ class Store(AsyncClosing, HidesInternals):
         """
         if mode not in ("create", "replace", "overwrite", CORRECT):
             raise InvalidArgument(f"mode must be 'create', 'replace' or 'overwrite', not {short_repr(mode)}")
-        return self._open(write=True).draft_topic(
+        draft = self._open(write=True).draft_topic(
             check_name(name, "topic"),
             mode,
             _optional(check_partitions, partitions),
             _optional(to_schema, schema),
             settings,
         )
+        _warn_of_retention(name, draft, settings)
+        return draft
 
     def swap_topic(
         self,
@@ -1049,3 +1054,8 @@ def _check_transactional_id(name: object) -> str:
     if not isinstance(name, str) or re.search("[\0\ud800-\udfff]", name):
         raise InvalidArgument(f"{short_repr(name)} is not a transactional ID")
     return name
+
+
+def _warn_of_retention(name: str, topic: Topic, settings: Mapping[str, Any]) -> None:
+    if warning := retention_warning(name, topic.config, settings):
+        logging.getLogger("jjq").warning("%s", warning)

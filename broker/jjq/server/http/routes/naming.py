@@ -14,7 +14,7 @@ from jjq.server.http.bodies import TOPIC_NAME, NewDraft, Rename
 from jjq.server.http.parameters import TOPIC
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import TOPIC_INFO, shape
-from jjq.server.http.routes.topics import columns_of, described
+from jjq.server.http.routes.topics import columns_of, described, described_after_change
 from jjq.server.http.routing import Table, path, query
 from jjq.server.operations import rights
 
@@ -37,7 +37,7 @@ async def draft_topic(request: Request) -> Response:
     if "schema" in given:
         given["schema"] = columns_of(given["schema"])
     draft = await request.run(request.store.draft_topic, request.arguments["topic"], **given)
-    return Json(await request.run(described, draft), 201)
+    return Json(await request.run(described_after_change, draft, given), 201)
 
 
 @table.operation(

@@ -13,8 +13,9 @@ from jjq.access.by_name import by_name
 from jjq.api.topic import Topic
 from jjq.base.checks import short_repr
 from jjq.columns.type_names import data_type
+from jjq.config import retention_warning
 from jjq.errors import DamagedSegment, InvalidArgument, StoreError
-from jjq.model import SegmentInfo, TopicOffsets
+from jjq.model import SegmentInfo, TopicOffsets, visible_name
 from jjq.server.auth.guard import ANY
 from jjq.server.http.bodies import NewTopic, TopicChanges, Trim
 from jjq.server.http.cursors import checked_start
@@ -90,7 +91,7 @@ async def create_topic(request: Request) -> Response:
     columns = given.pop("schema", None)
     schema = None if columns is None else columns_of(columns)
     topic = await request.run(request.store.create_topic, name, schema=schema, **given)
-    return Json(await request.run(described, topic), 201)
+    return Json(await request.run(described_after_change, topic, given), 201)
 
 
 def described(topic: Topic) -> dict[str, Any]:
@@ -103,6 +104,14 @@ def described(topic: Topic) -> dict[str, Any]:
         found["redacted_at"] = instant(found["redacted_at"])
     columns = described_columns(topic)
     return {**found, "created_at": instant(found["created_at"]), "paused": topic.paused, "columns": columns}
+
+
+def described_after_change(topic: Topic, settings: dict[str, Any]) -> dict[str, Any]:
+    """Describe a topic, with any warning about the settings that it has just been given."""
+    description = described(topic)
+    if warning := retention_warning(visible_name(topic.name), topic.config, settings):
+        description["warning"] = warning
+    return description
 
 
 def described_columns(topic: Topic) -> list[dict[str, Any]] | None:
@@ -162,7 +171,7 @@ async def alter_topic(request: Request) -> dict[str, Any]:
     added = None if columns is None else columns_of(columns)
     topic = await request.run(request.store.alter_topic, request.arguments["topic"], add_columns=added, **given)
     request.state.topics.forget(topic.name)
-    return await request.run(described, topic)
+    return await request.run(described_after_change, topic, given)
 
 
 @table.operation(

@@ -30,13 +30,14 @@ const retentionWaits = setting("retention_waits", "Wait for consumers (names, or
 // Returns [title, settings, warning] triples. A change in a group with a warning needs confirmation.
 export function settingGroups(topic, session) {
   const deletes = "Records beyond the new limits are deleted permanently.";
+  const deletesRows = `${deletes} This includes current rows, and reads of the table then fail. To keep them, set a history instead.`;
   return [
     ["Retention", [
       duration("retention", "Keep records for", "unlimited"),
       bytes("retention_bytes", "Size per partition", "unlimited"),
       integer("retention_segments", "Segments per partition", "unlimited"),
       retentionWaits,
-    ], deletes],
+    ], topic.config.key ? deletesRows : deletes],
     (topic.config.key || topic.config.cleanup_policy === "compact") && !topic.config.ephemeral && ["History", [
       duration("history", "Keep replaced and deleted rows for", "unlimited"),
     ], "Older changes are deleted permanently. The current rows stay."],

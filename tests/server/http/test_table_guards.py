@@ -1,0 +1,19 @@
+"""HTTP warns of settings that delete a table's rows, and refuses outdated offsets."""
+
+
+def test_retention_on_a_keyed_topic_gets_a_warning(front):
+    definition = {"schema": {"id": "int64"}, "key": ["id"], "retention": "1 day"}
+    assert "history" in front.json("POST", "/api/topics", json=definition | {"name": "t"}, status=201)["warning"]
+    assert "history" in front.json("POST", "/api/topics/t/drafts", json=definition, status=201)["warning"]
+    assert "history" in front.json("PATCH", "/api/topics/t", json={"retention": "2 days"})["warning"]
+    assert "warning" not in front.json("PATCH", "/api/topics/t", json={"retention": None, "history": "1 day"})
+
+
+def test_table_refuses_end_offsets_from_before_a_revert(front):
+    topic = front.store.create_topic("t", schema={"id": int}, key="id")
+    topic.push({"id": 1})
+    topic.keep_offsets()
+    front.store.swap_topic(front.store.draft_topic("t", mode="overwrite"))
+    front.store.revert_topic("t")
+    _, code = front.code("GET", "/api/topics/t/table?end=0:1")
+    assert code == "offset_out_of_range"

@@ -131,6 +131,8 @@ def test_records_lost_after_planning_are_skipped_with_a_warning(store, caplog):
 
 def test_expired_records_are_reported(store, caplog):
     topic = users(store, segment_rows=1, retention_segments=2)
+    assert "history" in caplog.text
+    caplog.clear()
     for n in range(5):
         topic.push({"id": n, "name": "a"})
         roll(store, "t", 0)

@@ -169,6 +169,17 @@ class Connection:
         """Runs a read-only action, which is safe to repeat."""
         return self.persist(lambda client, _: client.action(name, {"args": args}, self.options(answer_s)))
 
+    def ask_on_stream(self, name: str, /, *, answer_s: float = ANSWER_S, **args: Any) -> Any:
+        """Like `ask`, for a frequent action. It uses a consumer's stream if the broker offers one."""
+
+        def send(client: Link, _: bool) -> Any:
+            reply = self._streams.send(client, name, {"args": args}, answer_s)
+            if reply is None:
+                return client.action(name, {"args": args}, self.options(answer_s))
+            return wire.decode(reply)
+
+        return self.persist(send)
+
     def act(
         self,
         name: str,

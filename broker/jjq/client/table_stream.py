@@ -18,7 +18,7 @@ from jjq.format.projection import output_schema
 from jjq.model import TablePart, TableRead
 from jjq.scans.change_feed import CHANGE_TYPE, feed_schema
 
-_KEYS_BYTES = 1 << 20  # of the keys in one ticket, which must fit the broker's limit on requests
+KEYS_BYTES = 1 << 20  # of the keys in one ticket, which must fit the broker's limit on requests
 
 
 def read_table(connection: Connection, topic_id: str, request: TableRead) -> Iterator[pa.RecordBatch]:
@@ -31,7 +31,7 @@ def read_table(connection: Connection, topic_id: str, request: TableRead) -> Ite
 
 def _with_few_keys(parts: Sequence[TablePart]) -> Iterator[list[TablePart]]:
     group = list[TablePart]()
-    room = _KEYS_BYTES
+    room = KEYS_BYTES
     for part in parts:
         keys: list[bytes] = []
         for key in part.keys or ():
@@ -40,7 +40,7 @@ def _with_few_keys(parts: Sequence[TablePart]) -> Iterator[list[TablePart]]:
                 yield [*group, part._replace(keys=tuple(keys))]
                 group = []
                 keys = []
-                room = _KEYS_BYTES
+                room = KEYS_BYTES
         if keys or part.keys is None:
             group.append(part._replace(keys=part.keys and tuple(keys)))
     if group:

@@ -15,13 +15,13 @@ from pyarrow import flight
 from jjq import wire
 from jjq.access.objects import ObjectRecord, Source
 from jjq.access.stage import CommitRequest, Stage
-from jjq.access.topic_log import TopicLog
+from jjq.access.topic_log import KeyRead, TopicLog
 from jjq.access.topic_state import TopicState
 from jjq.api.features import require
 from jjq.api.handle import embedded_only
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import now_us
-from jjq.client import objects, staging, table_stream
+from jjq.client import key_reads, objects, staging, table_stream
 from jjq.client.log import RemoteLog
 from jjq.client.reading import read_ticket
 from jjq.client.row_appends import send_rows
@@ -313,6 +313,9 @@ class RemoteTopicLog(TopicLog):
 
     def read_table(self, topic: Any, request: TableRead) -> Iterator[pa.RecordBatch]:
         return table_stream.read_table(self._session.connection, self._id, request)
+
+    def read_keys(self, topic: Any, request: KeyRead) -> list[pa.RecordBatch] | None:
+        return key_reads.read_keys(self._session, request)
 
     def outlines(self, topic: Any, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
         return {

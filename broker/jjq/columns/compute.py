@@ -31,6 +31,23 @@ def arange(start: int, end: int) -> pa.Array:
     return pyarrow.compute.cumulative_sum(ones, start=pa.scalar(start - 1, pa.int64()))
 
 
+def lower_bounds(ordered: pa.Array, values: pa.Array) -> pa.Array:
+    """The position of the first element that is not less than each value, as uint64. There must be such an element."""
+    import pyarrow.compute
+
+    if hasattr(pyarrow.compute, "search_sorted"):
+        return pyarrow.compute.search_sorted(ordered, values)
+    positions = pa.repeat(pa.scalar(0, pa.uint64()), len(values))
+    width = len(ordered)
+    while width > 1:
+        half = width // 2
+        is_in_upper_half = pyarrow.compute.less(ordered[half - 1 :].take(positions), values)
+        upper_positions = pyarrow.compute.add(positions, pa.scalar(half, pa.uint64()))
+        positions = pyarrow.compute.if_else(is_in_upper_half, upper_positions, positions)
+        width -= half
+    return positions
+
+
 def last_positions(slots: pa.Array) -> pa.Array:
     """The last position of each distinct value, in order of value. The values are in `[0, len(slots))`."""
     import pyarrow.compute

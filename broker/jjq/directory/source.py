@@ -27,10 +27,21 @@ from jjq.format.stream import StreamReader, last_entry, missing_active, stream_p
 from jjq.model import PartitionOffsets, Segment, Slice
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import open_sealed
-from jjq.storage.contracts import Coverage, InconclusiveSearch, OffsetRange, ReadAhead, SegmentLocation, StreamCache
+from jjq.storage.contracts import (
+    Coverage,
+    InconclusiveSearch,
+    OffsetRange,
+    ReadAhead,
+    SegmentLocation,
+    StreamCache,
+    TopicEnds,
+)
 from jjq.storage.reader import LOST
+from jjq.storage.topic_cache import DefinitionParser
 from jjq.storage.upkeep import Batches
 from jjq.system import files
+
+_PARTITION_COLUMNS = 9
 
 
 class DirectorySource:
@@ -55,6 +66,7 @@ class DirectorySource:
         self.topic = topic
         self._catalog = catalog
         self._metadata = metadata
+        self._definitions = DefinitionParser()
         self._cold = cold
         self._boot_id = boot_id
         self._recover = recover
@@ -80,6 +92,21 @@ class DirectorySource:
             ]
 
         return [offsets for _, offsets in consistent_ends(read_rows, self.last_entry)]
+
+    def state(self, partitions: Sequence[int]) -> TopicEnds:
+        first = partitions[0]
+        last = partitions[-1]
+        definitions = []  # one for each attempt
+
+        def read_rows() -> list[PartitionRow]:
+            rows = self._catalog.driver.rows("partitions_and_topic", topic_id=self.topic_id, first=first, last=last)
+            if len(rows) <= last - first:
+                raise self._catalog.deleted(self.topic_id)
+            definitions.append(self._definitions.parse(rows[0][_PARTITION_COLUMNS:]))
+            return [PartitionRow(*rows[partition - first][:_PARTITION_COLUMNS]) for partition in partitions]
+
+        offsets = {bounds.partition: bounds for _, bounds in consistent_ends(read_rows, self.last_entry)}
+        return TopicEnds(definitions[-1], offsets)
 
     def last_entry(self, row: PartitionRow, until_us: int | None = None) -> Entry | None:
         """Implements `ends.LastEntry`."""

@@ -13,7 +13,7 @@ from jjq.access.kept_offsets import translate
 from jjq.access.objects import ObjectRecord, Source, opened, read_source
 from jjq.access.read_point import table_redacted_at
 from jjq.access.stage import CommitRequest, Stage
-from jjq.access.topic_log import TopicLog
+from jjq.access.topic_log import KeyRead, TopicLog
 from jjq.access.topic_state import TopicState
 from jjq.api.topic import Topic
 from jjq.catalog.commit_times import seeks_by_commit
@@ -22,6 +22,7 @@ from jjq.engine import past, topics
 from jjq.engine.change_feed.steps import FeedRead
 from jjq.engine.feed_commits import FeedCommits
 from jjq.engine.snapshots import reading
+from jjq.engine.snapshots.copies import key_reads
 from jjq.engine.swaps import backdated, correction_drafts, hidden_topics, subscriber_moves
 from jjq.engine.write import ephemeral, objects, staging, trimming
 from jjq.errors import JjqError
@@ -257,7 +258,12 @@ class EngineTopicLog(TopicLog):
             return FeedRead(self._context, topic, request).batches()
         if request.where is not None:
             return read_filtered(topic, request, request.where)
+        if reading.is_lookup(request):
+            return key_reads.read_parts(self._context, topic, request)
         return reading.read(self._context, topic, request)
+
+    def read_keys(self, topic: Topic, request: KeyRead) -> list[pa.RecordBatch] | None:
+        return key_reads.read_keys(self._context, topic, request)
 
     def outlines(self, topic: Topic, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
         return reading.outlines(self._context, topic, snapshots, columns)

@@ -21,9 +21,9 @@ from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.tails import Tails
 from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.bucket.reader import ColdReader
-from jjq.storage.contracts import Coverage, OffsetRange, ReadAhead, SegmentLocation, StreamCache
+from jjq.storage.contracts import Coverage, OffsetRange, ReadAhead, SegmentLocation, StreamCache, TopicEnds
 from jjq.storage.reader import LOST
-from jjq.storage.topic_cache import TopicMetadata
+from jjq.storage.topic_cache import DefinitionParser, TopicMetadata
 from jjq.storage.upkeep import Batches
 
 _WRITES_S = 30.0  # how long to wait for running writes; the server ends stalled ones after 10 s
@@ -68,11 +68,15 @@ class PostgresSource:
         self._tails = tails
         self._topic_id = topic_id
         self._metadata = metadata
+        self._definitions = DefinitionParser()
         self._cold = cold
         self.bulk = bulk
 
     def offsets(self, partitions: Sequence[int]) -> list[PartitionOffsets]:
         return [end.offsets for end in self._tails.ends(self._topic_id, partitions)]
+
+    def state(self, partitions: Sequence[int]) -> TopicEnds:
+        return self._tails.state(self._topic_id, partitions, self._definitions)
 
     def cover(self, ranges: Sequence[OffsetRange]) -> list[Coverage]:
         found = self._tails.cover(self._topic_id, ranges)

@@ -202,6 +202,11 @@ class ReadAhead(NamedTuple):
     ordered_surplus: int  # how many times the wanted records an ordered channel reads, to find enough keys
 
 
+class TopicEnds(NamedTuple):
+    definition: TopicRow
+    offsets: dict[int, PartitionOffsets]  # by partition, in ascending order
+
+
 class SegmentSource(Protocol):
     """Finds and opens the segments of one topic. A *stream* is an active or rolled segment.
 
@@ -224,6 +229,9 @@ class SegmentSource(Protocol):
 
     def offsets(self, partitions: Sequence[int]) -> list[PartitionOffsets]:
         """The current offsets and lineage of each partition."""
+
+    def state(self, partitions: Sequence[int]) -> TopicEnds:
+        """Like `offsets` for one or more ascending partitions, with the topic's definition from the same query."""
 
     def cover(self, ranges: Sequence[OffsetRange]) -> list[Coverage]:
         """The segments of each range."""

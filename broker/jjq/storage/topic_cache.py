@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pyarrow as pa
 
 from jjq.catalog.base import Catalog
+from jjq.catalog.rows import topic_row
 from jjq.columns.evolution import schema_from_text
 from jjq.columns.schema import physical
 from jjq.config import TopicConfig
@@ -16,6 +19,20 @@ from jjq.format.template import RowsTemplate
 from jjq.model import MergingFile, StagedFile, TopicRow, check_named
 
 _SPARE_TOPICS = 16
+
+
+class DefinitionParser:
+    """Parses a topic's catalog row only when it has changed, because each lookup reads it."""
+
+    def __init__(self) -> None:
+        self._parsed: dict[tuple[Any, ...], TopicRow] = {}  # only the latest
+
+    def parse(self, columns: tuple[Any, ...]) -> TopicRow:
+        definition = self._parsed.get(columns)
+        if definition is None:
+            definition = topic_row(columns)
+            self._parsed = {columns: definition}
+        return definition
 
 
 class TopicMetadata:

@@ -82,6 +82,14 @@ FROM partitions WHERE topic_id = :topic_id AND partition = :partition
 SELECT topic_id, partition, start_offset, end_offset, active, active_schema, lineage, boot_id, prefix_max_ts
 FROM partitions WHERE topic_id = :topic_id ORDER BY partition
 
+-- name: partitions_and_topic
+-- Only the first row has the topic's columns.
+SELECT p.topic_id, p.partition, p.start_offset, p.end_offset, p.active, p.active_schema, p.lineage, p.boot_id,
+p.prefix_max_ts, t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.schema
+FROM partitions p LEFT JOIN topics t ON t.id = p.topic_id AND p.partition = :first
+LEFT JOIN topic_schemas s ON s.topic_id = t.id AND s.version = t.schema_version
+WHERE p.topic_id = :topic_id AND p.partition BETWEEN :first AND :last ORDER BY p.partition
+
 -- name: partitions_by_topic
 SELECT t.name, p.topic_id, p.partition, p.start_offset, p.end_offset, p.active, p.active_schema, p.lineage, p.boot_id,
 p.prefix_max_ts FROM topics t JOIN partitions p ON p.topic_id = t.id ORDER BY t.name, p.partition

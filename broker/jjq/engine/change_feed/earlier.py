@@ -13,6 +13,7 @@ from jjq.columns.declared_key import DELETED
 from jjq.engine.change_feed.indexes import indexes_of, search
 from jjq.engine.snapshots import reading, tail_index
 from jjq.engine.snapshots.caching import cache_on_disk
+from jjq.engine.snapshots.copies import key_reads
 from jjq.engine.snapshots.files import SnapshotFile
 from jjq.engine.snapshots.locator import Locator
 from jjq.engine.snapshots.tail_index import TailIndex, scan
@@ -22,6 +23,7 @@ from jjq.model import Slice, TablePart, TableSnapshot
 from jjq.scans import latest, merging
 
 _SCAN_BYTES = 16 << 20  # of the rows that are compared with the keys at once
+_SMALL_STEP_BYTES = 4 << 20  # a feed with larger steps is reading the past, which a table's copy lacks
 _GAP_BYTES = 1 << 20  # wanted records that are further apart are read separately
 _LOOKUP_ROWS = 300  # a snapshot's index finds a key in about the time of scanning this many rows
 _CACHED_SEGMENTS = 64  # only a tail's newest segments are cached, since they have most of the earlier rows
@@ -52,9 +54,21 @@ class EarlierRecords:
 
         Raises DataLoss and Unusable.
         """
+        context = self._locator.context
+        keys = pa.concat_arrays([batch["_key"] for batch in records.values()])
+        is_small_step = sum(batch.nbytes for batch in records.values()) <= _SMALL_STEP_BYTES
+        if is_small_step:
+            copied = key_reads.find_in_copies(
+                context, self._topic, parts, keys, self._user, self._metadata, _SCAN_BYTES
+            )
+            if copied is not None:
+                yield from copied
+                return
         planned = reading.plan(self._locator, parts)
         tails = {plan.part.partition: tail for plan, tail in planned if tail}
         snapshots = [plan.snapshot for plan, _ in planned if plan.snapshot]
+        if is_small_step and len(keys) * _LOOKUP_ROWS < sum(snapshot.rows for snapshot in snapshots):
+            key_reads.count_miss(context, self._topic, len(keys), self._user, self._metadata)
         segments = [piece.segment for tail in tails.values() for piece in tail[-_CACHED_SEGMENTS:]]
         # Snapshots first, in case the cache fills.
         for segment in (*(snapshot.file for snapshot in snapshots), *segments):

@@ -1,4 +1,4 @@
-"""Admits a store's objects to the disk cache, and removes them when the catalog drops them or the store closes."""
+"""Removes a store's data from the disk cache when the catalog drops it, when it is idle, or when the store closes."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import threading
 import time
 import weakref
+from typing import NamedTuple, Protocol
 
 from jjq.errors import JjqError
 from jjq.model import Segment
@@ -13,11 +14,34 @@ from jjq.storage.context import Context
 from jjq.storage.disk_cache import DISK
 
 CHECK_S = 60.0
-_IDLE_S = 3600.0
+IDLE_S = 3600.0
 
 
-class _Admitted:
-    """The cached objects of one store. A thread checks them for as long as there are any."""
+class Cached(Protocol):
+    def check(self, context: Context) -> bool:
+        """Returns whether the data may stay in the cache."""
+
+    def drop(self) -> None: ...
+
+
+class _CachedObject(NamedTuple):
+    """The bytes that have been fetched of a file in object storage."""
+
+    key: str
+    uuid: str
+    used_at: float
+
+    def check(self, context: Context) -> bool:
+        """After a recent use, no query is needed: the reader just found the file in the catalog."""
+        idle_s = time.monotonic() - self.used_at
+        return idle_s <= CHECK_S or (idle_s <= IDLE_S and bool(context.catalog.uploads.live(self.uuid)))
+
+    def drop(self) -> None:
+        DISK.drop(self.key)
+
+
+class _Watcher:
+    """The cached data of one store. A thread checks it for as long as there is any."""
 
     def __init__(self, context: Context) -> None:
         self._context = weakref.ref(context)
@@ -25,51 +49,57 @@ class _Admitted:
         context.handles.add(self)
 
     def _after_fork(self) -> None:
-        self._mutex, self._closed = threading.Lock(), threading.Event()
-        self._objects: dict[str, tuple[str, float]] = {}  # the file's ID and the time of its last use, by key
+        self._mutex = threading.Lock()
+        self._closed = threading.Event()
+        self._entries: dict[str, Cached] = {}
         self._is_watching = False
 
-    def add(self, key: str, uuid: str) -> None:
+    def add(self, name: str, entry: Cached) -> None:
         with self._mutex:
-            if self._closed.is_set() or not DISK.admit(key):
+            if not self._closed.is_set():
+                self._entries[name] = entry
+                if not self._is_watching:
+                    with contextlib.suppress(RuntimeError):  # the interpreter is shutting down
+                        threading.Thread(target=self._watch, name="jjq-maintenance-cache", daemon=True).start()
+                        self._is_watching = True
                 return
-            self._objects[key] = uuid, time.monotonic()
-            if not self._is_watching:
-                with contextlib.suppress(RuntimeError):  # the interpreter is shutting down
-                    threading.Thread(target=self._watch, name="jjq-maintenance-cache", daemon=True).start()
-                    self._is_watching = True
+        entry.drop()
 
     def _watch(self) -> None:
         while not self._closed.wait(CHECK_S):
-            stale = [key for key, use in self._objects.copy().items() if self._is_stale(*use)]
+            for name, entry in self._entries.copy().items():
+                if not self._may_stay(entry):
+                    del self._entries[name]
+                    entry.drop()
             with self._mutex:
-                for key in stale:
-                    DISK.drop(key)
-                    del self._objects[key]
-                if not self._objects:
+                if not self._entries:
                     self._is_watching = False
                     return
 
-    def _is_stale(self, uuid: str, used_at: float) -> bool:
-        """Whether to evict a file. After a recent use, no query is needed: the reader just found it in the catalog."""
+    def _may_stay(self, entry: Cached) -> bool:
         context = self._context()
-        idle = time.monotonic() - used_at
         try:
-            return context is None or idle > _IDLE_S or (idle > CHECK_S and not context.catalog.uploads.live(uuid))
+            return context is not None and entry.check(context)
         except JjqError:
-            return True
+            return False
 
     def close(self) -> None:
         with self._mutex:
             self._closed.set()
-            for key in self._objects:
-                DISK.drop(key)
+        for entry in self._entries.copy().values():
+            entry.drop()
 
 
-_by_store: weakref.WeakKeyDictionary[Context, _Admitted] = weakref.WeakKeyDictionary()
+_by_store: weakref.WeakKeyDictionary[Context, _Watcher] = weakref.WeakKeyDictionary()
+
+
+def watch(context: Context, name: str, entry: Cached) -> None:
+    """Checks an entry every `CHECK_S` seconds until it is dropped. It replaces any other of the same name."""
+    watcher = _by_store.get(context) or _by_store.setdefault(context, _Watcher(context))
+    watcher.add(name, entry)
 
 
 def cache_on_disk(context: Context, file: Segment | None) -> None:
     """From now on, keeps what this process fetches of a file in object storage."""
-    if file is not None and file.key is not None:
-        (_by_store.get(context) or _by_store.setdefault(context, _Admitted(context))).add(file.key, file.uuid)
+    if file is not None and file.key is not None and DISK.admit(file.key):
+        watch(context, file.key, _CachedObject(file.key, file.uuid, time.monotonic()))

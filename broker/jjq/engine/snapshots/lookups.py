@@ -1,6 +1,7 @@
 """Finds the current records of given keys, through a snapshot's index and an index of the tail in memory.
 
 A process builds the index of a tail at its first lookup there, and extends it with the records that arrive later.
+Once lookups are frequent, `copies/` answers them instead.
 """
 
 from __future__ import annotations
@@ -40,6 +41,13 @@ def find(
             return iter(_find(locator, plans, user, metadata))
         except (Unusable, DataLoss) as error:
             locator.recover(error, parts)
+
+
+def release(context: Context, topic_id: str, partitions: Sequence[int]) -> None:
+    """Frees the indexes of partitions whose lookups no longer come here."""
+    if indexes := _tails.get(context):
+        for partition in partitions:
+            indexes.drop((topic_id, partition))
 
 
 def _find(

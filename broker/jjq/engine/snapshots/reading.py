@@ -38,11 +38,15 @@ def read(context: Context, topic: Topic, request: TableRead) -> Iterator[pa.Reco
     user, metadata = working_columns(topic, request.user, request.metadata)
     if request.deletes and topic.key and topic.key[0] not in user.names:
         user = user.append(topic.select(topic.key).field(0))
-    if all(each.keys is not None and not each.spans and each.before is None for each in request.parts):
+    if is_lookup(request):
         return _visible(topic, request, lookups.find(locator, request.parts, user, metadata))
     parts = with_ends(context, topic, request.parts)
-    rows = _resuming(locator, parts, plan(locator, parts), user, metadata)
+    rows = resuming(locator, parts, plan(locator, parts), user, metadata)
     return rebatch(_visible(topic, request, rows), request.target_bytes)
+
+
+def is_lookup(request: TableRead) -> bool:
+    return all(part.keys is not None and not part.spans and part.before is None for part in request.parts)
 
 
 def plan(locator: Locator, parts: Sequence[TablePart]) -> Planned:
@@ -56,9 +60,10 @@ def plan(locator: Locator, parts: Sequence[TablePart]) -> Planned:
             locator.recover(error, parts)
 
 
-def _resuming(
+def resuming(
     locator: Locator, parts: Sequence[TablePart], planned: Planned, user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Yields the winning records of the parts with their partitions, and plans again if a file disappears."""
     while parts:
         try:
             for part, batches in winning_records(locator, planned, user, metadata):

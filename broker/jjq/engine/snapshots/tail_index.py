@@ -107,6 +107,10 @@ class TailIndexes:
             self._indexes[name] = index
             return index
 
+    def drop(self, name: tuple[str, int]) -> None:
+        with self._mutex:
+            self._indexes.pop(name, None)
+
     def extend(self, name: tuple[str, int], index: TailIndex, changes: latest.Changes, end: int) -> None:
         """Keeps `index.extended(changes, end)`, unless there is no room or another thread has got further.
 

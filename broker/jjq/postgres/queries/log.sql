@@ -55,6 +55,16 @@ t.end_offset, t.length, t.min_ts, t.max_ts, t.prefix_max_ts, t.appended_at
 FROM partitions p LEFT JOIN tails t ON t.uuid = p.active
 WHERE p.topic_id = :topic_id AND p.partition = ANY(:partitions::bigint[])
 
+-- name: ends_and_topic
+-- Only the row of the partition :first has the topic's columns.
+SELECT p.partition, p.start_offset, p.end_offset, p.lineage, p.prefix_max_ts, p.active, p.active_schema,
+t.end_offset, t.length, t.min_ts, t.max_ts, t.prefix_max_ts, t.appended_at,
+d.id, d.name, d.partitions, d.config, d.schema_version, d.created_at, s.schema
+FROM partitions p LEFT JOIN tails t ON t.uuid = p.active
+LEFT JOIN topics d ON d.id = p.topic_id AND p.partition = :first
+LEFT JOIN topic_schemas s ON s.topic_id = d.id AND s.version = d.schema_version
+WHERE p.topic_id = :topic_id AND p.partition = ANY(:partitions::bigint[])
+
 -- name: covering_segments
 SELECT p.partition, p.start_offset, p.end_offset, p.lineage, p.prefix_max_ts, p.active, p.active_schema,
 t.end_offset, t.length, t.min_ts, t.max_ts, t.prefix_max_ts, t.appended_at, r.number,

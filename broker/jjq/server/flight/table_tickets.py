@@ -13,14 +13,55 @@ from jjq import wire
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT, check_int, flag, short_repr
 from jjq.columns.schema import MAX_COLUMNS
-from jjq.errors import InvalidArgument
+from jjq.errors import InvalidArgument, TopicDeleted
 from jjq.format.projection import output_schema
 from jjq.model import NOW, TablePart, TableRead, check_named
 from jjq.scans.change_feed import check_feed, feed_schema
 from jjq.scans.feed_commits import MAX_PAGE
+from jjq.scans.lookups import current_rows
 from jjq.server.flight.actions import MAX_RANGES, Call, action, listed, texts
 from jjq.server.flight.streams import MAX_TARGET, check_columns, streamed
 from jjq.server.operations.internals import store_failovers
+
+MAX_REPLY_BYTES = 32 << 20  # of `look_up`; a ticket streams larger results
+
+
+@action
+def look_up(
+    call: Call,
+    topic_id: Any,
+    name: Any,
+    schema_version: Any,
+    keys: Any,
+    key_offsets: Any,
+    columns: Any,
+    metadata: Any,
+    skip: Any = False,
+) -> Any:
+    """Return the current rows of record keys as an Arrow stream, or null if the client must refresh and use a ticket."""
+    topic = call.topic("read", topic_id)
+    record_keys = _record_keys(keys, key_offsets)
+    metadata_names = topic.check_metadata(texts(metadata, "metadata"))
+    try:
+        rows = current_rows(topic, record_keys, texts(columns, "columns"), metadata_names, skip=flag(skip, "skip"))
+    except TopicDeleted:  # the cached handle may only have an outdated name
+        return None
+    is_current = topic.name == name and topic.schema_version == schema_version
+    if not is_current or sum(map(pa.ipc.get_record_batch_size, rows.batches)) > MAX_REPLY_BYTES:
+        return None
+    check_named(topic.id, topic.name)
+    schema = output_schema(rows.user, rows.metadata)
+    return b"".join([schema.serialize(), *(batch.serialize() for batch in rows.batches)])
+
+
+def _record_keys(keys: Any, key_offsets: Any) -> pa.Array:
+    try:
+        buffers = [None, pa.py_buffer(key_offsets), pa.py_buffer(keys)]
+        record_keys = pa.Array.from_buffers(pa.binary(), len(key_offsets) // 4 - 1, buffers)
+        record_keys.validate(full=True)
+    except (TypeError, pa.ArrowException) as error:
+        raise InvalidArgument(f"keys and key_offsets must be the buffers of an Arrow binary array: {error}") from error
+    return record_keys.unique() if len(record_keys) > 1 else record_keys
 
 
 @action

@@ -1,0 +1,79 @@
+"""Holds the current copies of one table, each for a group of its partitions, and owns their files."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from dataclasses import replace
+
+from jjq.engine.snapshots.copies.runs import drop_files, run_on_disk
+from jjq.engine.snapshots.copies.table_copy import PartitionChanges, TableCopy, last_of_each_key
+
+MEMORY_BYTES = 8 << 20  # of a copy's recent changes; beyond that, they move to the disk cache
+
+
+class CopySet:
+    """Thread-safe. Lookups never wait for its lock, unless they drop a copy."""
+
+    def __init__(self) -> None:
+        self._copies: dict[int, TableCopy] = {}  # by first partition
+        self._orphaned_files: list[str] = []
+        self._mutex = threading.Lock()
+
+    def all(self) -> list[TableCopy]:
+        return list(self._copies.values())
+
+    def get(self, first_partition: int) -> TableCopy | None:
+        return self._copies.get(first_partition)
+
+    def add(self, copy: TableCopy) -> None:
+        """Replaces any earlier copy of the same partitions."""
+        with self._mutex:
+            earlier = self._copies.get(copy.first_partition)
+            self._copies[copy.first_partition] = copy
+        if earlier is not None:
+            drop_files(earlier.files)
+
+    def drop(self, copy: TableCopy) -> None:
+        """Drops a copy, also if it has been extended since."""
+        with self._mutex:
+            current = self._current_version(copy)
+            if current is not None:
+                self._copies.pop(copy.first_partition, None)
+        drop_files((current or copy).files)
+
+    def extend(self, copy: TableCopy, changes: Sequence[PartitionChanges]) -> TableCopy:
+        """Returns `copy.extended(changes)`, and keeps the changes unless another thread is busy. Raises NoRoom."""
+        if not self._mutex.locked():
+            with self._mutex:
+                current = self._current_version(copy)
+                if current is not None:
+                    extended = self.spilled(current.extended(changes))
+                    self._copies[copy.first_partition] = extended
+                    if current is copy:
+                        return extended
+        return copy.extended(changes)
+
+    def spilled(self, copy: TableCopy) -> TableCopy:
+        """Moves a copy's runs from memory to disk if they are large. Raises NoRoom."""
+        if copy.memory_bytes <= MEMORY_BYTES:
+            return copy
+        records = last_of_each_key([chunk for run in copy.memory_runs for chunk in run.chunks])
+        disk_run = run_on_disk([records], self.on_evicted)
+        return replace(copy, disk_runs=(*copy.disk_runs, disk_run), memory_runs=())
+
+    def _current_version(self, copy: TableCopy) -> TableCopy | None:
+        current = self._copies.get(copy.first_partition)
+        return current if current is not None and current.disk_runs[0] is copy.disk_runs[0] else None
+
+    def on_evicted(self, file: str) -> None:
+        """Releases the copy that has a file. This runs under the cache's lock, so its other files are dropped later."""
+        for copy in self.all():
+            if file in copy.files:
+                released = self._copies.pop(copy.first_partition, copy)
+                self._orphaned_files += released.files
+
+    def drop_orphaned_files(self) -> None:
+        with self._mutex:
+            while self._orphaned_files:
+                drop_files([self._orphaned_files.pop()])

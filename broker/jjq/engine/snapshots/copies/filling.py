@@ -1,0 +1,136 @@
+"""Reads a table, and later its new records, for a copy. Any loss or damage raises an error, so a copy is always complete."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED
+from jjq.columns.schema import METADATA_TYPES
+from jjq.engine.snapshots import reading
+from jjq.engine.snapshots.copies.runs import HashedKeys, run_on_disk
+from jjq.engine.snapshots.copies.table_copy import PartitionChanges, TableCopy
+from jjq.engine.snapshots.locator import Locator
+from jjq.model import PartitionOffsets, Slice, TablePart
+from jjq.scans import history, latest, merging
+from jjq.scans.source import LogAccess
+from jjq.storage.context import Context
+
+STEP_BYTES = 16 << 20  # of the new records that are read at once
+
+
+class Outdated(Exception):
+    """The log no longer continues a copy."""
+
+
+class _InterruptibleLocator(Locator):
+    def __init__(self, context: Context, topic: Topic, check_running: Callable[[], None]) -> None:
+        super().__init__(context, topic, False)
+        self._check_running = check_running
+
+    def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        for batch in super().read(slices, user, metadata):
+            self._check_running()
+            yield batch
+
+
+def build_copy(
+    context: Context,
+    topic: Topic,
+    offsets: Mapping[int, PartitionOffsets],
+    names: Collection[str],
+    *,
+    check_running: Callable[[], None],
+    on_evicted: Callable[[str], None],
+) -> TableCopy:
+    """Copies the named columns of some partitions. `check_running` is called often, and raises an error to stop."""
+    definition = topic.row
+    sequence_by = topic.config.sequence_by
+    needed_names = {*names, DELETED, "_key", sequence_by}
+    user = pa.schema(field for field in topic.select(None) if field.name in needed_names)
+    metadata = tuple(name for name in METADATA_TYPES if name in needed_names)
+    locator = _InterruptibleLocator(context, topic, check_running)
+    parts = [_whole_part(topic, bounds) for bounds in offsets.values()]
+    columns = merging.working_columns(topic, user, metadata)
+
+    def winning_records() -> Iterator[pa.RecordBatch]:
+        for _, batch in reading.resuming(locator, parts, reading.plan(locator, parts), *columns):
+            check_running()
+            records = batch.select([*user.names, *metadata])
+            yield records if sequence_by else latest.without_deletes(topic, records)
+
+    run = run_on_disk(winning_records(), on_evicted)
+    has_deletes = any(chunk[DELETED].true_count for chunk in run.chunks)
+    return TableCopy(definition, user, metadata, offsets, offsets, (run,), has_erased_keys=has_deletes)
+
+
+def _whole_part(topic: Topic, bounds: PartitionOffsets) -> TablePart:
+    start = history.emptied_at(topic.row, bounds.partition)
+    return TablePart(bounds.partition, start, bounds.end, bounds.lineage, ((start, bounds.end),))
+
+
+def read_changes(
+    context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets]
+) -> list[PartitionChanges]:
+    """Reads the records between a copy and later offsets, but only about `STEP_BYTES` of them. Raises Outdated."""
+    _check_continuity(context, topic, copy, targets)
+    log = LogAccess(topic, False)
+    end_offsets = {bounds.partition: copy.offsets[bounds.partition].end for bounds in targets}
+    planned = log.slices(
+        [(_whole_part(topic, bounds), end_offsets[bounds.partition], bounds.end) for bounds in targets]
+    )
+    slices = [log_slice for partition_slices in planned for log_slice in partition_slices]
+    metadata = tuple(dict.fromkeys((*copy.metadata, "_partition", "_offset")))
+    batches = []
+    room = STEP_BYTES
+    for batch in log.read(slices, copy.user, metadata) if slices else ():
+        batches.append(pa.concat_batches([batch]))  # a slice would hold its whole batch
+        room -= batches[-1].get_total_buffer_size()
+        if room <= 0:
+            break
+    winners: dict[int, list[pa.RecordBatch]] = {}
+    if batches:
+        records = pa.concat_batches(batches)
+        for partition, own_records in latest.partition_runs(records):
+            end_offsets[partition] = own_records["_offset"][-1].as_py() + 1
+        if topic.config.sequence_by:
+            records = _without_late_records(copy, records, topic.config.sequence_by)
+        for partition, own_records in latest.partition_runs(records):
+            winners[partition] = [own_records.select([*copy.user.names, *copy.metadata])]
+    changes = []
+    for bounds in targets:
+        reached = bounds if room > 0 else replace(bounds, end=end_offsets[bounds.partition])
+        changes.append(PartitionChanges(copy.offsets[bounds.partition].end, reached, winners.get(bounds.partition, ())))
+    return changes
+
+
+def _check_continuity(context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets]) -> None:
+    """Raises Outdated unless the copy and the records after it give the table. Only a base may have moved a start."""
+    moved_starts = {}
+    for bounds in targets:
+        copied = copy.offsets[bounds.partition]
+        if copied.lineage != bounds.lineage or not bounds.start <= copied.end <= bounds.end:
+            raise Outdated
+        if copied.start != bounds.start:
+            moved_starts[bounds.partition] = bounds.start
+    if moved_starts:
+        intact_bases = {
+            base.partition: base.end
+            for base in context.catalog.snapshots.bases(topic.id)
+            if max(base.start, base.intact_from) <= history.emptied_at(topic.row, base.partition)
+        }
+        if not moved_starts.items() <= intact_bases.items():
+            raise Outdated
+
+
+def _without_late_records(copy: TableCopy, records: pa.RecordBatch, sequence_by: str) -> pa.RecordBatch:
+    """Keeps the new records that beat both the other new records and the copy's, in their order."""
+    earlier = copy.find_with_erased(HashedKeys(records["_key"].unique()), ["_key", sequence_by])
+    rivals = [(batch["_key"], pa.nulls(len(batch), pa.int64()), batch[sequence_by]) for batch in earlier]
+    rivals.append((records["_key"], pc.arange(0, len(records)), records[sequence_by]))
+    _, row_numbers, _ = latest.deduplicated(rivals)
+    return records.take(row_numbers.drop_null().sort())

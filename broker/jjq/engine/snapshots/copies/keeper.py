@@ -1,0 +1,344 @@
+"""Decides when a table's copies are built, brought up to date and dropped.
+
+- A copy is built once lookups without it have decoded as many rows as the table has, so never for the first lookup.
+- It is built again when its changes have grown large, or when a base has moved, since it may then hold erased rows. The
+  old copy answers lookups meanwhile.
+- While lookups continue on a table with many writes, new records are added ahead of them.
+
+This work runs in a thread, which ends when there is none. No answer depends on it: each lookup checks the log's ends.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import math
+import threading
+import time
+import weakref
+from collections.abc import Collection, Mapping, Sequence
+
+from jjq.api.topic import Topic
+from jjq.base.forks import register_at_fork
+from jjq.engine.snapshots import caching, lookups
+from jjq.engine.snapshots.copies import filling
+from jjq.engine.snapshots.copies.copy_set import CopySet
+from jjq.engine.snapshots.copies.runs import NoRoom, drop_files
+from jjq.engine.snapshots.copies.table_copy import TableCopy
+from jjq.errors import JjqError
+from jjq.format.snapshots import BATCH_ROWS
+from jjq.model import PartitionOffsets
+from jjq.storage.context import Context
+from jjq.storage.disk_cache import DISK
+
+MIN_KEYS = 64  # fewer keys never earn a copy, and a lookup of fewer never waits for one
+GROUP_BYTES = 512 << 20  # partitions are copied in groups of about this size, so that a part of a table can fit
+FOLLOW_RECORDS = 2000  # if a lookup has to add this many records, the thread starts to follow the log
+_TAIL_ROW_BYTES = 100  # an estimate, for grouping
+_MAX_DISK_RUNS = 16
+_MAX_TABLES = 1024  # beyond this, the counts of tables without copies are forgotten
+_WAIT_S = 30.0
+_POLL_S = 0.1
+_FOLLOW_S = 5.0  # following ends this long after the last lookup or the last new record
+_FOLLOW_SHARE = 0.1  # of a core
+_log = logging.getLogger("jjq.topic")
+
+
+class _Stopped(Exception):
+    """The store is closing, or the process is exiting."""
+
+
+class Keeper:
+    """Keeps the copies of one table. Thread-safe. Only its thread holds a reference to the store."""
+
+    def __init__(self, topic_id: str) -> None:
+        self.copies = CopySet()
+        self.used_at = time.monotonic()
+        self.is_closed = False
+        self._topic_id = topic_id
+        self._names: frozenset[str] = frozenset()  # the columns that lookups have asked for
+        self._missed_keys = 0
+        self._missed_records = 0  # that lookups without a copy have had to index
+        self._indexed_ends: dict[int, int] = {}
+        self._table_rows = 0
+        self._backoff = 1  # multiplies the work that earns a copy, after failures
+        self._group_width = 1
+        self._base_moved_at = -math.inf
+        self._changed_at = -math.inf
+        self._mutex = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._wants_missing = False
+        self._has_request = False
+        self._settled = threading.Event()  # clear while the thread has requested work to do
+        self._settled.set()
+
+    # For lookups
+
+    def count_miss(
+        self,
+        context: Context,
+        topic: Topic,
+        key_count: int,
+        names: Collection[str],
+        end_offsets: Mapping[int, int],
+    ) -> None:
+        """Counts a lookup for which there is no copy, and starts to build one if earlier lookups have earned it."""
+        self._names = self._names.union(names)
+        if self._wants_missing or not DISK.limit_bytes:
+            return
+        if self._has_earned_copy():
+            self._measure_table(context, topic)
+            if self._has_earned_copy():
+                self._wants_missing = True
+                self.request_work(context, topic)
+        self._missed_keys += key_count
+        for partition, end in end_offsets.items():
+            self._missed_records += max(0, end - self._indexed_ends.get(partition, end))
+        self._indexed_ends.update(end_offsets)
+
+    def _has_earned_copy(self) -> bool:
+        decoded_rows = self._missed_keys * BATCH_ROWS + self._missed_records
+        return self._missed_keys >= MIN_KEYS * self._backoff and decoded_rows >= self._table_rows * self._backoff
+
+    def _measure_table(self, context: Context, topic: Topic) -> None:
+        offsets = context.reader(topic.id, topic.name).source.offsets(range(topic.partitions))
+        newest = {snapshot.partition: (snapshot, size) for snapshot, size in topic.sized_snapshots()}
+        row_count = 0
+        table_bytes = 1
+        for bounds in offsets:
+            tail_start = bounds.start
+            if bounds.partition in newest:
+                snapshot, size = newest[bounds.partition]
+                row_count += snapshot.rows
+                table_bytes += size
+                tail_start = min(snapshot.end, bounds.end)
+            row_count += bounds.end - tail_start
+            table_bytes += (bounds.end - tail_start) * _TAIL_ROW_BYTES
+        self._table_rows = row_count
+        if not self.copies.all() and self._thread is None:
+            self._group_width = max(1, GROUP_BYTES * topic.partitions // table_bytes)
+
+    def wait_if_cheaper(self, key_count: int) -> bool:
+        """Waits for the thread's work if a lookup would otherwise decode much of the table. Returns whether it is done."""
+        is_large = key_count >= MIN_KEYS and 4 * key_count * BATCH_ROWS >= self._table_rows
+        return is_large and self._thread is not None and self._settled.wait(_WAIT_S)
+
+    def catch_up(
+        self, context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets], *, may_follow: bool
+    ) -> TableCopy | None:
+        """Returns the copy as of `targets`, or None if it is unusable or too far behind."""
+        new_records = sum(bounds.end - copy.offsets[bounds.partition].end for bounds in targets)
+        try:
+            extended = self.copies.extend(copy, filling.read_changes(context, topic, copy, targets))
+        except (filling.Outdated, NoRoom, JjqError):  # the lookup reports any error when it reads the store
+            self.copies.drop(copy)
+            return None
+        is_complete = all(extended.offsets[bounds.partition] == bounds for bounds in targets)
+        if extended.may_hold_erased_rows(extended.offsets) and not copy.may_hold_erased_rows(copy.offsets):
+            self._base_moved_at = time.monotonic()
+        should_follow = may_follow and (new_records >= FOLLOW_RECORDS or not is_complete)
+        if should_follow:
+            self._changed_at = time.monotonic()
+        if should_follow or _needs_rebuild(extended):
+            self.request_work(context, topic)
+        return extended if is_complete else None
+
+    def request_work(self, context: Context, topic: Topic) -> None:
+        caching.watch(context, f"table-copy/{self._topic_id}/{id(self)}", self)
+        with self._mutex:
+            if self.is_closed:
+                return
+            if self._thread is None:
+                arguments = (context, topic._fixed())
+                thread = threading.Thread(target=self._work, args=arguments, name="jjq-maintenance-copy", daemon=True)
+                try:
+                    thread.start()
+                except RuntimeError:  # the interpreter is shutting down
+                    return
+                self._thread = thread
+                atexit.register(self.drop)  # Arrow aborts the process if a thread still uses it during the exit
+            self._has_request = True
+            self._settled.clear()
+
+    # For the cache's watcher
+
+    def check(self, context: Context) -> bool:
+        """Drops the copies that may hold erased rows. Returns False if the table is no longer in use."""
+        self.copies.drop_orphaned_files()
+        now = time.monotonic()
+        is_replacing = self._thread is not None and now - self._base_moved_at < caching.CHECK_S
+        for copy in self.copies.all():
+            state = context.reader(self._topic_id, copy.definition.name).source.state(list(copy.offsets))
+            if not copy.matches(state.definition) or (copy.may_hold_erased_rows(state.offsets) and not is_replacing):
+                self.copies.drop(copy)
+        return now - self.used_at < caching.IDLE_S
+
+    def drop(self) -> None:
+        """Stops the thread and drops all copies. A later lookup gets a new keeper."""
+        with self._mutex:
+            self.is_closed = True
+            thread = self._thread
+        if thread is not None and thread is not threading.current_thread():
+            thread.join()
+        for copy in self.copies.all():
+            self.copies.drop(copy)
+        self.copies.drop_orphaned_files()
+
+    # The thread
+
+    def _work(self, context: Context, topic: Topic) -> None:
+        try:
+            while self._begin_pass():
+                began_s = time.thread_time()
+                has_built = self._run_pass(context, topic)
+                with self._mutex:
+                    if not self._has_request:
+                        self._settled.set()
+                cpu_s = 0 if has_built else time.thread_time() - began_s
+                self._pause(max(_POLL_S, cpu_s / _FOLLOW_SHARE))
+        finally:
+            with self._mutex:
+                self._end_thread_locked()
+
+    def _begin_pass(self) -> bool:
+        with self._mutex:
+            has_work = not self.is_closed and (self._has_request or self._is_following())
+            self._has_request = False
+            if not has_work:
+                self._end_thread_locked()
+            return has_work
+
+    def _end_thread_locked(self) -> None:
+        if self._thread is threading.current_thread():
+            self._thread = None
+            self._settled.set()
+            atexit.unregister(self.drop)
+
+    def _is_following(self) -> bool:
+        return time.monotonic() - min(self.used_at, self._changed_at) < _FOLLOW_S
+
+    def _pause(self, seconds: float) -> None:
+        until = time.monotonic() + seconds
+        while time.monotonic() < until and self._is_following() and not (self._has_request or self.is_closed):
+            time.sleep(_POLL_S)
+
+    def _check_running(self) -> None:
+        if self.is_closed:
+            raise _Stopped
+
+    def _run_pass(self, context: Context, topic: Topic) -> bool:
+        """Builds or updates the copy of each group of partitions. Returns whether it tried to build one."""
+        wants_missing = self._wants_missing
+        has_built = False
+        has_failed = False
+        for first in range(0, topic.partitions, self._group_width):
+            partitions = range(first, min(first + self._group_width, topic.partitions))
+            copy = self.copies.get(first)
+            is_missing = copy is None or not self._names <= copy.names
+            try:
+                if (is_missing and wants_missing and not has_failed) or (copy is not None and _needs_rebuild(copy)):
+                    has_built = True
+                    self._replace(context, topic, partitions, copy)
+                elif copy is not None and self._is_following():
+                    self._follow(context, topic, copy)
+            except (filling.Outdated, NoRoom, JjqError, _Stopped) as error:
+                _log.debug("lookups in topic %r continue without a copy: %r", topic.name, error)
+                has_failed = True
+                if copy is not None:
+                    self.copies.drop(copy)
+        if wants_missing:
+            self._backoff = 4 * self._backoff if has_failed else 1
+            self._missed_keys = 0
+            self._missed_records = 0
+            self._indexed_ends = {}
+            self._wants_missing = False
+        return has_built
+
+    def _replace(self, context: Context, topic: Topic, partitions: range, earlier: TableCopy | None) -> None:
+        while not _building.acquire(timeout=_POLL_S):
+            self._check_running()
+        try:
+            self.copies.drop_orphaned_files()
+            if earlier is not None:
+                with contextlib.suppress(NoRoom):
+                    self._build(context, topic, partitions)
+                    return
+                self.copies.drop(earlier)
+            self._build(context, topic, partitions)
+        finally:
+            _building.release()
+
+    def _build(self, context: Context, topic: Topic, partitions: range) -> None:
+        self._check_running()
+        topic.refresh()
+        source = context.reader(topic.id, topic.name).source
+        offsets = source.state(partitions).offsets
+        copy = filling.build_copy(
+            context, topic, offsets, self._names, check_running=self._check_running, on_evicted=self.copies.on_evicted
+        )
+        try:
+            targets = _current_offsets(context, copy)
+            while copy.offsets != targets:
+                self._check_running()
+                changes = filling.read_changes(context, topic, copy, list(targets.values()))
+                copy = self.copies.spilled(copy.extended(changes))
+        except BaseException:
+            drop_files(copy.files)
+            raise
+        self.copies.add(copy)
+        lookups.release(context, topic.id, partitions)
+
+    def _follow(self, context: Context, topic: Topic, copy: TableCopy) -> None:
+        targets = _current_offsets(context, copy)
+        while behind := [bounds for bounds in targets.values() if bounds.end > copy.offsets[bounds.partition].end]:
+            self._check_running()
+            self._changed_at = time.monotonic()
+            self.copies.extend(copy, filling.read_changes(context, topic, copy, behind))
+            current = self.copies.get(copy.first_partition)
+            if current is None or _needs_rebuild(current):
+                self._has_request = True
+                return
+            copy = current
+
+
+def _current_offsets(context: Context, copy: TableCopy) -> Mapping[int, PartitionOffsets]:
+    state = context.reader(copy.definition.id, copy.definition.name).source.state(list(copy.offsets))
+    if not copy.matches(state.definition):
+        raise filling.Outdated
+    return state.offsets
+
+
+def _needs_rebuild(copy: TableCopy) -> bool:
+    return len(copy.disk_runs) > _MAX_DISK_RUNS or copy.may_hold_erased_rows(copy.offsets)
+
+
+_keepers: weakref.WeakKeyDictionary[Context, dict[str, Keeper]] = weakref.WeakKeyDictionary()  # then by topic ID
+_building = threading.Lock()  # a process builds one copy at a time, which bounds its memory
+
+
+def keeper_of(context: Context, topic_id: str) -> Keeper:
+    """Returns a table's keeper, and records its use."""
+    keepers = _keepers.setdefault(context, {})
+    keeper = keepers.get(topic_id)
+    if keeper is None or keeper.is_closed:
+        if len(keepers) >= _MAX_TABLES:
+            for other_id, other in keepers.copy().items():
+                if not other.copies.all():
+                    keepers.pop(other_id, None)
+        keeper = Keeper(topic_id)
+        keepers[topic_id] = keeper
+    keeper.used_at = time.monotonic()
+    return keeper
+
+
+def _after_fork_in_child() -> None:
+    global _building
+    _building = threading.Lock()
+    for keepers in _keepers.values():
+        for keeper in keepers.values():
+            atexit.unregister(keeper.drop)
+    _keepers.clear()
+
+
+register_at_fork(after_in_child=_after_fork_in_child)

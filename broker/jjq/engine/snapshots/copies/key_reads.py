@@ -1,0 +1,184 @@
+"""Answers reads by key from a table's copies, and from its snapshots and tails where there is no copy.
+
+A lookup takes the copies first, and then reads the topic's definition and ends in one round trip. A copy is therefore
+never ahead of those ends. The lookup adds the records in between, so its answer is the table at exactly those ends.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+import pyarrow as pa
+
+from jjq.access.topic_log import KeyRead
+from jjq.api.topic import Topic
+from jjq.columns import compute as pc
+from jjq.columns.buffers import binaries
+from jjq.columns.declared_key import DELETED
+from jjq.engine.snapshots import reading
+from jjq.engine.snapshots.copies.keeper import Keeper, keeper_of
+from jjq.engine.snapshots.copies.runs import HashedKeys
+from jjq.engine.snapshots.copies.table_copy import TableCopy, is_same_table
+from jjq.format.projection import output_schema
+from jjq.model import NOW, PartitionOffsets, TablePart, TableRead, TopicRow
+from jjq.scans import history, latest, planning
+from jjq.storage.context import Context
+from jjq.storage.disk_cache import DISK
+
+
+def read_keys(
+    context: Context, topic: Topic, request: KeyRead, *, may_wait: bool = True
+) -> list[pa.RecordBatch] | None:
+    """See `TopicLog.read_keys`."""
+    definition = request.definition
+    keys = HashedKeys(request.keys)
+    keeper = keeper_of(context, definition.id)
+    copies = keeper.copies.all()
+    partitions = set(keys.partitions(definition.partitions))
+    state = context.reader(definition.id, definition.name).source.state(sorted(partitions))
+    topic = topic._fixed()  # another thread may refresh the caller's handle
+    if not state.definition == definition == topic.row:
+        return None
+    output_names = [*request.user.names, *request.metadata]
+    names = list(dict.fromkeys((*output_names, "_key", DELETED)))
+    unanswered = set(partitions)
+    batches = []
+    for copy in _usable(keeper, copies, state.definition, partitions, names):
+        own_partitions = partitions & copy.offsets.keys()
+        behind = [state.offsets[number] for number in own_partitions if state.offsets[number] != copy.offsets[number]]
+        current = keeper.catch_up(context, topic, copy, behind, may_follow=True) if behind else copy
+        if current is not None:
+            own_keys = keys if own_partitions == partitions else keys.within(own_partitions, definition.partitions)
+            winners = current.find(own_keys, names)
+            batches += [latest.without_deletes(topic, records).select(output_names) for records in winners]
+            unanswered -= own_partitions
+    if not unanswered:
+        return batches
+    if unanswered != partitions:
+        keys = keys.within(unanswered, definition.partitions)
+    if may_wait:
+        keeper.count_miss(
+            context, topic, len(keys), names, {number: state.offsets[number].end for number in unanswered}
+        )
+        if keeper.wait_if_cheaper(len(keys)):
+            return read_keys(context, topic, request, may_wait=False)
+    parts = [_ending_at(part, state.offsets) for part in planning.lookup_parts(topic, keys.keys.to_pylist())]
+    batches += reading.read(context, topic, TableRead(parts, request.user, request.metadata, request.skip))
+    return batches
+
+
+def _ending_at(part: TablePart, offsets: Mapping[int, PartitionOffsets]) -> TablePart:
+    bounds = offsets[part.partition]
+    return part._replace(end=bounds.end, lineage=bounds.lineage) if part.end == NOW else part
+
+
+def _usable(
+    keeper: Keeper, copies: Sequence[TableCopy], definition: TopicRow, partitions: set[int], names: Collection[str]
+) -> Iterator[TableCopy]:
+    """Yields the copies that have the columns and some of the partitions. Drops outdated and evicted ones."""
+    for copy in copies:
+        if copy.offsets.keys().isdisjoint(partitions):
+            continue
+        if not copy.matches(definition) or not all(map(DISK.touch, copy.files)):
+            keeper.copies.drop(copy)
+        elif copy.names.issuperset(names):
+            yield copy
+
+
+def read_parts(context: Context, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
+    """`TopicLog.read_table` for parts that have only keys, such as those of a filter in SQL."""
+    if not topic.key or request.deletes or request.unfiltered or not request.parts:
+        return reading.read(context, topic, request)
+    topic = topic._fixed()
+    keys = binaries([key for part in request.parts for key in part.keys or ()])
+    user = latest.with_marker(topic, request.user)
+    metadata = tuple(dict.fromkeys((*request.metadata, "_key", "_offset", "_partition")))
+    batches = find_in_copies(context, topic, request.parts, keys, user, metadata)
+    if batches is None:
+        count_miss(context, topic, len(keys), user, metadata)
+        return reading.read(context, topic, request)
+    if not batches:
+        return iter(())
+    rows = pa.Table.from_batches([latest.without_deletes(topic, batch) for batch in batches])
+    part_numbers = pc.index_in(rows["_partition"], pa.array([part.partition for part in request.parts], pa.int32()))
+    positions = pa.table({"part": part_numbers, "offset": rows["_offset"]})
+    order = pc.sort_indices(positions, [("part", "ascending"), ("offset", "ascending")])
+    return (batch.select([*request.user.names, *request.metadata]) for batch in rows.take(order).to_batches())
+
+
+def count_miss(context: Context, topic: Topic, key_count: int, user: pa.Schema, metadata: Sequence[str]) -> None:
+    """Counts a lookup that `find_in_copies` could not answer towards building copies."""
+    if _has_own_types(topic, user):
+        keeper_of(context, topic.id).count_miss(context, topic, key_count, [*user.names, *metadata], {})
+
+
+def _has_own_types(topic: Topic, user: pa.Schema) -> bool:
+    """Whether the columns are the topic's, and neither narrowed structs nor those of another schema version."""
+    types = {field.name: field.type for field in topic.select(None)}
+    return all(types.get(field.name) == field.type for field in user)
+
+
+def find_in_copies(
+    context: Context,
+    topic: Topic,
+    parts: Sequence[TablePart],
+    keys: pa.Array,
+    user: pa.Schema,
+    metadata: Sequence[str],
+    max_bytes: float = math.inf,
+) -> list[pa.RecordBatch] | None:
+    """Returns the winning records of keys as of the parts' ends, including deletes, or None unless copies have them all.
+
+    `metadata` must have `_key`, `_offset` and `_partition`. A copy that has passed an end still has the answer if none
+    of the keys has changed since. It also returns None if the records would probably exceed `max_bytes`.
+    """
+    keeper = keeper_of(context, topic.id)
+    copies = keeper.copies.all()
+    if not copies or not _has_own_types(topic, user):
+        return None
+    partitions = {part.partition for part in parts}
+    state = context.reader(topic.id, topic.name).source.state(sorted(partitions))
+    targets = {part.partition: _target_of(topic, _ending_at(part, state.offsets), state.offsets) for part in parts}
+    names = [*user.names, *metadata]
+    copies = list(_usable(keeper, copies, state.definition, partitions, names))
+    is_covered = partitions <= {partition for copy in copies for partition in copy.offsets}
+    if not is_covered or not all(targets.values()) or not is_same_table(topic.row, state.definition):
+        return None
+    hashed_keys = HashedKeys(keys.unique())
+    batches = []
+    for copy in copies:
+        own_targets = {number: bounds for number, bounds in targets.items() if bounds and number in copy.offsets}
+        behind = []
+        for partition, bounds in own_targets.items():
+            copied = copy.offsets[partition]
+            if bounds.end < copy.built_at[partition].end or state.offsets[partition].end < copied.end:
+                return None
+            needed = replace(bounds, end=max(bounds.end, copied.end))
+            if needed != copied:
+                behind.append(needed)
+        current = keeper.catch_up(context, topic, copy, behind, may_follow=False) if behind else copy
+        if current is None or len(keys) * current.row_bytes > max_bytes:
+            return None
+        for records in current.find_with_erased(hashed_keys.within(own_targets, topic.partitions), names):
+            if _has_later_record(records, own_targets):
+                return None
+            batches.append(pa.RecordBatch.from_arrays(records.columns, schema=output_schema(user, metadata)))
+    return batches
+
+
+def _target_of(topic: Topic, part: TablePart, offsets: Mapping[int, PartitionOffsets]) -> PartitionOffsets | None:
+    """Returns the partition's offsets up to the part's end, or None unless the part is a state of the present table."""
+    bounds = offsets[part.partition]
+    is_whole = part.start == history.emptied_at(topic.row, part.partition) and part.before is None
+    if is_whole and part.lineage in (None, bounds.lineage) and bounds.start <= part.end <= bounds.end:
+        return replace(bounds, end=part.end)
+    return None
+
+
+def _has_later_record(records: pa.RecordBatch, offsets: Mapping[int, PartitionOffsets]) -> bool:
+    partitions = pa.array(offsets.keys(), pa.int32())
+    end_offsets = pa.array([bounds.end for bounds in offsets.values()], pa.int64())
+    end_of_each_record = end_offsets.take(pc.index_in(records["_partition"], partitions))
+    return bool(pc.greater_equal(records["_offset"], end_of_each_record).true_count)

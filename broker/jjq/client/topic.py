@@ -205,7 +205,10 @@ class RemoteTopicLog(TopicLog):
         return objects.push(self._session, source, about)
 
     def offsets(self, topic: TopicState) -> list[PartitionOffsets]:
-        return [PartitionOffsets(*each) for each in self._ask("offsets", **self._pinned(topic))]
+        offsets = [PartitionOffsets(*bounds) for bounds in self._ask("offsets", **self._pinned(topic))]
+        if len(offsets) > topic.partitions:  # the caller may pass them back to this handle
+            topic.refresh()
+        return offsets
 
     def offset_for_timestamp(self, topic: TopicState, ts_us: int) -> dict[int, int | None]:
         return dict(self._ask("offset_for_timestamp", ts_us=ts_us))

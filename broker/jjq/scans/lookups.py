@@ -53,11 +53,15 @@ def current_rows(
     topic: TableSource, keys: pa.Array, columns: Sequence[str] | None, metadata: tuple[str, ...], *, skip: bool
 ) -> CurrentRows:
     """Looks up distinct record keys."""
-    if topic.key and len(keys):
-        rows = _read_without_refresh(topic, keys, columns, metadata, skip)
-        if rows is not None:
-            return rows
-    topic.refresh()
+    while True:
+        definition = topic.row
+        if topic.key and len(keys):
+            rows = _read_without_refresh(topic, keys, columns, metadata, skip)
+            if rows is not None:
+                return rows
+        topic.refresh()
+        if topic.row == definition:
+            break
     if topic.key and topic._log.reads_tables(skip=False):
         return _read_parts(topic, keys, columns, metadata, skip)
     return _scan_table(topic, keys, columns, metadata, skip)

@@ -17,7 +17,10 @@ import math
 import threading
 import time
 import weakref
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+
+import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.base.forks import register_at_fork
@@ -36,6 +39,7 @@ MIN_KEYS = 64  # fewer keys never earn a copy, and a lookup of fewer never waits
 GROUP_BYTES = 512 << 20  # partitions are copied in groups of about this size, so that a part of a table can fit
 FOLLOW_RECORDS = 2000  # if a lookup has to add this many records, the thread starts to follow the log
 _TAIL_ROW_BYTES = 100  # an estimate, for grouping
+_COLUMN_SHARE = 0.1  # a column is copied if lookups asked for it with this share of their keys
 _MAX_DISK_RUNS = 16
 _MAX_TABLES = 1024  # beyond this, the counts of tables without copies are forgotten
 _WAIT_S = 30.0
@@ -57,8 +61,9 @@ class Keeper:
         self.used_at = time.monotonic()
         self.is_closed = False
         self._topic_id = topic_id
-        self._names: frozenset[str] = frozenset()  # the columns that lookups have asked for
+        self._earned_names: frozenset[str] = frozenset()  # the columns that the thread is to copy, if any
         self._missed_keys = 0
+        self._missed_keys_by_column = Counter[str]()
         self._missed_records = 0  # that lookups without a copy have had to index
         self._indexed_ends: dict[int, int] = {}
         self._table_rows = 0
@@ -68,7 +73,6 @@ class Keeper:
         self._changed_at = -math.inf
         self._mutex = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._wants_missing = False
         self._has_request = False
         self._settled = threading.Event()  # clear while the thread has requested work to do
         self._settled.set()
@@ -84,15 +88,16 @@ class Keeper:
         end_offsets: Mapping[int, int],
     ) -> None:
         """Counts a lookup for which there is no copy, and starts to build one if earlier lookups have earned it."""
-        self._names = self._names.union(names)
-        if self._wants_missing or not DISK.limit_bytes:
+        if self._earned_names or not DISK.limit_bytes:
             return
         if self._has_earned_copy():
             self._measure_table(context, topic)
             if self._has_earned_copy():
-                self._wants_missing = True
+                self._earned_names = self._frequent_columns()
                 self.request_work(context, topic)
+                return
         self._missed_keys += key_count
+        self._missed_keys_by_column.update(dict.fromkeys(names, key_count))
         for partition, end in end_offsets.items():
             self._missed_records += max(0, end - self._indexed_ends.get(partition, end))
         self._indexed_ends.update(end_offsets)
@@ -100,6 +105,11 @@ class Keeper:
     def _has_earned_copy(self) -> bool:
         decoded_rows = self._missed_keys * BATCH_ROWS + self._missed_records
         return self._missed_keys >= MIN_KEYS * self._backoff and decoded_rows >= self._table_rows * self._backoff
+
+    def _frequent_columns(self) -> frozenset[str]:
+        """Leaves out the columns of rare lookups, which might make the copy too large for the cache."""
+        key_counts = dict(self._missed_keys_by_column)
+        return frozenset(name for name, count in key_counts.items() if count >= _COLUMN_SHARE * self._missed_keys)
 
     def _measure_table(self, context: Context, topic: Topic) -> None:
         offsets = context.reader(topic.id, topic.name).source.offsets(range(topic.partitions))
@@ -140,7 +150,8 @@ class Keeper:
         should_follow = may_follow and (new_records >= FOLLOW_RECORDS or not is_complete)
         if should_follow:
             self._changed_at = time.monotonic()
-        if should_follow or _needs_rebuild(extended):
+        needs_thread = should_follow and (self._thread is None or not is_complete)
+        if needs_thread or _needs_rebuild(extended):
             self.request_work(context, topic)
         return extended if is_complete else None
 
@@ -229,53 +240,65 @@ class Keeper:
 
     def _run_pass(self, context: Context, topic: Topic) -> bool:
         """Builds or updates the copy of each group of partitions. Returns whether it tried to build one."""
-        wants_missing = self._wants_missing
+        earned_names = self._earned_names
         has_built = False
         has_failed = False
+        self.copies.drop_orphaned_files()
         for first in range(0, topic.partitions, self._group_width):
-            partitions = range(first, min(first + self._group_width, topic.partitions))
             copy = self.copies.get(first)
-            is_missing = copy is None or not self._names <= copy.names
+            copied_names = frozenset() if copy is None else copy.names
+            is_earned = not has_failed and not earned_names <= copied_names
             try:
-                if (is_missing and wants_missing and not has_failed) or (copy is not None and _needs_rebuild(copy)):
+                if is_earned:
                     has_built = True
-                    self._replace(context, topic, partitions, copy)
+                    partitions = range(first, min(first + self._group_width, topic.partitions))
+                    self._build(context, topic, partitions, earned_names | copied_names)
+                elif copy is not None and _needs_rebuild(copy):
+                    has_built = True
+                    self._rebuild(context, topic, copy)
                 elif copy is not None and self._is_following():
                     self._follow(context, topic, copy)
-            except (filling.Outdated, NoRoom, JjqError, _Stopped) as error:
+            except (filling.Outdated, NoRoom, JjqError, MemoryError, _Stopped) as error:
                 _log.debug("lookups in topic %r continue without a copy: %r", topic.name, error)
                 has_failed = True
-                if copy is not None:
+                if copy is not None and not is_earned:
                     self.copies.drop(copy)
-        if wants_missing:
+        if earned_names:
             self._backoff = 4 * self._backoff if has_failed else 1
-            self._missed_keys = 0
-            self._missed_records = 0
-            self._indexed_ends = {}
-            self._wants_missing = False
+            self._reset_misses()
         return has_built
 
-    def _replace(self, context: Context, topic: Topic, partitions: range, earlier: TableCopy | None) -> None:
+    def _reset_misses(self) -> None:
+        self._missed_keys = 0
+        self._missed_keys_by_column = Counter()
+        self._missed_records = 0
+        self._indexed_ends = {}
+        self._earned_names = frozenset()
+
+    def _rebuild(self, context: Context, topic: Topic, copy: TableCopy) -> None:
+        """Keeps the old copy meanwhile, if there is room for both."""
+        with contextlib.suppress(NoRoom):
+            self._build(context, topic, list(copy.offsets), copy.names)
+            return
+        self.copies.drop(copy)
+        self._build(context, topic, list(copy.offsets), copy.names)
+
+    def _build(self, context: Context, topic: Topic, partitions: Sequence[int], names: Collection[str]) -> None:
         while not _building.acquire(timeout=_POLL_S):
             self._check_running()
         try:
-            self.copies.drop_orphaned_files()
-            if earlier is not None:
-                with contextlib.suppress(NoRoom):
-                    self._build(context, topic, partitions)
-                    return
-                self.copies.drop(earlier)
-            self._build(context, topic, partitions)
+            self._build_locked(context, topic, partitions, names)
         finally:
             _building.release()
+            pa.default_memory_pool().release_unused()
 
-    def _build(self, context: Context, topic: Topic, partitions: range) -> None:
+    def _build_locked(self, context: Context, topic: Topic, partitions: Sequence[int], names: Collection[str]) -> None:
         self._check_running()
         topic.refresh()
         source = context.reader(topic.id, topic.name).source
         offsets = source.state(partitions).offsets
         copy = filling.build_copy(
-            context, topic, offsets, self._names, check_running=self._check_running, on_evicted=self.copies.on_evicted
+            context, topic, offsets, names, check_running=self._check_running, on_evicted=self.copies.on_evicted
         )
         try:
             targets = _current_offsets(context, copy)

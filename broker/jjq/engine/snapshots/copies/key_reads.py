@@ -79,11 +79,10 @@ def _usable(
 ) -> Iterator[TableCopy]:
     """Yields the copies that have the columns and some of the partitions. Drops outdated and evicted ones."""
     for copy in copies:
-        if copy.offsets.keys().isdisjoint(partitions):
-            continue
-        if not copy.matches(definition) or not all(map(DISK.touch, copy.files)):
+        is_wanted = copy.names.issuperset(names) and not copy.offsets.keys().isdisjoint(partitions)
+        if not copy.matches(definition) or (is_wanted and not all(map(DISK.touch, copy.files))):
             keeper.copies.drop(copy)
-        elif copy.names.issuperset(names):
+        elif is_wanted:
             yield copy
 
 

@@ -1,0 +1,34 @@
+"""Helpers for tests of the decoded copies from which lookups are answered."""
+
+import contextlib
+from unittest import mock
+
+from jjq.engine.snapshots import lookups
+from jjq.engine.snapshots.copies import keeper
+from tests.support.shared import wait_until
+
+
+def keepers_of(topic):
+    """The table's keepers in this process, which may include a broker."""
+    return [keepers[topic.id] for keepers in list(keeper._keepers.values()) if topic.id in keepers]
+
+
+def copies_of(topic):
+    return [copy for table_keeper in keepers_of(topic) for copy in table_keeper.copies.all()]
+
+
+def settle(topic):
+    assert wait_until(lambda: all(table_keeper._settled.is_set() for table_keeper in keepers_of(topic)))
+
+
+def earn_copy(topic, keys=range(100), **options):
+    for _ in range(2):
+        topic.get_many(keys, **options)
+    settle(topic)
+
+
+@contextlib.contextmanager
+def only_copies():
+    """Fails a lookup that reads a snapshot or a tail's index."""
+    with mock.patch.object(lookups, "find", side_effect=AssertionError("the lookup did not use a copy")):
+        yield

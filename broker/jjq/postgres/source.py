@@ -149,6 +149,9 @@ class PostgresSource:
     def seek_stream(self, partition: int, segment: Segment, ts: int) -> int | None:
         return segment.base if segment.min_ts >= ts else self.stream(segment).seek_time(ts)
 
+    def stream_appended_at(self, part: Slice, segment: Segment) -> int | None:
+        return None
+
     def stream_spans(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
         return [(part.start, part.end)]
 

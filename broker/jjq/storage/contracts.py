@@ -265,6 +265,9 @@ class SegmentSource(Protocol):
     def seek_stream(self, partition: int, segment: Segment, ts: int) -> int | None:
         """The first offset of a stream with a timestamp of at least `ts`."""
 
+    def stream_appended_at(self, part: Slice, segment: Segment) -> int | None:
+        """When the first record of `part` was appended to its stream, or None if that is not recorded."""
+
     def stream_spans(self, part: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
         """The offset ranges of `part` that may have a timestamp in `[since, until)`."""
 

@@ -18,6 +18,7 @@ from jjq.api import table_names
 from jjq.api.produce.appending_stage import AppendingStage
 from jjq.api.produce.checking_stage import CheckingStage
 from jjq.api.views import Views, find_view
+from jjq.api.writer_positions import SubscriberOwner
 from jjq.backends import preload
 from jjq.base.background import overlapped
 from jjq.base.backoff import Backoff
@@ -175,6 +176,7 @@ __all__ = [
     "Rules",
     "RunId",
     "Scan",
+    "SubscriberOwner",
     "Swap",
     "TablePart",
     "TableRead",

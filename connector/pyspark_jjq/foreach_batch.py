@@ -5,8 +5,6 @@ Spark imports this module on every data source lookup, so other imports are insi
 
 from __future__ import annotations
 
-import hashlib
-import re
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
@@ -58,7 +56,7 @@ class BatchFunction:
         from jjq.integration import RunId, run_with_call
         from pyspark_jjq.write.call_site import name_of_call
         from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
-        from pyspark_jjq.write.identity import RUN_OPTION, SOURCE_OPTION
+        from pyspark_jjq.write.identity import RUN_OPTION, SOURCE_OPTION, numbered_writer
 
         if number is not None and (type(number) is not int or number < 1):
             raise InvalidArgument(f"number must be an integer from 1, not {number!r}")
@@ -76,7 +74,7 @@ class BatchFunction:
         if number is None:
             number = counts[topic] + 1
             run_id = run_with_call(run_id, name_of_call(frame))
-        writer = _writer_id(run.query_id, topic, number)
+        writer = numbered_writer(run.query_id, topic, number)
         options = self._options | {"writerId": writer, "batchId": batch_id, RUN_OPTION: f"{run.query_id} {run_id}"}
         options[SOURCE_OPTION] = logged.to_option()
         frame.write.format("jjq").mode("append").options(**options).save()
@@ -106,10 +104,3 @@ def _unpickled(options: dict[str, Any]) -> BatchFunction:
 
     session = SparkSession.getActiveSession() if is_remote() else None
     return BatchFunction(options, None if session is None else ConnectCaller(session))
-
-
-def _writer_id(query_id: str, topic: str, number: int) -> str:
-    """Stores keep this name, so it must not change between versions."""
-    if not re.fullmatch(r"[A-Za-z0-9._:-]{0,190}", topic):
-        topic = hashlib.sha256(topic.encode()).hexdigest()
-    return f"spark:{query_id}:{number}:{topic}"

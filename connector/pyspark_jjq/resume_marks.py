@@ -2,6 +2,9 @@
 
 Spark does not log a query's initial offsets. So the end of the first micro-batch has `"resume":{"writer":…,"store":…,
 "start":…}`. The sink finds that in the offset log, and a repeat of the micro-batch takes its start from it.
+
+Every end of a source with resumeWriter or subscriber also has `"job":{"writer":…,"store":…,"subscribers":[…]}`, because
+Spark does not give a sink the options of its sources.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from jjq import InvalidArgument
 from jjq.integration import short_repr, topics_in
 
 RESUME = "resume"
+JOB = "job"
 _POSITION_KEYS = ("v", "topics", "backlog", "unselected", "pattern", "assigned")
 
 
@@ -39,6 +43,28 @@ class ResumeMark(NamedTuple):
 
     def added_to(self, offsets: Mapping[str, Any]) -> dict[str, Any]:
         return {**offsets, RESUME: self._asdict()}
+
+
+class JobOptions(NamedTuple):
+    """A source's resumeWriter, the ID of its store, and the subscribers that it moves."""
+
+    writer: str | None
+    store: str
+    subscribers: list[str]
+
+    def added_to(self, offsets: Mapping[str, Any]) -> dict[str, Any]:
+        return {**offsets, JOB: self._asdict()}
+
+
+def job_options_in(logged: str) -> JobOptions | None:
+    """Return the options in a line of the offset log. A line of release 0.13.0 has at most a mark."""
+    if topics_in(logged) is None:
+        return None
+    offsets = json.loads(logged)
+    options = offsets.get(JOB) or offsets.get(RESUME)
+    if options is None:
+        return None
+    return JobOptions(options["writer"], options["store"], options.get("subscribers", []))
 
 
 def mark_in(logged: str) -> ResumeMark | None:

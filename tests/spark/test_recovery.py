@@ -80,3 +80,27 @@ def test_tables_resume_and_a_copied_checkpoint_runs_beside_them(spark, store, so
     run("live", "out")
     assert stored(store) == [(1,), (1,), (2,), (2,)]
     assert stored(store, "trial") == [(2,), (2,)]
+
+
+def test_merge_in_foreach_batch_refuses_resume_writer_and_records_its_offsets(spark, store, source, tmp_path):
+    session = session_of(spark, True)
+    pyspark_jjq.register_catalog(session, "merged", path=store.location)
+    store.create_topic("out", schema={"id": int}, key="id")
+
+    def merge(rows, batch):
+        rows.createOrReplaceTempView("batch")
+        rows.sparkSession.sql(
+            "MERGE INTO merged.out t USING batch b ON t.id = b.id WHEN MATCHED THEN DELETE WHEN NOT MATCHED THEN INSERT *"
+        )
+
+    def run(checkpoint, **options):
+        writer = session.readStream.options(**options).table("merged.t").writeStream.foreachBatch(merge)
+        writer.trigger(availableNow=True).start(checkpointLocation=str(tmp_path / checkpoint)).awaitTermination()
+
+    source.push({"id": 1})
+    with pytest.raises(StreamingQueryException, match="resumeWriter"):
+        run("refused", resumeWriter="job")
+    run("plain")
+    assert stored(store) == [(1, False)]
+    [writer] = store.writers()
+    assert [(topic.name, topic.offsets) for topic in writer.query.sources] == [("t", {0: 1})]

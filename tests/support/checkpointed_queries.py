@@ -46,6 +46,9 @@ class Query:
         if self.batch and ends == self._starts():
             return False
         self._save(f"offsets/{self.batch}", "\n".join(["v1", "{}", *map(json.dumps, ends)]))
+        if self.batch:
+            for reader, start in zip(self._readers, self._starts(), strict=True):
+                reader.commit(start)
         return True
 
     def run_tasks(self):

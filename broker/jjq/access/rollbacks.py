@@ -19,13 +19,13 @@ class Rollback(NamedTuple):
     restored_at: int
 
 
-def _rollbacks(topic: TopicRow) -> list[Rollback]:
+def rollbacks_of(topic: TopicRow) -> list[Rollback]:
     return [Rollback(*times) for times in topic.config.get(ROLLBACKS, ())]
 
 
 def with_rollback(topic: TopicRow, added: Rollback) -> TopicRow:
     """Adds a period to a topic, and joins it with those that it touches."""
-    periods = _rollbacks(topic)
+    periods = rollbacks_of(topic)
     while periods and periods[-1].restored_at >= added.backed_up_at:
         earlier = periods.pop()
         added = added._replace(backed_up_at=min(earlier.backed_up_at, added.backed_up_at))
@@ -42,7 +42,7 @@ def inherit_rollbacks(original: TopicRow, copy: TopicRow) -> TopicRow:
 
 def loss_at(topic: TopicRow, name: str, time_us: int, failovers: Iterable[Failover]) -> DataLoss | None:
     """Returns the error for a time between a backup and its restore or during a failover, or None for any other."""
-    for period in _rollbacks(topic):
+    for period in rollbacks_of(topic):
         if period.backed_up_at < time_us < period.restored_at:
             return _loss(
                 name,

@@ -34,6 +34,7 @@ class Features(NamedTuple):
     backdated: bool = True  # a range of time finds the rows that an overwrite could not sort into place
     job_progress: bool = True  # a query can report a micro-batch that wrote nothing
     lookups: bool = True  # one request looks up keys and checks the topic's definition
+    writer_positions: bool = True  # the store checks where a query starts, and gives each subscriber to one writer
 
     @classmethod
     def announced(cls, hello: Mapping[str, Any]) -> Features:

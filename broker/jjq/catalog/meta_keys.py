@@ -39,6 +39,8 @@ class Meta(enum.Enum):
     KEEPS_OFFSETS = "keeps offsets {}", TABLE, KEEP, DERIVE, KEEP
     FIRST_TABLE = "first table {}", WRITER, KEEP, KEEP, KEEP
     UNLISTED = "unlisted {}", WRITER, KEEP, KEEP, KEEP
+    ACCEPTED = "accepted {}", WRITER, KEEP, DROP, KEEP
+    WRITERS_LOST = "writers lost {}", TABLE, KEEP, KEEP, KEEP
     RETIRED = "retired {}", TOPIC, KEEP, DROP, DROP  # maintenance retires the surplus again
     DEAD_LETTERS = "dead letters {}", TOPIC, KEEP, KEEP, KEEP
     CHANNEL_LETTERS = "channel letters {}", TOPIC, KEEP, KEEP, KEEP

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from typing import NamedTuple
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from jjq.catalog.rows import Driver, Positions, Statements, unpack_positions
 from jjq.errors import Hint, WriterConflict
+from jjq.history.queries import QueryInfo, QueryRecord
 from jjq.history.run_ids import RunId
 from jjq.model import WriterInfo
 
@@ -31,9 +33,18 @@ class BatchRecord(NamedTuple):
         return {self.run.topic_id, *self.topic_ids.values()} - {""}
 
     @property
+    def query(self) -> QueryRecord:
+        """The description of the batch's query, which is empty if it has none."""
+        return self.run.query or QueryRecord(QueryInfo())
+
+    @property
+    def target_version(self) -> int | None:
+        return self.query.target_version
+
+    @property
     def first_batch(self) -> int:
         """The writer's number for its query's micro-batch 0. It is above 0 if the query has resumed the writer."""
-        return 0 if self.run.query is None else self.run.query.first_batch
+        return self.query.first_batch
 
     @property
     def last_micro_batch(self) -> int:
@@ -51,14 +62,44 @@ def described_writers(reads: Statements | Driver) -> list[WriterInfo]:
     return writers
 
 
-def last_batches_of(reads: Statements | Driver, first: str, second: str) -> dict[str, BatchRecord]:
-    """Return the last batches of two writers by name, leaving out a writer that does not exist."""
-    rows = reads.rows("last_batches_of_two_writers", first=first, second=second)
+class WriterLookup(NamedTuple):
+    last: BatchRecord | None
+    last_of_copy: BatchRecord | None
+    target_version: int | None
+
+
+def writer_lookup(reads: Statements | Driver, writer: str, copy_writer: str = "", origin: str = "") -> WriterLookup:
+    """Return the last batches of a writer and its copy, and the last version of the table `origin`, in one statement."""
     records = {}
-    for writer, query_id, last, updated_at, run_id, positions in rows:
-        topic_ids = topic_ids_in(positions or "{}")
-        records[writer] = BatchRecord(writer, last, query_id, last, updated_at, RunId.parse(run_id), topic_ids)
-    return records
+    rows = reads.rows("last_batches_of_two_writers", first=writer, second=copy_writer, origin=origin)
+    for _, name, *fields in rows:
+        if name is not None:
+            records[name] = _last_batch_record([name, *fields])
+    target_version, *_ = rows[0]
+    return WriterLookup(records.get(writer), records.get(copy_writer), target_version)
+
+
+def all_last_batches(reads: Driver) -> list[BatchRecord]:
+    """Return the last batch of each writer that has a run ID, newest first."""
+    return [_last_batch_record(row) for row in reads.rows("last_batches_like", pattern="%")]
+
+
+def last_batches_with_subscribers(reads: Driver, subscribers: Sequence[str]) -> list[BatchRecord]:
+    """Return the last batches that may list any of these subscribers, newest first."""
+    prefix = os.path.commonprefix(subscribers)  # noqa: RUF071 - these are not paths
+    pattern = f'%"subscribers":[%"{prefix}%'
+    return [_last_batch_record(row) for row in reads.rows("last_batches_like", pattern=pattern)]
+
+
+def remembered_batches(reads: Driver, writer_id: str) -> list[BatchRecord]:
+    """Return a writer's batches, oldest first."""
+    rows = reads.rows("remembered_batches", writer_id=writer_id)
+    return [_last_batch_record(fields)._replace(batch=batch) for batch, *fields in rows]
+
+
+def _last_batch_record(row: Sequence[Any]) -> BatchRecord:
+    writer, query_id, last, updated_at, run_id, positions = row
+    return BatchRecord(writer, last, query_id, last, updated_at, RunId.parse(run_id), topic_ids_in(positions or "{}"))
 
 
 def has_committed(reads: Driver, owner: str, batch: int, origin: str) -> bool:
@@ -87,8 +128,8 @@ def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query
     leads = {}
     if known_query != query_id:
         leads["spark"] = (
-            "to continue where that query ended, set resumeWriter to this writer on the readers, and use a new "
-            "checkpoint, which must be a local directory without jjq's adapter. To write the batch anyway,"
+            "to continue a query that reads only this store, set resumeWriter to this writer on the readers, and use a "
+            "new checkpoint, which must be a local directory without jjq's adapter. To write the batch anyway,"
         )
         problem = f"for another query ({known_query}), so batch {batch_id} of query {query_id} may be a duplicate"
     elif positions is not None:

@@ -89,6 +89,36 @@ def retire(cli: Invocation, job: str) -> None:
     cli.show({"id": job_id, "retired": True}, f"job {job_id} retired; it is listed again if it commits")
 
 
+@group.command(examples=["jjq writer rewind late-flights --version 7"])
+@click.argument("writer")
+@click.option("--version", type=int, metavar="N", required=True, help="The version to which the target was restored.")
+def rewind(cli: Invocation, writer: str, version: int) -> None:
+    """Make a query write the rows again that a restore has removed from its target.
+
+    Afterwards, start the query with resumeWriter and a new checkpoint. Its old checkpoint can no longer write.
+    """
+    with cli.open() as store:
+        store.backend.writer_positions().rewind(writer, version)
+    cli.show(
+        {"id": writer, "version": version},
+        f"writer {writer} rewound to version {version}; start its query with resumeWriter and a new checkpoint",
+    )
+
+
+@group.command(examples=["jjq writer accept late-flights"])
+@click.argument("writer")
+def accept(cli: Invocation, writer: str) -> None:
+    """Let a refused query continue, although its target may miss rows or get them twice.
+
+    WRITER is the ID in the query's error. This applies only to its next commit.
+    """
+    with cli.open() as store:
+        store.backend.writer_positions().accept(writer)
+        is_known = store.backend.last_run(writer) is not None
+    state = "may continue" if is_known else "has no commit, and may make its first"
+    cli.show({"id": writer, "accepted": True}, f"writer {writer} {state}; restart its query")
+
+
 @group.command(examples=["jjq writer reset loader --yes"])
 @click.argument("writer")
 @arguments.yes_option

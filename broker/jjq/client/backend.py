@@ -31,6 +31,7 @@ from jjq.client.session import Session
 from jjq.client.subscriber import RemoteSubscriber
 from jjq.client.topic import RemoteReader, RemoteTopicLog, unpack_topic
 from jjq.client.views import RemoteViews
+from jjq.client.writer_positions import RemotePositions
 from jjq.errors import InvalidArgument
 from jjq.history.queries import QueryInfo
 from jjq.model import (
@@ -274,6 +275,9 @@ class Client(Backend):
         require(self.features().queries, "resume a writer")
         run_id: str | None = self.connection.ask("last_run", writer_id=writer_id)
         return run_id
+
+    def writer_positions(self) -> RemotePositions:
+        return RemotePositions(self._session)
 
     def reset_writer(self, writer_id: str) -> bool:
         return bool(self.connection.act("reset_writer", once=True, writer_id=writer_id))

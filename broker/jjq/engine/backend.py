@@ -25,7 +25,7 @@ from jjq.api.topic import Topic
 from jjq.base.patterns import glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
-from jjq.catalog.writers import described_writers, last_batches_of
+from jjq.catalog.writers import described_writers, writer_lookup
 from jjq.engine import conditions, topics
 from jjq.engine.awaited_ends import AwaitedEnds
 from jjq.engine.channels import admin as channel_admin
@@ -41,6 +41,7 @@ from jjq.engine.swaps import drafts, hidden_topics, reverts, swap
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
 from jjq.engine.transactions.held import HeldTransactions
 from jjq.engine.write import ephemeral, objects, query_writers, staging, table_writers
+from jjq.engine.writer_positions import EnginePositions
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
 from jjq.history.epochs import TopicLineages
@@ -224,8 +225,12 @@ class Engine(Backend):
         return described_writers(self.context.catalog.driver)
 
     def last_run(self, writer_id: str) -> str | None:
-        last = last_batches_of(self.context.catalog.driver, writer_id, writer_id).get(writer_id)
+        last = writer_lookup(self.context.catalog.driver, writer_id).last
         return None if last is None else str(last.run)
+
+    def writer_positions(self) -> EnginePositions:
+        self.context.check_open()
+        return EnginePositions(self.context)
 
     def reset_writer(self, writer_id: str) -> bool:
         return table_writers.reset(self.context, writer_id)

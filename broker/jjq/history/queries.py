@@ -80,6 +80,12 @@ class QueryRecord:
     resumed_at: tuple[str, ...] = ()  # in a first micro-batch: the source offsets that it took from the writer
     first_batch: int = 0  # the writer's number for this query's micro-batch 0
     is_to_table: bool = False  # the sink is a table of the catalog, and not format("jjq")
+    started_at: int = 0  # the time of this query's first commit as this writer
+    is_complete: bool = False  # each micro-batch replaces all rows
+    has_resume_writer: bool = False
+    subscribers: tuple[str, ...] = ()  # those of the sources; the store keeps the ones that the writer owns
+    target_version: int | None = None  # the last version of the query's only target before this commit
+    former_writer: str = ""  # the writer that the query had before its writerId changed
 
     def to_text(self) -> str:
         """Return printable JSON without spaces."""
@@ -97,6 +103,12 @@ class QueryRecord:
                 has_state=_typed(values["has_state"], bool),
                 resumed_at=_texts(values["resumed_at"]),
                 first_batch=_typed(values["first_batch"], int),
+                started_at=_typed(values.get("started_at", 0), int),
+                is_complete=_typed(values.get("is_complete", False), bool),
+                has_resume_writer=_typed(values.get("has_resume_writer", False), bool),
+                subscribers=_texts(values.get("subscribers", ())),
+                target_version=_optional(values.get("target_version"), int),
+                former_writer=_typed(values.get("former_writer", ""), str),
                 is_to_table=_typed(values.get("is_to_table", False), bool),
             )
         except (ValueError, LookupError, TypeError, RecursionError):

@@ -76,6 +76,7 @@ class LegacyStreamReader(ResumingStreamReader):
         ends = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
         end = {**self._corrections.with_versions(ends).to_json(), INITIAL: initial}
         end = with_selection(end, self.options.selection)
+        end = self._with_job_options(end)
         if mark is None:
             return end
         return mark.added_to(end)

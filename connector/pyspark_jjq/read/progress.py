@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from jjq import (
@@ -23,7 +23,7 @@ from jjq import (
     TopicDeleted,
     TopicNotFound,
 )
-from jjq.integration import check_name
+from jjq.integration import SubscriberOwner, check_name
 from pyspark_jjq.options.selection import Selection
 from pyspark_jjq.read.kept_offsets import moved
 from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
@@ -116,18 +116,41 @@ def _is_lost(topic: Topic, bounds: PartitionOffsets, position: Position, cursor:
     return False
 
 
+def _is_single_topic(selection: Selection) -> bool:
+    return selection.pattern is None and len(selection.names) == 1
+
+
+def _qualified_name(name: str, topic: str) -> str:
+    return f"{name}:{topic.replace('#', ':')}"
+
+
+def subscriber_names(name: str, selection: Selection, topics: Iterable[str]) -> list[str]:
+    """Return the subscribers that a source with the option `subscriber=name` moves in these topics."""
+    if _is_single_topic(selection):
+        return [name]
+    names = []
+    for topic in filter(selection.wants, topics):
+        with contextlib.suppress(InvalidName):  # `ProgressReporter` warns of it
+            names.append(check_name(_qualified_name(name, topic), "subscriber"))
+    return names
+
+
 class ProgressReporter:
     """Moves the subscribers of one query. The query itself always resumes from its checkpoint.
 
     A query on a single named topic uses the subscriber `name`. Other queries use `name:topic` for each topic.
+    If a writer owns a subscriber, no query moves it beyond that writer's last commit.
     """
 
-    def __init__(self, path: str, name: str, selection: Selection, skips_corrections: bool = False) -> None:
+    def __init__(
+        self, path: str, name: str, selection: Selection, skips_corrections: bool, *, respects_owner: bool
+    ) -> None:
+        self._respects_owner = respects_owner
         self._skips_corrections = skips_corrections
         self._path = path
         self._name = name
         self._selection = selection
-        self._single_topic = selection.pattern is None and len(selection.names) == 1
+        self._single_topic = _is_single_topic(selection)
         self._subscribers: dict[str, Subscriber] = {}  # by topic name
         self._at: dict[str, TopicPositions] = {}
         self._last_seek: dict[str, dict[int, int]] = {}  # the last seek, by topic name
@@ -144,13 +167,19 @@ class ProgressReporter:
         if not self._has_reported and not is_provisional:
             self._warn_of_abandoned(at)
         self._has_reported = True
+        moved_topics = {}
         for topic, positions in at.topics.items():
             if positions.gone or not self._selection.wants(topic) or self._at.get(topic) == positions:
                 continue
             if is_provisional and topic in self._prepared:
                 continue
+            moved_topics[topic] = positions
+        owners = self._find_owners(moved_topics)
+        for topic, positions in moved_topics.items():
             try:
-                self._move(topic, positions, is_provisional)
+                owner = owners.get(self.name_for(topic))
+                if is_provisional or owner is None or self._is_committed(owner, topic, positions):
+                    self._move(topic, positions, is_provisional)
                 if is_provisional:
                     self._prepared.add(topic)
                 else:
@@ -165,22 +194,47 @@ class ProgressReporter:
             except InvalidName as error:
                 self._warn_once("no subscriber shows the query's progress in topic %r: %s", topic, error)
 
+    def _find_owners(self, topics: Mapping[str, TopicPositions]) -> dict[str, SubscriberOwner]:
+        """Return the writers that own the subscribers of these topics, by subscriber."""
+        if not topics or not self._respects_owner:
+            return {}
+        names = subscriber_names(self._name, self._selection, topics)
+        owners = open_store(self._path).backend.writer_positions().owners(names)
+        return {subscriber: owner for owner in owners for subscriber in owner.subscribers}
+
+    def _is_committed(self, owner: SubscriberOwner, topic: str, positions: TopicPositions) -> bool:
+        """Return whether the subscriber's writer has committed these positions, and warn if it is behind them."""
+        sources = [source for source in owner.sources if source.id == positions.id]
+        if not sources:  # the offsets before and after a correction cannot be compared
+            return all(source.name != topic for source in owner.sources)
+        for source in sources:
+            ahead = {p for p, position in positions.partitions.items() if position.offset > source.offsets.get(p, 0)}
+            if self._selection.assigned:
+                ahead &= source.offsets.keys()  # the others are newly assigned, and at their start
+            if not ahead:
+                return True
+        self._warn_once(
+            "subscriber %r belongs to writer %r, which has not committed as far as this query, so this query does not "
+            "move it. Give this query another subscriber, or if that job has ended, run `jjq writer retire %s`",
+            self.name_for(topic),
+            owner.writer,
+            owner.writer,
+        )
+        return False
+
     def name_for(self, topic: str) -> str:
         """Return the name of a topic's subscriber. Only topic names may contain `#`."""
         if self._single_topic:
             return self._name
-        return check_name(self._qualified_name(topic), "subscriber")
-
-    def _qualified_name(self, topic: str) -> str:
-        return f"{self._name}:{topic.replace('#', ':')}"
+        return check_name(_qualified_name(self._name, topic), "subscriber")
 
     def _warn_of_abandoned(self, checkpoint: Offsets) -> None:
         """Warn of the subscribers that this query used while it selected other topics."""
         if self._single_topic:
-            names = [self._qualified_name(topic) for topic in checkpoint.topics]
+            names = [_qualified_name(self._name, topic) for topic in checkpoint.topics]
         else:
             dropped = [topic for topic in checkpoint.topics if not self._selection.wants(topic)]
-            names = [self._name, *map(self._qualified_name, dropped)]
+            names = [self._name, *(_qualified_name(self._name, topic) for topic in dropped)]
         for name in names:
             with contextlib.suppress(JjqError):  # usually, it does not exist
                 if open_store(self._path).subscriber(name).topic.name in checkpoint.topics:

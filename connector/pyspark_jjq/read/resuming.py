@@ -16,9 +16,11 @@ from jjq.integration import RunId, topics_in
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.offsets import INITIAL, Offsets
+from pyspark_jjq.read.progress import subscriber_names
 from pyspark_jjq.read.selection_keys import with_selection
+from pyspark_jjq.read.start_log import log_start, warn_if_unrecorded
 from pyspark_jjq.read.stream import NO_OFFSETS, BaseStreamReader
-from pyspark_jjq.resume_marks import ResumeMark
+from pyspark_jjq.resume_marks import JobOptions, ResumeMark
 from pyspark_jjq.stores import open_store, snapshot, with_retries
 
 Json = dict[str, object]
@@ -34,9 +36,12 @@ class ResumingStreamReader(BaseStreamReader):
 
     _mark: ResumeMark | None = None
     _given_start: Json | None = None  # the result of `initialOffset`, if Spark has asked for it
+    _run_start: Json | None = None  # the start of this run's first micro-batch
+    _has_checked_writer = False
+    _respects_subscriber_owner = True
 
     def initialOffset(self) -> Json:
-        self._given_start = self._first_start()
+        self._given_start = self._with_job_options(self._first_start())
         return self._given_start
 
     def _first_start(self) -> Json:
@@ -50,7 +55,7 @@ class ResumingStreamReader(BaseStreamReader):
             return self._start_from_options()
         if mark.start is None:
             return mark.added_to(self._start_from_options())
-        self._checkpoint.asked_for_start()
+        # The writer has committed this start, so the subscriber may move there before the first micro-batch has finished.
         return mark.added_to(json.loads(mark.start))
 
     def _start_from_options(self) -> Json:
@@ -70,18 +75,52 @@ class ResumingStreamReader(BaseStreamReader):
 
     def _next_end(self, start: Json, *, limited: bool) -> Json:
         end = super()._next_end(start, limited=limited)
+        self._log_start(start, end)
+        self._check_writer(start)
         if end != start:
             end = with_selection(end, self.options.selection)
         return self._marked(start, end)
 
     def _marked(self, start: Json, end: Json) -> Json:
-        """Add the mark to the end of a micro-batch that begins at the query's start."""
+        """Add the job's options to a micro-batch's end, and the mark if it begins at the query's start."""
+        if end != start:
+            end = self._with_job_options(end)
         if self._mark is None or start != self._given_start:
             return end
         return self._mark.added_to(end)
 
+    def _with_job_options(self, offsets: Json) -> Json:
+        options = self.options
+        topics = offsets["topics"]
+        assert isinstance(topics, dict)
+        if not topics or (options.resume_writer is None and options.subscriber is None):
+            return offsets
+        subscribers = []
+        if options.subscriber is not None:
+            subscribers = subscriber_names(options.subscriber, options.selection, topics)
+        store_id = with_retries(lambda: open_store(options.path).id)
+        return JobOptions(options.resume_writer, store_id, subscribers).added_to(offsets)
+
+    def _log_start(self, start: Json, end: Json) -> None:
+        if self._run_start is not None or self._initial_error is not None:
+            return
+        self._run_start = start
+        is_new_checkpoint = start == self._given_start
+        if is_new_checkpoint and ResumeMark.of(end):
+            start = _recorded_start(start, end)
+        mark = ResumeMark.of(end) or self._mark
+        log_start(self.options, Offsets.from_json(start), mark, is_new_checkpoint=is_new_checkpoint)
+
+    def _check_writer(self, start: Json) -> None:
+        """Check once, after this run has finished a micro-batch, that a new checkpoint would find its offsets."""
+        writer = self.options.resume_writer
+        if writer is not None and not self._has_checked_writer and start != self._run_start:
+            self._has_checked_writer = True
+            warn_if_unrecorded(self.options.path, writer)
+
     @message_first()
     def partitions(self, start: Json, end: Json) -> Sequence[InputPartition]:
+        self._log_start(start, end)
         if start == self._given_start and start != end:
             start = _recorded_start(start, end)
         return super().partitions(start, end)

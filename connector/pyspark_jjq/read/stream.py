@@ -47,6 +47,8 @@ NO_OFFSETS = Offsets({})
 class BaseStreamReader(DataSourceStreamReader):
     """A stream of topics. Durable state lives in Spark's checkpoint (see `offsets`)."""
 
+    _respects_subscriber_owner = False  # real-time mode has no commits that could make its query the owner
+
     def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic]) -> None:
         """`topics` are the existing topics, already checked against `rows`."""
         if options.selection.version is not None:
@@ -443,7 +445,11 @@ class BaseStreamReader(DataSourceStreamReader):
             return
         if self._reporter is None:
             self._reporter = ProgressReporter(
-                self.options.path, self.options.subscriber, self.options.selection, self.options.skip_change_commits
+                self.options.path,
+                self.options.subscriber,
+                self.options.selection,
+                self.options.skip_change_commits,
+                respects_owner=self._respects_subscriber_owner,
             )
         reporter = self._reporter
         with_retries(lambda: reporter.report(at, is_provisional=self._checkpoint.is_provisional))

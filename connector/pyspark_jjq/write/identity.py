@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import re
 import time
 import uuid
 from typing import TYPE_CHECKING, NamedTuple
@@ -31,6 +33,13 @@ class Run(NamedTuple):
 
     query_id: str
     run_id: str
+
+
+def numbered_writer(query_id: str, topic: str, number: int) -> str:
+    """Return the writer of a query's write to a topic. Stores keep this name, so it must not change between versions."""
+    if not re.fullmatch(r"[A-Za-z0-9._:-]{0,190}", topic):
+        topic = hashlib.sha256(topic.encode()).hexdigest()
+    return f"spark:{query_id}:{number}:{topic}"
 
 
 def run_id_of(group: str | None) -> str | None:

@@ -4,20 +4,27 @@ from __future__ import annotations
 
 import functools
 import logging
+import uuid
 from collections.abc import Mapping
 from dataclasses import replace
 
 from pyspark import TaskContext
 from pyspark.sql import SparkSession
 
-from jjq import InvalidArgument, StagedFile, StoreNotFound, Topic
-from jjq.integration import QueryInfo, QueryRecord, WrittenTopic, topics_in, unselected_in
+from jjq import InvalidArgument, JjqError, StagedFile, Store, StoreNotFound, Topic, WriterConflict
+from jjq.integration import QueryInfo, QueryRecord, RunId, WrittenTopic, topics_in, unselected_in
 from pyspark_jjq.options.parse import SinkOptions
-from pyspark_jjq.resume_marks import ResumeMark, mark_in, position_in
+from pyspark_jjq.resume_marks import JobOptions, job_options_in, mark_in, position_in
 from pyspark_jjq.stores import find_topic, open_store
 from pyspark_jjq.write.checkpoints import LoggedBatch, read_in_session
+from pyspark_jjq.write.identity import numbered_writer
 
 log = logging.getLogger("jjq.spark")
+
+_BY_HAND = (
+    "If its checkpoint is lost, give each jjq or Kafka source the startingOffsets that `jjq writer show` prints, and use "
+    "a new writerId"
+)
 
 
 def names_in_task(task: TaskContext, query_id: str) -> QueryInfo:
@@ -52,9 +59,22 @@ def describe(names: QueryInfo, logged: LoggedBatch, options: SinkOptions, batch:
     info = replace(names, source_offsets=tuple(position_in(line) for line in logged.offsets))
     record = QueryRecord(info, is_sink, logged.location, logged.has_state)
     marks = [mark for mark in map(mark_in, logged.offsets) if mark is not None]
-    if not marks:
+    jobs = [job for job in map(job_options_in, logged.offsets) if job is not None]
+    store_id = _store_id(options.path) if jobs else None
+    subscribers = tuple(name for job in jobs if job.store == store_id for name in job.subscribers)
+    record = replace(record, subscribers=subscribers)
+    resuming = [job for job in jobs if job.writer is not None]
+    if not resuming:
+        if is_sink and batch == 0 and options.writer_id is not None and _reads_other_format(record):
+            _warn_cannot_resume(f"works only if all sources are jjq topics. {_BY_HAND}")
         return record
-    obstacle = _obstacle(marks, record, options)
+    obstacle = _obstacle(resuming, record, options, batch)
+    found_commit = [mark.start is not None for mark in marks]
+    if obstacle is None and batch == 0 and any(found_commit) and not all(found_commit):
+        obstacle = "found that another query has just begun to commit as this writer; stop that query"
+    record = replace(record, has_resume_writer=obstacle is None)
+    if _has_ambiguous_sources(info):
+        _warn_cannot_resume(f"cannot tell apart two sources that are at different offsets of a partition. {_BY_HAND}")
     if batch > 0:  # the checkpoint has made progress, so it must stay usable
         if obstacle is not None:
             _warn_cannot_resume(obstacle)
@@ -66,12 +86,21 @@ def describe(names: QueryInfo, logged: LoggedBatch, options: SinkOptions, batch:
     return replace(record, resumed_at=tuple(mark.start for mark in marks if mark.start is not None))
 
 
-def _obstacle(marks: list[ResumeMark], record: QueryRecord, options: SinkOptions) -> str | None:
+def _reads_other_format(record: QueryRecord) -> bool:
+    return any(topics_in(offsets) is None for offsets in record.info.source_offsets)
+
+
+def _has_ambiguous_sources(info: QueryInfo) -> bool:
+    """Return whether two sources with different offsets share a partition."""
+    partitions = []
+    for offsets in set(info.source_offsets):
+        for topic in topics_in(offsets) or ():
+            partitions += [(topic.id, partition) for partition in topic.offsets]
+    return len(set(partitions)) < len(partitions)
+
+
+def _obstacle(jobs: list[JobOptions], record: QueryRecord, options: SinkOptions, batch: int) -> str | None:
     """Return why a new checkpoint of this query would not write each row once, and what to do instead."""
-    by_hand = (
-        "If its checkpoint is lost, give each source the startingOffsets that `jjq writer show` prints, and use a new "
-        "writerId"
-    )
     if record.has_state:
         return (
             "cannot restore the state of an aggregation, join or deduplication, which only the checkpoint holds; remove "
@@ -80,19 +109,18 @@ def _obstacle(marks: list[ResumeMark], record: QueryRecord, options: SinkOptions
         )
     if not record.is_sink:
         return 'is not for foreachBatch; write with writeStream.format("jjq") or toTable, or remove the option'
-    if len(marks) < len(record.info.source_offsets):
+    # In a later micro-batch, an idle source may still have the offsets from before the option was added.
+    lacks_option = batch == 0 and len(jobs) < len(record.info.source_offsets)
+    if lacks_option or _reads_other_format(record):
         return (
             "is set on only some of the query's sources; set it on all of them, or remove it if the query also reads "
-            f"another format. {by_hand}"
+            f"another format. {_BY_HAND}"
         )
-    for mark in marks:
-        if mark.writer != options.writer_id:
-            return f"is {mark.writer!r}, but the sink's writerId is {options.writer_id!r}; give both the same name"
-        if mark.store != _store_id(options.path):
-            return f"looks for the writer in the source's store, but this query writes to another; remove the option. {by_hand}"
-    found_commit = [mark.start is not None for mark in marks]
-    if any(found_commit) and not all(found_commit):
-        return "found that another query has just begun to commit as this writer; stop that query"
+    for job in jobs:
+        if job.writer != options.writer_id:
+            return f"is {job.writer!r}, but the sink's writerId is {options.writer_id!r}; give both the same name"
+        if job.store != _store_id(options.path):
+            return f"looks for the writer in the source's store, but this query writes to another; remove the option. {_BY_HAND}"
     return None
 
 
@@ -106,6 +134,23 @@ def _store_id(path: str) -> str | None:
 @functools.lru_cache(1024)
 def _warn_cannot_resume(obstacle: str) -> None:
     log.warning("this query cannot recover from a lost checkpoint: resumeWriter %s", obstacle)
+
+
+def record_progress(store: Store, query_id: str, batch: int, record: QueryRecord, topic_names: set[str]) -> None:
+    """List a query that has written to these topics in foreachBatch without a writer, as a MERGE does.
+
+    This is an empty commit of its own, because such a write must not be deduplicated: a function may make several.
+    """
+    for name in sorted(topic_names):
+        try:
+            target = written_topic(store.topic(name))
+            info = replace(record.info, targets=(target,))
+            run = RunId(uuid.uuid4().hex, is_micro_batch=True, topic_id=target.origin, query=replace(record, info=info))
+            store.commit([], numbered_writer(query_id, name, 0), batch, query_id=query_id, run_id=str(run))
+        except WriterConflict:  # a copy of the checkpoint has come further
+            continue
+        except JjqError as error:  # the rows are committed, and Spark would write them again
+            log.warning("the progress of query %s was not recorded: %s", query_id, error)
 
 
 def _check_letters_unread(info: QueryInfo, options: SinkOptions) -> None:

@@ -47,7 +47,7 @@ from pyspark_jjq.write.destination import Destination, destination
 from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, Run, run_id_of
 from pyspark_jjq.write.partition_columns import SESSION_MODE, is_dynamic
 from pyspark_jjq.write.planning import Statement, plan_batch, with_plan
-from pyspark_jjq.write.query_records import describe, names_in_task, with_output, written_topic
+from pyspark_jjq.write.query_records import describe, names_in_task, record_progress, with_output, written_topic
 from pyspark_jjq.write.task_output import Output, Staged, files_of, stage_messages, write_task
 from pyspark_jjq.write.transactions import batch_owner
 
@@ -67,13 +67,11 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
             '.option("partitionOverwriteMode", "dynamic"), or "static" to replace all rows'
         )
     # A batch write inside foreachBatch also sees the query's properties. It must not count as the micro-batch itself,
-    # but with a writerId it is attributed to the query.
+    # but it is attributed to the query.
     named_owner = None
     if not streaming:
         named_owner = batch_owner(target.options, context.getLocalProperty)
-    query_id = None
-    if streaming or named_owner:
-        query_id = context.getLocalProperty(QUERY_ID)
+    query_id = context.getLocalProperty(QUERY_ID)
     number = context.getLocalProperty(BATCH_ID)
     micro_batch = None if number is None else int(number)
     batch = micro_batch if streaming else target.options.batch_id
@@ -185,8 +183,11 @@ def commit_messages(
     messages: Sequence[WriterCommitMessage | None],
     batch: WriterBatch | None,
     record: QueryRecord | None = None,
-) -> None:
-    """Stage the rows in the messages, and commit them with the tasks' files and a micro-batch's `record`."""
+) -> set[str]:
+    """Stage the rows in the messages, and commit them with the tasks' files and a micro-batch's `record`.
+
+    Returns the names of the written topics.
+    """
     staged = [message for message in messages if isinstance(message, Staged)]
     if len(staged) < len(messages):
         raise JjqError(
@@ -218,10 +219,11 @@ def commit_messages(
     target.declare_partitioning(store)
     if batch is not None and done.duplicate:
         _log_duplicate(done, batch, files, expects_same_rows=isinstance(target.plan, Append))
-        return
+        return set(done.positions)
     letters = sum(file.rows for file in files if file.topic == target.options.dead_letter)
     if letters:
         log.warning("%s could not be stored, and went to topic %r", counted(letters, "row"), target.options.dead_letter)
+    return set(done.positions)
 
 
 def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage | None]) -> None:
@@ -322,11 +324,24 @@ class BatchWriter(DataSourceArrowWriter):
     @message_first()
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         store = open_store(self.options.path)
+        batch, record = self._batch(messages)
+        progress = self._progress(messages) if record is None else None
         has_rows = any(message.rows or message.files for message in messages if isinstance(message, Staged))
         if not has_rows:
             self.target.add_columns(store)
-        batch, record = self._batch(messages)
-        commit_messages(self.target, store, messages, batch, record)
+        written_names = commit_messages(self.target, store, messages, batch, record)
+        if progress is not None:
+            output = _first_output(messages)
+            names = {self.options.topic} if self.options.topic else written_names - {self.options.dead_letter}
+            record_progress(store, str(output.query_id), output.micro_batch or 0, progress, names)
+
+    def _progress(self, messages: Sequence[WriterCommitMessage | None]) -> QueryRecord | None:
+        """Describe the query in whose foreachBatch this write runs, if any. Raises InvalidArgument for resumeWriter."""
+        output = _first_output(messages)
+        if output.query_id is None or output.micro_batch is None:
+            return None
+        logged = _logged_batch(self.logged, self.options, messages, output.query_id, output.micro_batch)
+        return describe(output.names, logged, self.options, output.micro_batch, is_sink=False)
 
     def _batch(self, messages: Sequence[WriterCommitMessage | None]) -> tuple[WriterBatch | None, QueryRecord | None]:
         """Identify the write if it has a writer, and describe its query if it is part of a micro-batch."""
@@ -372,6 +387,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         self.logged = LoggedBatch.from_option(given.get(SOURCE_OPTION))
         self.is_table = is_table
         self.is_first = is_first
+        self.is_complete = overwrite
         options = sink_options(given, schema)
         self.options = options
         check_appends(options, only_appends=not overwrite)
@@ -405,6 +421,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         logged = _logged_batch(self.logged, self.options, messages, query_id, batchId)
         record = describe(_first_output(messages).names, logged, self.options, batchId, is_sink=True)
         record = replace(record, is_to_table=self.is_table)
+        record = replace(record, is_complete=self.is_complete)
         if record.resumed_at and self.target.new:
             raise TopicNotFound(
                 f"writer {writer!r} has committed before, but topic {self.options.topic!r} does not exist. If it was "

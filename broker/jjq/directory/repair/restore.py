@@ -9,6 +9,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from jjq.catalog.meta_keys import Meta
 from jjq.directory import layout, sidecars
 from jjq.directory import root as directory
 from jjq.directory.archive import safeguards
@@ -65,6 +66,7 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
         for topic in store.catalog.topics():
             report.consumers += safeguards.recreate_awaited(store.catalog, topic, topics[topic.id])
             repair.save_topic(store.catalog, topic)
+            store.catalog.set_meta(Meta.WRITERS_LOST.key(topic.origin), str(store.catalog.driver.now_us()))
             for row in store.catalog.partitions(topic.id):
                 _, last = store.catalog.segments(topic.id, row.partition, row.end_offset - 1)
                 at = last[-1].appended_at if last else None

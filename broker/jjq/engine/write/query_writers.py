@@ -5,6 +5,7 @@ stored as batch 8, which is also the old query's next number. Every backend comm
 the two succeeds, and the other can never get past that batch. This needs no lock, and also fences older releases.
 
 A copy of a checkpoint has the original's query ID. If it writes to another table, it gets a writer of its own.
+A query whose writerId has changed repeats its last micro-batch under the former writer, which recognises it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from jjq.access.stage import CommitRequest
-from jjq.catalog.writers import BatchRecord, last_batches_of
+from jjq.catalog.writers import BatchRecord, last_batches, writer_lookup
+from jjq.engine.resuming.start_rule import MicroBatch, check_start
+from jjq.engine.resuming.subscriber_owners import granted_subscribers
 from jjq.engine.write.repeats import is_same_target
 from jjq.errors import Hint, WriterConflict
 from jjq.history.queries import QueryRecord
@@ -33,29 +36,75 @@ def resolve(context: Context, request: CommitRequest) -> CommitRequest:
         return request
     writer, micro_batch, query_id = request.writer
     copy_writer = f"{writer[:_PREFIX_LENGTH]}:to:{run.topic_id}"
-    records = last_batches_of(context.catalog.driver, writer, copy_writer)
-    is_known_copy = copy_writer in records and records[copy_writer].query_id == query_id
-    if run.query.is_sink and (is_known_copy or _is_copy(request, run, records.get(writer))):
+    last, last_of_copy, target_version = writer_lookup(context.catalog.driver, writer, copy_writer, run.topic_id)
+    is_known_copy = last_of_copy is not None and last_of_copy.query_id == query_id
+    is_copy = run.query.is_sink and (is_known_copy or _is_copy(request, run, last))
+    if is_copy:
         writer = copy_writer
-    last = records.get(writer)
-    if run.query.resumed_at and copy_writer in records and last is not None and not is_same_target(request, last):
+        last = last_of_copy
+    if run.query.resumed_at and last_of_copy is not None and last is not None and not is_same_target(request, last):
         raise _conflict(
             request,
             "writes to another topic, and this one was written from a copy of its checkpoint",
             f"to resume the copy, use a new checkpoint, and {copy_writer!r} as both writerId and resumeWriter",
         )
+    former = _last_under_former_writer(context, request, run, last)
+    if former is not None and former.last_micro_batch == micro_batch:
+        writer = former.writer
+        last = former
+    previous = former or last
 
-    first_batch = _first_batch(request, run.query, last)
+    has_resume_writer = run.query.has_resume_writer or bool(run.query.resumed_at)  # older connectors lack the field
+    record = replace(run.query, target_version=target_version, has_resume_writer=has_resume_writer)
+    is_repeat = last is not None and last.query_id == query_id and micro_batch <= last.last_micro_batch
+    if not is_repeat:
+        keeps_target = previous is not None and _keeps_target(request, run, previous)
+        check_start(context, MicroBatch(writer, query_id, micro_batch, record, previous, keeps_target, is_copy))
+
+    first_batch = _first_batch(query_id, record, last)
     batch = first_batch + micro_batch
     is_new = last is None or batch > last.last_batch
-    record = replace(run.query, first_batch=first_batch, resumed_at=())
-    if last is not None and last.run.query is not None:
-        if is_new:
-            record = _with_history(record, last, query_id, has_one_target=bool(run.topic_id))
-        else:
-            record = last.run.query  # a repeat saves its run ID, but the first commit's rows are the ones that count
+    record = replace(record, first_batch=first_batch, resumed_at=())
+    if is_new:
+        if previous is not None:
+            record = _with_history(record, previous, query_id, has_one_target=bool(run.topic_id))
+        if former is not None:
+            record = replace(record, former_writer=former.writer)
+        started_at = last.query.started_at if last is not None and last.query_id == query_id else context.now_us()
+        subscribers = () if is_copy else granted_subscribers(context, writer, record)
+        record = replace(record, subscribers=subscribers, started_at=started_at)
+    elif last is not None:
+        # A repeat saves its run ID, but the first commit's rows are the ones that count.
+        record = last.run.query or replace(record, target_version=None, subscribers=())
     run_id = str(run._replace(query=record))
     return request._replace(writer=(writer, batch, query_id), run_id=run_id, is_new_batch=is_new)
+
+
+def _keeps_target(request: CommitRequest, run: RunId, last: BatchRecord) -> bool:
+    return last.run.topic_id == run.topic_id or is_same_target(request, last)
+
+
+def _last_under_former_writer(
+    context: Context, request: CommitRequest, run: RunId, last: BatchRecord | None
+) -> BatchRecord | None:
+    """Return the sink's last batch in this target, if it was committed under another writerId."""
+    assert request.writer is not None
+    assert run.query is not None
+    _, micro_batch, query_id = request.writer
+    if query_id is None or not run.query.is_sink:
+        return None
+    if last is not None and (last.query_id != query_id or micro_batch <= last.last_micro_batch + 1):
+        return None
+    own_micro_batch = -1 if last is None else last.last_micro_batch
+    candidates = []
+    for record in last_batches(context.catalog.driver, query_id):
+        is_sink = record.query.is_sink or record.writer == f"spark:{query_id}"
+        # A checkpoint that is behind that writer, or has other offsets, is a copy with a writerId of its own.
+        is_same_batch = record.last_micro_batch == micro_batch and record.run.source in ("", run.source)
+        is_earlier_batch = own_micro_batch < record.last_micro_batch < micro_batch
+        if is_sink and (is_same_batch or is_earlier_batch) and _keeps_target(request, run, record):
+            candidates.append(record)
+    return max(candidates, key=lambda record: record.last_micro_batch, default=None)
 
 
 def _is_copy(request: CommitRequest, run: RunId, last: BatchRecord | None) -> bool:
@@ -79,60 +128,18 @@ def _is_copy(request: CommitRequest, run: RunId, last: BatchRecord | None) -> bo
     return bool(last.targets) and micro_batch > last.last_micro_batch and not run.is_first
 
 
-def _first_batch(request: CommitRequest, record: QueryRecord, last: BatchRecord | None) -> int:
+def _first_batch(query_id: str | None, record: QueryRecord, last: BatchRecord | None) -> int:
     """Return the writer's number for this query's micro-batch 0."""
-    assert request.writer is not None
-    _, micro_batch, query_id = request.writer
-    if last is not None and last.query_id == query_id:
-        return last.first_batch
-    if record.resumed_at:
-        return _check_resumes(request, record, last).last_batch + 1
-    if last is not None and last.first_batch and micro_batch:
-        raise _conflict(
-            request,
-            f"has been resumed by another query ({last.query_id}), so query {query_id} may no longer write",
-            "leave this query stopped. To run the job here again, stop the other query, and start with resumeWriter "
-            "and a new checkpoint",
-        )
-    return 0
-
-
-def _check_resumes(request: CommitRequest, record: QueryRecord, last: BatchRecord | None) -> BatchRecord:
-    """Return the writer's last batch if the micro-batch continues it exactly. Raises WriterConflict."""
     if last is None:
-        raise _conflict(
-            request,
-            "has been reset since this query took its start from it",
-            "use a new checkpoint, which begins at the reader's starting options",
-        )
-    earlier = last.run.query
-    ends = set() if earlier is None else set(earlier.info.source_offsets)
-    if earlier is not None and len(earlier.info.source_offsets) != len(record.resumed_at):
-        raise _conflict(
-            request,
-            f"has read {len(earlier.info.source_offsets)} sources, and this query reads {len(record.resumed_at)}",
-            "resume with the same sources and a new checkpoint",
-        )
-    if ends != set(record.resumed_at):
-        raise _conflict(
-            request,
-            f"has committed batch {last.last_batch} of query {last.query_id}, which does not end where this query starts",
-            "stop that query if it still runs, and start this one again with a new checkpoint",
-        )
-    if last.run.topic_id != RunId.parse(request.run_id).topic_id and not is_same_target(request, last):
-        raise _conflict(
-            request,
-            "has written its earlier rows to another topic, which may have been deleted or renamed",
-            "write to that topic, under its current name. To fill this one from the start, use a new checkpoint, and "
-            "another name for writerId and resumeWriter",
-        )
-    return last
+        return 0
+    if last.query_id == query_id:
+        return last.first_batch
+    return last.last_batch + 1 if record.resumed_at else 0
 
 
 def _with_history(record: QueryRecord, last: BatchRecord, query_id: str | None, *, has_one_target: bool) -> QueryRecord:
     """Add what the writer's earlier micro-batches have recorded."""
-    earlier = last.run.query
-    assert earlier is not None
+    earlier = last.query
     info = replace(
         record.info,
         dead_letter=record.info.dead_letter or earlier.info.dead_letter,
@@ -143,7 +150,7 @@ def _with_history(record: QueryRecord, last: BatchRecord, query_id: str | None, 
         others = [topic for topic in earlier.info.targets if topic.name not in written]
         info = replace(info, targets=(*info.targets, *others)[:MAX_TARGETS])
     had_state = earlier.has_state and last.query_id == query_id
-    return replace(record, info=info, has_state=record.has_state or had_state)
+    return replace(record, info=info, has_state=record.has_state or had_state, former_writer=earlier.former_writer)
 
 
 def _conflict(request: CommitRequest, reason: str, advice: str) -> WriterConflict:

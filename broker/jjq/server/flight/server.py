@@ -32,6 +32,7 @@ from jjq.server.flight import (  # noqa: F401
     redacting,
     subscribers,
     table_tickets,
+    writer_positions,
 )
 from jjq.server.flight.actions import ACTIONS, Call, FlightState, arguments, report, run
 from jjq.server.flight.cluster import split

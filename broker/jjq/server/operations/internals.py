@@ -17,6 +17,7 @@ from jjq.api.damage import Damaged, describe_existing
 from jjq.api.jobs import Jobs
 from jjq.api.topic import Topic
 from jjq.api.views import Views
+from jjq.api.writer_positions import WriterPositions
 from jjq.catalog.continuations import successor
 from jjq.catalog.groups import GroupCatalog, GroupState, Membership, SavedMember
 from jjq.catalog.meta_keys import Meta
@@ -363,6 +364,10 @@ class StoredTokens:
         with self._context.catalog.driver.write(durable=True) as tx:
             text = next((each for (each,) in tx.rows("meta", key=self._key)), None)
             yield text, lambda value: tx.run("set_meta", key=self._key, value=value)
+
+
+def writer_positions(store: Store) -> WriterPositions:
+    return store.backend.writer_positions()
 
 
 def stored_jobs(store: Store) -> Jobs:

@@ -1,0 +1,1 @@
+"""Where a streaming query may start, and which writer owns its subscriber."""

@@ -1,0 +1,105 @@
+"""What has happened to a writer's target since its last commit."""
+
+from __future__ import annotations
+
+from jjq.access.rollbacks import rollbacks_of
+from jjq.catalog import versions
+from jjq.catalog.meta_keys import Meta
+from jjq.catalog.writers import BatchRecord
+from jjq.history.queries import WrittenTopic
+from jjq.history.undone_commits import TableState, Undo, find_undo
+from jjq.model import PartitionOffsets
+from jjq.storage.context import Context
+
+_REMOVALS = ("empty", "overwrite", "replace", "delete")
+_SPARE_VERSIONS = 8  # that other writers may add between two reads
+
+
+class TargetHistory:
+    def __init__(self, context: Context, target: WrittenTopic) -> None:
+        self._context = context
+        self._target = target
+
+    def states(self, last: BatchRecord, count: int | None = None) -> list[TableState]:
+        """Return the last `count` versions, oldest first."""
+        rows = versions.find(self._context.catalog.driver, self._target.origin, count)
+        return [
+            TableState(
+                version=row.number,
+                recorded_at=row.recorded_at,
+                operation=row.summary.operation,
+                topic_id=row.state.topic_id,
+                records=row.state.records,
+                end_sum=sum(row.state.ends),
+                is_by_writer=row.summary.writer == last.writer,
+            )
+            for row in reversed(rows)
+        ]
+
+    def undo_since(self, last: BatchRecord, newest_version: int | None = None) -> Undo | None:
+        """Return what has undone the writer's commits. With `newest_version`, a table's only writer needs no read."""
+        checked_version = last.target_version
+        if newest_version is not None and checked_version is not None and newest_version >= checked_version:
+            own_versions = 1 if self._target.name in last.topic_ids else 0
+            if newest_version == checked_version + own_versions:
+                return None
+            recent = self.states(last, newest_version - checked_version + _SPARE_VERSIONS)
+            has_all_new = bool(recent) and recent[0].version <= checked_version
+            if has_all_new and not any(state.may_undo for state in recent):
+                return None
+        states = self.states(last)
+        return find_undo(states, _checked_version(states, last))
+
+    def removal_since(self, last: BatchRecord) -> TableState | None:
+        """Return the last truncation, overwrite or delete, unless a rollback or an empty replacement has followed."""
+        for state in reversed(self._states_since(last)):
+            if state.may_undo:
+                return None
+            if state.operation in _REMOVALS and not state.is_by_writer:
+                return state
+        return None
+
+    def has_pushes_since(self, last: BatchRecord) -> bool:
+        if any(state.operation == "push" for state in self._states_since(last)):
+            return True
+        newest = versions.latest(self._context.catalog.driver, self._target.origin)
+        end_sum = sum(offsets.end for offsets in self._offsets())
+        return newest is not None and end_sum > sum(newest.state.ends)
+
+    def has_records(self) -> bool:
+        if any(offsets.end > offsets.start for offsets in self._offsets()):
+            return True
+        bases = self._context.catalog.snapshots.bases()
+        return any(base.topic_id == self._target.id and base.rows for base in bases)
+
+    def writers_lost_at(self) -> int:
+        """Return when the table was restored from a cold store, which has no writers, or 0."""
+        return int(self._context.catalog.meta(Meta.WRITERS_LOST.key(self._target.origin)) or 0)
+
+    def was_store_restored(self, since: int = 0) -> bool:
+        """Return whether a restore or failover after that time may have lost commits to the table."""
+        times = [self.writers_lost_at()]
+        topic = self._context.catalog.topic(self._target.name)
+        if topic is not None:
+            times += [rollback.restored_at for rollback in rollbacks_of(topic)]
+            failovers = self._context.storage.failovers()
+            times += [failover.until for failover in failovers if failover.until > topic.created_at]
+        return max(times) > since
+
+    def _states_since(self, last: BatchRecord) -> list[TableState]:
+        states = self.states(last)
+        checked_version = _checked_version(states, last)
+        return [state for state in states if state.version > checked_version]
+
+    def _offsets(self) -> list[PartitionOffsets]:
+        topic = self._context.catalog.topic(self._target.name)
+        if topic is None:
+            return []
+        return self._context.reader(topic.id, topic.name).source.offsets(range(topic.partitions))
+
+
+def _checked_version(states: list[TableState], last: BatchRecord) -> int:
+    """Return the last version that a commit has seen. An older release or a query with several targets has only a time."""
+    if last.target_version is not None:
+        return last.target_version
+    return max((state.version for state in states if state.recorded_at <= last.updated_at), default=-1)

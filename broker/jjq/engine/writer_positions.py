@@ -1,0 +1,119 @@
+"""The positions of an embedded store's streaming writers."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Sequence
+from dataclasses import replace
+
+from jjq.access.stage import CommitRequest
+from jjq.api.writer_positions import Removal, SubscriberOwner
+from jjq.base.checks import check_int
+from jjq.catalog.writers import KEPT_BATCHES, BatchRecord, remembered_batches, writer_lookup
+from jjq.engine.resuming import acceptances
+from jjq.engine.resuming.subscriber_owners import find_owners
+from jjq.engine.resuming.target_history import TargetHistory
+from jjq.engine.write import staging
+from jjq.errors import InvalidArgument
+from jjq.history.undone_commits import TableState, find_undo
+from jjq.model import check_name
+from jjq.storage.context import Context
+
+
+class EnginePositions:
+    """Implements `WriterPositions`."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    def accept(self, writer_id: str) -> None:
+        self._context.check_open(write=True)
+        acceptances.accept(self._context, check_name(writer_id, "writer"))
+
+    def rewind(self, writer_id: str, version: int) -> None:
+        """Commit an empty batch that has the earlier offsets, as if another query had resumed the writer."""
+        check_int(version, "version")
+        batches = remembered_batches(self._context.catalog.driver, check_name(writer_id, "writer"))
+        if not batches:
+            raise _cannot_rewind(writer_id, "it has no commit; `jjq writer list` shows each job's writer")
+        last = batches[-1]
+        if last.target_version is None or not last.query.is_sink or not last.query.info.targets:
+            raise _cannot_rewind(writer_id, f"its commits do not record a target's version. {_start_over(writer_id)}")
+        states = TargetHistory(self._context, last.query.info.targets[0]).states(last)
+        _check_rolled_back(last, states, version)
+        matching = _batch_at(batches, states, version)
+        if matching is None:
+            raise _cannot_rewind(
+                writer_id,
+                f"version {version} is before its first commit or its last {KEPT_BATCHES}. {_start_over(writer_id)}",
+            )
+        number = last.last_batch + 1
+        info = replace(last.query.info, source_offsets=matching.query.info.source_offsets)
+        query = replace(last.query, info=info, first_batch=number, target_version=states[-1].version)
+        run = last.run._replace(run=uuid.uuid4().hex, source="", is_first=False, query=query)
+        staging.commit(self._context, CommitRequest([], (writer_id, number, str(uuid.uuid4())), str(run)))
+
+    def removals(self, writer_id: str) -> list[Removal]:
+        last = writer_lookup(self._context.catalog.driver, check_name(writer_id, "writer")).last
+        if last is None:
+            return []
+        removals = []
+        for target in last.query.info.targets:
+            state = TargetHistory(self._context, target).removal_since(last)
+            if state is not None:
+                removals.append(Removal(target.name, state.version, state.operation))
+        return removals
+
+    def owners(self, subscribers: Sequence[str]) -> list[SubscriberOwner]:
+        owners: dict[str, SubscriberOwner] = {}
+        for subscriber, record in find_owners(self._context, subscribers).items():
+            if not record.query.is_sink:  # foreachBatch need not commit each micro-batch
+                continue
+            if record.writer not in owners:
+                owners[record.writer] = SubscriberOwner(record.writer, [], record.query.info.sources)
+            owners[record.writer].subscribers.append(subscriber)
+        return list(owners.values())
+
+
+def _check_rolled_back(last: BatchRecord, states: Sequence[TableState], version: int) -> None:
+    """Raise InvalidArgument unless the target may have returned to this version since the writer's last commit."""
+    assert last.target_version is not None
+    undo = find_undo(states, last.target_version)
+    if undo is None:
+        raise _cannot_rewind(
+            last.writer,
+            "no restore has removed its rows since its last commit or rewind; run `jjq topic restore` first",
+        )
+    earlier_versions = [state.version for state in states if state.version < undo.state.version]
+    if version not in (undo.matching_versions or earlier_versions):
+        raise _cannot_rewind(
+            last.writer, f"its target has not returned to version {version}; `jjq topic versions` lists the versions"
+        )
+
+
+def _batch_at(batches: Sequence[BatchRecord], states: Sequence[TableState], version: int) -> BatchRecord | None:
+    """Return the last batch whose rows are all in a version of the target, or None if that is unknown."""
+    listed_versions = {state.version for state in states}
+    own_versions = [state.version for state in states if state.is_by_writer and state.version <= version]
+    for batch in reversed(batches):
+        if batch.target_version is None or batch.target_version not in listed_versions:
+            return None
+        if batch.run.topic_id != batches[-1].run.topic_id:
+            return None
+        if batch.target_version > version:
+            continue
+        has_rows = any(target.name in batch.topic_ids for target in batch.query.info.targets)
+        if not has_rows or max(own_versions, default=-1) > batch.target_version:
+            return batch
+    return None
+
+
+def _start_over(writer_id: str) -> str:
+    return (
+        f"To write all rows again, empty its target, run `jjq writer reset {writer_id}`, and use a new checkpoint with "
+        "startingOffsets=earliest"
+    )
+
+
+def _cannot_rewind(writer_id: str, reason: str) -> InvalidArgument:
+    return InvalidArgument(f"cannot rewind writer {writer_id!r}, because {reason}", writer=writer_id)

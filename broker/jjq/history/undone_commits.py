@@ -1,0 +1,81 @@
+"""Finds the restore, revert or replacement that has removed a writer's rows from a table.
+
+A restore does not record the version to which it returned. It therefore counts as harmless only if its result can be
+nothing but a state that has all the writer's rows. In this history, version 4 is harmless, and version 5 is not:
+
+    1 append by the writer, 10 records    3 delete, 15 records     5 restore, 10 records
+    2 append by the writer, 20 records    4 restore, 20 records
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+_ROLLBACKS = ("restore", "revert")
+
+
+class TableState(NamedTuple):
+    """A version of a writer's target."""
+
+    version: int
+    recorded_at: int
+    operation: str
+    topic_id: str
+    records: int
+    end_sum: int  # of the partitions' end offsets
+    is_by_writer: bool
+
+    @property
+    def may_undo(self) -> bool:
+        return self.operation in _ROLLBACKS or (self.operation == "replace" and not self.records)
+
+
+class Undo(NamedTuple):
+    """`matching_versions` are those that the table may have returned to. It is empty if they are unknown."""
+
+    state: TableState
+    matching_versions: list[int]
+
+
+def find_undo(states: Sequence[TableState], checked_version: int) -> Undo | None:
+    """Return the version after `checked_version` since which the writer's rows may be missing. `states` are oldest first."""
+    undo = None
+    first_complete = None  # the result of the writer's last write
+    complete_versions: set[int] = set()
+    for index, state in enumerate(states):
+        if state.version > checked_version and state.may_undo:
+            matches = _matching_states(state, states[:index])
+            is_harmless = _has_all_rows(state, matches, first_complete, complete_versions)
+            undo = None if is_harmless else Undo(state, [match.version for match in matches])
+        if undo is not None:
+            continue
+        if state.is_by_writer or (first_complete is None and state.version == checked_version):
+            first_complete = state
+            complete_versions.clear()
+        if first_complete is not None:
+            complete_versions.add(state.version)
+    return undo
+
+
+def _matching_states(result: TableState, earlier: Sequence[TableState]) -> list[TableState]:
+    """Return the states that a rollback may have returned to."""
+    if not earlier or earlier[-1].topic_id == result.topic_id:  # a keyed table is restored by appending to it
+        return []
+    same_topic = [state for state in earlier if state.topic_id == result.topic_id]
+    if same_topic:  # a revert has given the replaced topic its name back
+        return [state for state in same_topic if state.end_sum == result.end_sum]
+    return [state for state in earlier if state.records == result.records]
+
+
+def _has_all_rows(
+    result: TableState, matches: Sequence[TableState], first_complete: TableState | None, complete_versions: set[int]
+) -> bool:
+    if first_complete is None:
+        return False
+    if not first_complete.end_sum:  # the writer has written nothing
+        return True
+    # A smaller copy may also be a state that is no longer listed, or one between two versions.
+    if result.topic_id != first_complete.topic_id and result.records < first_complete.records:
+        return False
+    return bool(matches) and all(match.version in complete_versions for match in matches)

@@ -1,0 +1,73 @@
+"""Logs where a stream starts and why, and what resumeWriter cannot do for it."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+
+from jjq import JjqError
+from jjq.integration import RunId
+from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read.offsets import Offsets
+from pyspark_jjq.resume_marks import ResumeMark
+from pyspark_jjq.stores import open_store
+
+log = logging.getLogger("jjq.spark")
+
+_SHOWN_PARTITIONS = 20
+
+
+def log_start(options: SourceOptions, start: Offsets, mark: ResumeMark | None, *, is_new_checkpoint: bool) -> None:
+    if not is_new_checkpoint:
+        reason = "where its checkpoint ends"
+    elif mark is None:
+        reason = "by its starting options, because its checkpoint is new"
+    elif mark.start is None:
+        reason = f"by its starting options, because its checkpoint is new and writer {mark.writer!r} has no commit"
+    else:
+        reason = f"after the last commit of writer {mark.writer!r}, because its checkpoint is new"
+    # Spark's Python processes show only warnings, and Spark's own log explains a start without resumeWriter.
+    level = logging.INFO if options.resume_writer is None else logging.WARNING
+    log.log(level, "the stream of %s starts at %s, %s", options.selection, _shown(start), reason)
+    if options.resume_writer is not None:
+        with contextlib.suppress(JjqError):  # a warning must not stop the query
+            _warn_of_removals(options.path, options.resume_writer)
+
+
+def _shown(start: Offsets) -> str:
+    positions = [
+        f"{name}/{partition}@{position.offset}"
+        for name, topic in start.topics.items()
+        for partition, position in topic.partitions.items()
+    ]
+    shown = " ".join(positions[:_SHOWN_PARTITIONS])
+    if len(positions) > _SHOWN_PARTITIONS:
+        shown += f" and {len(positions) - _SHOWN_PARTITIONS} more"
+    return shown or "its first offsets"
+
+
+def _warn_of_removals(path: str, writer: str) -> None:
+    for removal in open_store(path).backend.writer_positions().removals(writer):
+        log.warning(
+            "version %d (%s) has removed rows of topic %r since the last commit of writer %r, and this query does not "
+            "write them again. To write all rows again, stop it, empty the topic, run `jjq writer reset %s`, and use a "
+            "new checkpoint with startingOffsets=earliest",
+            removal.version,
+            removal.operation,
+            removal.topic,
+            writer,
+            writer,
+        )
+
+
+def warn_if_unrecorded(path: str, writer: str) -> None:
+    """Warn if a finished micro-batch has left no offsets. Its sink is then not jjq's, or cannot see the option."""
+    with contextlib.suppress(JjqError):
+        record = RunId.parse(open_store(path).backend.last_run(writer)).query
+        if record is None or not record.info.source_offsets:
+            log.warning(
+                "this query cannot recover from a lost checkpoint: it has finished a micro-batch, but resumeWriter %r "
+                'has no offsets. Write to the same store with writeStream.format("jjq") or toTable and that writerId, '
+                "after pyspark_jjq.register(spark), or remove the option",
+                writer,
+            )

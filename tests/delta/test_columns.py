@@ -3,7 +3,9 @@
 import json
 from datetime import UTC, date, datetime
 
+import polars as pl
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import jjq
@@ -79,6 +81,42 @@ def test_new_table_inside_a_store_is_refused_and_an_old_one_warns(store, topic, 
     assert "jjq repair" in caplog.text
     inside.rename(lake)
     assert exported(store, lake) == ("none", 0)
+
+
+@pytest.mark.parametrize(
+    ("container", "outcome"), [("struct", ("append", 1)), ("list", ("append", 1)), ("map", ("rewrite", 3))]
+)
+def test_new_nested_field_keeps_the_files_unless_it_is_in_a_map(store, lake, container, outcome):
+    def rows(ids, **types):
+        kind = pa.struct(types)
+        value = dict.fromkeys(types, 1)
+        kinds = {"struct": pa.struct({"in": kind}), "list": pa.list_(kind), "map": pa.map_(pa.string(), kind)}
+        value = [value] if container == "list" else {"in": value}
+        return pa.table({"id": ids, "nested": pa.array([value] * len(ids), kinds[container])})
+
+    first_rows = rows([1, 2], x=pa.int32())
+    topic = store.create_topic("t", schema=first_rows.schema, key="id")
+    topic.push_table(first_rows)
+    exported(store, lake)
+    opened(lake).alter.set_column_metadata("nested", {"comment": "Details"})
+    topic.push_table(rows([3], at=pa.timestamp("us"), x=pa.int32()), merge_schema=True)
+    assert exported(store, lake) == outcome
+    assert opened(lake).schema().fields[1].metadata == {"comment": "Details"}
+    expected = pl.from_arrow(topic.table()).sort("id")["nested"].to_list()
+    assert pl.read_delta(str(lake)).sort("id")["nested"].to_list() == expected
+    topic.delete(1)
+    exported(store, lake)
+    topic.push_table(rows([4], x=pa.int64()), merge_schema=True)
+    assert exported(store, lake) == ("rewrite", 3)
+
+
+def test_files_name_their_calendar_for_spark_3(store, lake):
+    row = {"day": date.min, "at": datetime(1, 1, 1, tzinfo=UTC)}
+    store.create_topic("t", schema={"day": "date", "at": "timestamp"}).push(row)
+    exported(store, lake)
+    (path,) = lake.glob("*.parquet")
+    assert pq.read_metadata(path).metadata == {b"org.apache.spark.version": b"3.1.0"}
+    assert load(lake).to_pylist() == [row]
 
 
 def test_column_comment_outlasts_appends_and_rewrites(store, topic, lake):

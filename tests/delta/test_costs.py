@@ -36,6 +36,25 @@ def test_update_reads_and_rewrites_only_the_file_with_its_key(store, lake, accou
     assert exported(store, lake) == ("rewrite", 1)
 
 
+def test_changed_keys_are_not_hashed_again_for_each_file(store, lake, monkeypatch):
+    monkeypatch.delattr(Update, "_reconcile")  # which would hide a wrong count
+    monkeypatch.setattr("jjq.store.delta.table._BATCH_BYTES", 100)
+    topic = store.create_topic("t", schema={"id": int, "day": int, "n": int}, key="id", sync="none")
+    topic.push_many([{"id": number, "day": number % 21, "n": 0} for number in range(420)])
+    exported(store, lake, partition_by="day")
+    topic.push_many([{"id": number, "day": number % 21, "n": 1} for number in range(0, 420, 2)])
+    tested_rows = []
+    real_is_stale = changed_keys.ChangedKeys.is_stale
+
+    def is_stale(changes, rows):
+        tested_rows.append(len(rows))
+        return real_is_stale(changes, rows)
+
+    monkeypatch.setattr(changed_keys.ChangedKeys, "is_stale", is_stale)
+    exported(store, lake)
+    assert sorted(tested_rows) == [200, 220]
+
+
 def test_deleted_key_never_enters_the_log_and_leaves_the_files(store, lake, accounts):
     accounts.delete("key0000")
     exported(store, lake)

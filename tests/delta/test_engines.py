@@ -108,7 +108,7 @@ def test_spark_reads_and_optimizes_exports_and_its_own_tables_load(store, export
 
 @pytest.mark.exhaustive
 @pytest.mark.spark
-@pytest.mark.parametrize("program", ["spark_streams", "spark_tables"])
+@pytest.mark.parametrize("program", ["spark_streams", "spark_tables", "spark_optimize"])
 def test_spark_agrees_with_jjq(tmp_path, program):
     environment = delta_environment(CACHE) | {"SPARK_LOCAL_IP": "127.0.0.1"}
     subprocess.run([sys.executable, "-m", f"tests.delta.{program}"], check=True, cwd=tmp_path, env=environment)

@@ -30,6 +30,7 @@ class DataFile:
     """A current file of a table. `rows` is None if the log does not count them."""
 
     path: str
+    logged_path: str  # a URI, which writers encode in different ways
     size: int
     modified_ms: int
     rows: int | None
@@ -37,7 +38,11 @@ class DataFile:
     # The log's statistics, by column.
     minimum: Mapping[str, pa.Scalar] = field(compare=False)
     maximum: Mapping[str, pa.Scalar] = field(compare=False)
-    has_deleted_rows: bool
+    deletion_vector: Mapping[str, pa.Scalar] = field(compare=False)
+
+    @property
+    def has_deleted_rows(self) -> bool:
+        return bool(self.deletion_vector)
 
 
 def list_files(table: Any) -> list[DataFile]:
@@ -48,13 +53,14 @@ def list_files(table: Any) -> list[DataFile]:
     return [
         DataFile(
             path=unquote(action["path"].as_py()),
+            logged_path=action["path"].as_py(),
             size=action["size_bytes"].as_py(),
             modified_ms=action["modification_time"].as_py(),
             rows=action["num_records"].as_py(),
             partition=_struct(action, "partition"),
             minimum=_struct(action, "min"),
             maximum=_struct(action, "max"),
-            has_deleted_rows=bool(_struct(action, "deletion_vector")),
+            deletion_vector=_struct(action, "deletion_vector"),
         )
         for action in pa.table(actions).to_struct_array()
     ]

@@ -15,9 +15,9 @@ from jjq.errors import DataLoss
 from jjq.loading.delta_files import DataFile
 from jjq.scans.change_feed import CHANGE_TYPE
 from jjq.store.delta.file_writer import chunks
+from jjq.store.delta.partition_values import partition_of
 from jjq.store.delta.position import Position
 from jjq.store.delta.source import Batches, Source
-from jjq.store.delta.table import partition_of
 
 MAX_REMOVAL_BYTES = 32 << 20
 _CHUNK_BYTES = 16 << 20
@@ -72,6 +72,11 @@ class ChangedKeys:
                 is_current = pc.greater_equal(added["_offset"], removed_at).fill_null(True)
                 self.stale_rows -= is_current.false_count
                 yield rows.filter(is_current)
+
+    @property
+    def key_count(self) -> int:
+        """The number of removed keys, all of which each call of `is_stale` hashes."""
+        return len(self._keys)
 
     def may_be_in(self, file: DataFile) -> bool:
         return self._partition_values.issuperset(partition_of(file).values())

@@ -16,6 +16,18 @@ def column_types(schema: pa.Schema) -> dict[str, pa.DataType]:
     return {field.name: plain_type(field.type) for field in schema}
 
 
+def only_adds_fields(old: pa.DataType, new: pa.DataType) -> bool:
+    """Return whether two plain types are equal, except for further fields at the end of the structs in `new`."""
+    if old.id != new.id or not old.num_fields:
+        return bool(old == new)
+    if pa.types.is_map(old):  # `deltalake` cannot read a file that lacks a field inside a map
+        return bool(old == new)
+    if pa.types.is_struct(old) and old.names != new.names[: old.num_fields]:
+        return False
+    children = zip(child_fields(old), child_fields(new), strict=False)
+    return all(only_adds_fields(old_child.type, new_child.type) for old_child, new_child in children)
+
+
 def has_renamed_fields(fields: Iterable[pa.Field]) -> bool:
     """Return whether column mapping gives a field at any depth another name in the files."""
     for field in fields:

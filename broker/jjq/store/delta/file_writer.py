@@ -31,6 +31,8 @@ _KEYED_FILES = 128  # beyond this number, the files of a keyed table grow
 _ROW_GROUP_BYTES = 32 << 20
 _WRITERS = 8
 _MAX_VALUES = 10_000  # of the partition column in one write, which creates a file for each
+# Spark 3 refuses dates before 1582 and times before 1900, unless the footer names a Spark with the Gregorian calendar.
+_GREGORIAN_CALENDAR = {"org.apache.spark.version": "3.1.0"}
 
 
 class NewFile(NamedTuple):
@@ -43,9 +45,12 @@ class NewFile(NamedTuple):
     written_ms: int
     bounds: dict[str, dict[str, Any]]
 
+    @property
+    def statistics(self) -> str:
+        return json.dumps({"numRecords": self.rows, **self.bounds})
+
     def action(self, *, data_change: bool) -> AddAction:
-        statistics = json.dumps({"numRecords": self.rows, **self.bounds})
-        return AddAction(self.path, self.size, self.partition, self.written_ms, data_change, statistics)
+        return AddAction(self.path, self.size, self.partition, self.written_ms, data_change, self.statistics)
 
 
 class FileWriter:
@@ -133,9 +138,11 @@ class FileWriter:
 
 def _parquet_writer(content: pa.NativeFile, schema: pa.Schema) -> Any:
     """Start a file. A column of mostly distinct values gives up its dictionary early, which saves time and space."""
-    return parquet.ParquetWriter(
+    writer = parquet.ParquetWriter(
         content, schema, compression="zstd", store_schema=False, dictionary_pagesize_limit=128 << 10
     )
+    writer.add_key_value_metadata(_GREGORIAN_CALENDAR)
+    return writer
 
 
 class _Bounds:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import uuid
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import pyarrow as pa
@@ -110,15 +112,18 @@ class Location:
                 raise
             cause = self.describe(error)
             if "Unsupported table features" in cause or "append-only" in cause:  # no later attempt would succeed
-                raise InvalidArgument(
-                    f"another program has changed the settings of the Delta table {self.name} ({cause}); undo that, "
-                    "or export to an empty location"
-                ) from error
+                raise self.changed_settings_error(cause) from error
             if isinstance(error, CommitFailedError) or "already exists" in cause:
                 raise CommitConflict(f"another writer committed to {self.name} first ({cause}); run again") from error
             kind = StoreError if self.folder else ObjectStoreUnavailable
             details = {"operation": "export", "path": self.name, "errno": getattr(error, "errno", None)}
             raise kind(f"cannot update the Delta table {self.name}: {cause}", **details) from error
+
+    def changed_settings_error(self, cause: str) -> InvalidArgument:
+        return InvalidArgument(
+            f"another program has changed the settings of the Delta table {self.name} ({cause}); undo that, "
+            "or export to an empty location"
+        )
 
     def describe(self, error: Exception) -> str:
         return object_url.without_secrets(" ".join(str(error).split()))
@@ -155,6 +160,37 @@ class Location:
     def write(self, path: str, data: pa.Buffer) -> None:
         self._client.write(f"{self._client.connect()}/{path}", [data])
 
+    def create_commit(self, path: str, data: bytes) -> None:
+        """Write a file of the log atomically. Raises CommitFailedError if it exists."""
+        try:
+            if self.folder is None:
+                self._create_object(path, data)
+            else:
+                _create_file(self.folder / path, data)
+        except FileExistsError:
+            raise CommitFailedError(f"{path} already exists") from None
+
+    def _create_object(self, path: str, data: bytes) -> None:
+        """Make a conditional write, which pyarrow lacks. `obstore` takes the same options as `deltalake`."""
+        try:
+            from obstore import exceptions, store
+        except ImportError:
+            raise InvalidArgument(
+                f'updating {self.name} needs the package obstore; in a checkout, run pip install ".[delta]"'
+            ) from None
+        config: Any = dict(self.options)
+        client_options: Any = {name: config.pop(name) for name in ("timeout", "connect_timeout") if name in config}
+        if config.pop("aws_allow_http", None):
+            client_options["allow_http"] = True
+        try:
+            bucket = store.from_url(self.uri, config=config, client_options=client_options)
+            bucket.put(path, data, mode="create")
+        except exceptions.AlreadyExistsError:
+            raise FileExistsError(path) from None
+        except exceptions.BaseError as error:
+            cause = str(error).partition("\n\nDebug source")[0]
+            raise OSError(f"{cause} (this commit takes credentials from variables or a role, not a profile)") from error
+
     def delete(self, paths: Sequence[str]) -> None:
         root = self._client.connect()
         with ThreadPoolExecutor(1 if self.folder else _DELETERS) as pool:
@@ -182,6 +218,15 @@ class Location:
                 with contextlib.suppress(FileNotFoundError):
                     if path.stat().st_mtime < before:
                         yield path.relative_to(self.folder).as_posix()
+
+
+def _create_file(path: Path, data: bytes) -> None:
+    unfinished = path.with_name(f"{path.name}#{uuid.uuid4().int}")  # named like the temporary files of `deltalake`
+    try:
+        unfinished.write_bytes(data)
+        os.link(unfinished, path)
+    finally:
+        unfinished.unlink(missing_ok=True)
 
 
 def _s3_options(bucket: str, given: dict[str, str]) -> dict[str, str]:

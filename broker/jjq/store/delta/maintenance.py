@@ -13,8 +13,9 @@ from deltalake.exceptions import CommitFailedError
 from jjq.loading.delta_files import DataFile
 from jjq.store.delta.file_writer import FILE_BYTES, FileWriter
 from jjq.store.delta.log_erasure import erase_ended_values
+from jjq.store.delta.partition_values import partition_of
 from jjq.store.delta.retention import Retention
-from jjq.store.delta.table import Table, partition_of
+from jjq.store.delta.table import Table
 
 
 class _Tier(NamedTuple):
@@ -27,6 +28,7 @@ class _Tier(NamedTuple):
 _TIERS = (_Tier(FILE_BYTES, 30), _Tier(16 << 20, 20), _Tier(1 << 20, 10))  # so that a row is merged only a few times
 _ORPHAN_HOURS = 1  # a younger file that the log does not name may belong to a write in progress
 _DATA_FILE = re.compile(r"(_change_data/)?([^/]+=[^/]*/)?part-\d+-[-0-9a-f]{36}[^/]*\.parquet(#\d+|\.new)?")
+_UNFINISHED_COMMIT = re.compile(r"_delta_log/\d{20}\.json#\d+")
 
 
 def compact(table: Table, writer: FileWriter) -> None:
@@ -70,7 +72,7 @@ def vacuum(table: Table, retention: Retention) -> None:
     if orphans and hours < _ORPHAN_HOURS:
         orphans &= listed(_ORPHAN_HOURS, full=True)
     orphans.update(table.location.unfinished(_hours_ago(max(hours, _ORPHAN_HOURS))))
-    orphans = set(filter(_DATA_FILE.fullmatch, orphans))
+    orphans = {path for path in orphans if _DATA_FILE.fullmatch(path) or _UNFINISHED_COMMIT.fullmatch(path)}
     if orphans:
         table.touch()  # a slow run can then no longer commit these files
     table.location.delete(sorted((replaced & unused) | orphans))

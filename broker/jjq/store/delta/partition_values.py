@@ -10,6 +10,7 @@ import pyarrow as pa
 
 from jjq.base.checks import short_repr
 from jjq.errors import InvalidArgument
+from jjq.loading.delta_files import DataFile
 
 _NULL_FOLDER = "__HIVE_DEFAULT_PARTITION__"
 _NAME_BYTES = 255  # the limit of most file systems, and of MinIO
@@ -46,6 +47,11 @@ def as_text(value: pa.Scalar) -> str | None:
     """Return a partition value as the log stores it."""
     text: str | None = value.cast(pa.string()).as_py()
     return text
+
+
+def partition_of(file: DataFile) -> dict[str, str | None]:
+    """Return a file's partition value by column, as the log stores it."""
+    return {column: as_text(value) for column, value in file.partition.items()}
 
 
 def unusable(column: str, what: str) -> InvalidArgument:

@@ -61,11 +61,13 @@ class SavedState(NamedTuple):
 
     `ended_at` has the times at which partition values that the log may still name lost their last rows. Each commit
     carries them, because neither a file nor a removal shows that after another engine's checkpoint and vacuum.
+    `exact_removals` is false for releases up to 0.13.0, whose removals could miss a file; see `direct_commit`.
     """
 
     position: Position
     version: int
     ended_at: Sequence[float] = ()
+    exact_removals: bool = True
 
     @classmethod
     def from_description(cls, description: Mapping[str, Any]) -> SavedState | None:
@@ -74,8 +76,9 @@ class SavedState(NamedTuple):
             return None
         stored = json.loads(description[_STATE_KEY])
         position = Position(**{name: stored[name] for name in Position._fields if name in stored})
-        return cls(position, stored["version"], stored.get("ended_at", ()))
+        return cls(position, stored["version"], stored.get("ended_at", ()), stored.get("exact_removals", False))
 
     def description(self) -> dict[str, str]:
         stored = {"version": self.version, "ended_at": self.ended_at, **self.position._asdict()}
+        stored["exact_removals"] = self.exact_removals
         return {_STATE_KEY: json.dumps(stored)}

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -24,11 +24,12 @@ from jjq.errors import CommitConflict, InvalidArgument
 from jjq.loading.delta import GRACE_PROPERTY
 from jjq.loading.delta_files import MAPPING_PROPERTY, DataFile, FileReader, list_files
 from jjq.loading.delta_folder import LOG, read_ahead
-from jjq.store.delta.column_changes import column_types, has_renamed_fields, with_comments
+from jjq.store.delta.column_changes import column_types, has_renamed_fields, only_adds_fields, with_comments
+from jjq.store.delta.direct_commit import Action, file_actions, has_foreign_spelling, schema_action, write_commit
 from jjq.store.delta.file_writer import WITH_STATISTICS, NewFile
 from jjq.store.delta.layout import Layout, PartitionColumn
 from jjq.store.delta.location import Location
-from jjq.store.delta.partition_values import as_text
+from jjq.store.delta.partition_values import partition_of
 from jjq.store.delta.position import Position, SavedState
 
 _BATCH_BYTES = 8 << 20
@@ -61,6 +62,8 @@ class Table:
             delta.update_incremental()
             if delta.version() != loaded:
                 raise CommitConflict(f"another writer is committing to {location.name}; run again")
+        if not self.saved.exact_removals and has_foreign_spelling(self.files()):
+            self.saved = self.saved._replace(position=self.position.outdated())
         mapping = self.properties.get(MAPPING_PROPERTY, "none").lower()
         self._is_mapped = mapping != "none"
         if mapping == "id" or has_renamed_fields(self.schema):
@@ -121,10 +124,15 @@ class Table:
     def size(self) -> int:
         return sum(file.size for file in self.files())
 
-    def rows(self, schema: pa.Schema, files: Iterable[DataFile]) -> Iterator[pa.RecordBatch]:
-        for reader in read_ahead(partial(FileReader, self.location, schema=schema), files):
+    def rows(self, schema: pa.Schema, files: Sequence[DataFile]) -> Iterator[pa.RecordBatch]:
+        return (rows for _, rows in self.rows_by_file(schema, files))
+
+    def rows_by_file(self, schema: pa.Schema, files: Sequence[DataFile]) -> Iterator[tuple[DataFile, pa.RecordBatch]]:
+        readers = read_ahead(partial(FileReader, self.location, schema=schema), files)
+        for file, reader in zip(files, readers, strict=True):
             with contextlib.closing(reader):
-                yield from reader.batches(_BATCH_BYTES)
+                for rows in reader.batches(_BATCH_BYTES):
+                    yield file, rows
 
     def configure(self, properties: Mapping[str, str]) -> None:
         """Commit these properties if they differ."""
@@ -133,11 +141,12 @@ class Table:
             self._commit(self.position, partial(self.delta.alter.set_table_properties, wanted, False))
 
     def add_columns(self, schema: pa.Schema) -> bool:
-        """Add the missing columns. Returns False instead if the files must be written again for this schema."""
+        """Add the missing columns and nested fields. Returns False instead if the files must be written again."""
         old = column_types(self.schema)
-        if not old.items() <= column_types(schema).items():
+        new = column_types(schema)
+        if not all(name in new and only_adds_fields(old[name], new[name]) for name in old):
             return False
-        added = [field for field in Schema.from_arrow(schema).fields if field.name not in old]
+        added = [field for field in Schema.from_arrow(schema).fields if old.get(field.name) != new[field.name]]
         if any(field.name in METADATA_TYPES for field in added):  # earlier rows may have this metadata
             return False
         if added:
@@ -171,9 +180,15 @@ class Table:
         self._note_ended_values(added, self.files())
         names = _partition_names(layout)
         if names != self.delta.metadata().partition_columns:  # a commit of files cannot change them
+            if has_foreign_spelling(self.files()):
+                self._commit_directly(Position(position.origin), file_actions([], self.files(), data_change=True))
             no_rows = pa.RecordBatchReader.from_batches(layout.schema, [])
             options: dict[str, Any] = {"mode": "overwrite", "schema_mode": "overwrite", "partition_by": names}
             self._commit(Position(position.origin), partial(write_deltalake, self.delta, no_rows, **options))
+        if has_foreign_spelling(self.files()):
+            schema_actions = [] if columns == self.delta.schema() else [schema_action(self.delta, columns)]
+            self._commit_directly(position, schema_actions + file_actions(added, self.files(), data_change=True))
+            return
         actions: list[Any] = [file.action(data_change=True) for file in added]
         self._commit(position, partial(self.delta.create_write_transaction, actions, "overwrite", columns, names))
 
@@ -221,26 +236,35 @@ class Table:
     def _commit_files(
         self, position: Position, added: Sequence[NewFile], removed: Sequence[DataFile], *, data_change: bool
     ) -> None:
-        now_ms = int(time.time() * 1000)
-        actions: list[Any] = [file.action(data_change=data_change) for file in added]
-        actions += [RemoveAction(file.path, data_change, now_ms, file.size, partition_of(file)) for file in removed]
-        names = self.delta.metadata().partition_columns
-        write = partial(self.delta.create_write_transaction, actions, "append", self.delta.schema(), names)
-        self._commit(position, write)
+        if has_foreign_spelling(removed):
+            self._commit_directly(position, file_actions(added, removed, data_change=data_change))
+        else:
+            now_ms = int(time.time() * 1000)
+            actions: list[Any] = [file.action(data_change=data_change) for file in added]
+            actions += [RemoveAction(file.path, data_change, now_ms, file.size, partition_of(file)) for file in removed]
+            names = self.delta.metadata().partition_columns
+            write = partial(self.delta.create_write_transaction, actions, "append", self.delta.schema(), names)
+            self._commit(position, write)
         self.replaced_bytes += sum(file.size for file in removed)
 
     def _commit(self, position: Position, operation: Callable[..., object]) -> None:
-        state = SavedState(position, self.delta.version() + 1, self.saved.ended_at)
+        state = self._next_state(position)
         operation(**_commit_options(state))
+        self._advance(state)
+
+    def _commit_directly(self, position: Position, actions: Sequence[Action]) -> None:
+        state = self._next_state(position)
+        write_commit(self.location, self.delta, state, actions)
+        self._advance(state)
+
+    def _next_state(self, position: Position) -> SavedState:
+        return SavedState(position, self.delta.version() + 1, self.saved.ended_at)
+
+    def _advance(self, state: SavedState) -> None:
         if self.delta.version() != state.version:  # a commit of files does not advance it
             self.delta.load_as_version(state.version)
         self.saved = state
         self._files = None
-
-
-def partition_of(file: DataFile) -> dict[str, str | None]:
-    """Return a file's partition value by column, as the log stores it."""
-    return {column: as_text(value) for column, value in file.partition.items()}
 
 
 def _partition_names(layout: Layout) -> list[str]:

@@ -11,9 +11,7 @@ Without a key, the records that were appended meanwhile follow in a commit of th
 
 from __future__ import annotations
 
-import contextlib
-import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -21,17 +19,15 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.loading.delta_files import DataFile
-from jjq.loading.delta_folder import read_ahead
 from jjq.reports import Progress
 from jjq.store.delta.appended import appended_ranges, may_have_returned_rows, warn_of_missed_rows
 from jjq.store.delta.changed_keys import ChangedKeys
 from jjq.store.delta.digests import differing_values
 from jjq.store.delta.file_writer import FileWriter, NewFile
 from jjq.store.delta.position import Position
+from jjq.store.delta.row_matches import Matches, count_matches, find_matches, read_other_rows
 from jjq.store.delta.source import Batches, Source
 from jjq.store.delta.table import Table
-
-_RowTest = Callable[[pa.RecordBatch], pa.Array]
 
 
 @dataclass
@@ -148,8 +144,9 @@ class Update:
 
         moved_starts = self._now.expired_since(self._saved)
         candidates = [file for file in self._table.files() if _may_start_before(file, moved_starts)]
-        matches = self._count_matches(candidates, ["_partition", "_offset"], is_expired)
-        self._table.replace(position, self._write_other_rows(matches, is_expired), list(matches))
+        columns = self._source.layout.select(["_partition", "_offset"])
+        matches = find_matches(self._table, candidates, columns, is_expired)
+        self._table.replace(position, self._write_other_rows(matches), list(matches))
         self._outcome.action = "rewrite"
 
     def _apply_feed(self) -> None:
@@ -169,39 +166,21 @@ class Update:
             self._outcome.count_append(files)
             return
         newest_first = [file for file in reversed(self._table.files()) if changes.may_be_in(file)]
-        matches = self._count_matches(newest_first, self._source.key, changes.is_stale, changes.stale_rows)
-        if sum(matches.values()) != changes.stale_rows:  # an earlier run has skipped lost records
+        key = self._source.layout.select(self._source.key)
+        matches = find_matches(
+            self._table, newest_first, key, changes.is_stale, group_rows=changes.key_count, limit=changes.stale_rows
+        )
+        if count_matches(matches) != changes.stale_rows:  # an earlier run has skipped lost records
             self._table.location.delete([file.path for file in files])
             self._reconcile()
             return
-        files += self._write_other_rows(matches, changes.is_stale)
+        files += self._write_other_rows(matches)
         self._table.replace(self._now, files, list(matches))
         self._outcome.count_rewrite(files)
 
-    def _count_matches(
-        self, files: Sequence[DataFile], columns: Sequence[str], test: _RowTest, limit: float = math.inf
-    ) -> dict[DataFile, int]:
-        """Return the files that have matching rows, with their number. It stops once it has found `limit` rows."""
-        schema = self._source.layout.select(columns)
-
-        def count(file: DataFile) -> int:
-            return sum(test(rows).true_count for rows in self._table.rows(schema, [file]))
-
-        matches = {}
-        with contextlib.closing(read_ahead(count, files)) as counts:
-            for file, found in zip(files, counts, strict=True):
-                if found:
-                    matches[file] = found
-                limit -= found
-                if limit <= 0:
-                    break
-        return matches
-
-    def _write_other_rows(self, matches: Mapping[DataFile, int], test: _RowTest) -> list[NewFile]:
-        """Copy the rows of these files that do not match, oldest first."""
-        files = [file for file in self._table.files() if file in matches and matches[file] != file.rows]
-        kept = (rows.filter(pc.invert(test(rows))) for rows in self._table.rows(self._source.schema, files))
-        return self._write(kept, sum(file.rows or 0 for file in files))
+    def _write_other_rows(self, matches: Matches) -> list[NewFile]:
+        total = sum(mask.false_count for mask in matches.values())
+        return self._write(read_other_rows(self._table, self._source.schema, matches), total)
 
     def _write(self, batches: Iterable[pa.RecordBatch], total: int) -> list[NewFile]:
         return self.writer.write(self._reported(batches, total, "writing"))

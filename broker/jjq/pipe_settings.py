@@ -152,7 +152,7 @@ class PipeInfo:
     in `_rescued`. `created_at` is when it was created or last rebuilt, in microseconds. `stopped_partition` has the record
     that stopped it. During a rebuild, `rebuild` has the `state`, `problem`, `lag` and `rows` of that. `rebuilt` has the
     table's `rows`, `dead` and `columns`, both `before` and `after` the last rebuild. For Protobuf, `message` is the
-    chosen type, and `warnings` names the unknown and renamed fields.
+    chosen type. `warnings` says where the table may differ from its source, until `alter_pipe(name, warnings=None)`.
     """
 
     name: str

@@ -68,3 +68,13 @@ def test_protobuf_file_with_imports(cli: Cli, tmp_path) -> None:
     cli.run("pipe", "run", said=cli.where == str(cli.store))  # otherwise the broker logs the warning
     assert "#13" in cli.text("pipe", "list")
     assert cli.json("pipe", "alter", "table", "--on-error", "stop")["rows"] == 1
+
+
+def test_warning_is_listed_until_it_is_cleared(cli: Cli) -> None:
+    cli.run("topic", "create", "orders")
+    cli.run("push", "orders", "--format", "lines", stdin='{"id": 1, "__deleted": "true"}\n')
+    cli.run("pipe", "create", "orders", "table", "--key", "id")
+    cli.run("pipe", "run", said=True)
+    assert "__deleted" in cli.text("pipe", "list")
+    cli.run("pipe", "alter", "table", "--unset", "warnings")
+    assert "__deleted" not in cli.text("pipe", "list")

@@ -129,3 +129,39 @@ def test_tables_equal_the_source_table(tmp_path):
         wait_for(end_of, store, "limits")
         assert store.topic("limits").table().select(list(limits[0])).sort_by("id").to_pylist() == limits
     assert_intact(path)
+
+
+def test_second_snapshot_after_a_crash_of_connect_is_reported_and_repaired(tmp_path):
+    java = required(java_command, CONNECT, DEBEZIUM)
+    port = free_port()
+    rest_port = free_port()
+    log = tmp_path / "connect.log"
+    with contextlib.ExitStack() as opened:
+        database = opened.enter_context(required(services.Postgres, wal_level="logical")).new_database()
+        shop = Shop(opened.enter_context(psycopg.connect(database.url, autocommit=True, row_factory=dict_row)))
+        store = opened.enter_context(jjq.open(tmp_path / "store", maintenance=False))
+        opened.enter_context(serving(store.path, "--no-flight", "--no-http", "--kafka-port", str(port)))
+        never_saves_offsets = "offset.flush.interval.ms=3600000\n"
+        (tmp_path / "worker").write_text(WORKER.format(broker=port, rest=rest_port) + never_saves_offsets)
+        command = [*java, *QUICK_START, "org.apache.kafka.connect.cli.ConnectDistributed", tmp_path / "worker"]
+
+        def wait_for(condition):
+            deadline = time.monotonic() + WAIT_S
+            while not condition():
+                assert time.monotonic() < deadline, log.read_text()[-5000:]
+                time.sleep(0.2)
+
+        for _ in range(10):
+            shop.insert()
+        with running(command, log):
+            wait_for(lambda: register(rest_port, database))
+            wait_for(lambda: end_of(store, "shop.public.orders") == 10)
+        store.create_pipe("shop.public.orders", "orders", format="debezium")
+        assert store.run_pipes()[0].warnings == ()
+        shop.sql("DELETE FROM orders WHERE id IN (1, 5)")
+        with running(command, log):
+            wait_for(lambda: end_of(store, "shop.public.orders") >= 18)
+        (warning,) = store.run_pipes()[0].warnings
+        assert store.delete_rows("orders", warning.split('"')[1]) == 2
+        expected = shop.rows()
+        assert store.topic("orders").table().select(list(expected[0])).sort_by("id").to_pylist() == expected

@@ -155,6 +155,7 @@ class PipeCatalog:
         starts: Mapping[int, Progress],
         earliest: Mapping[int, int],
         rebuild: Rebuild | None = None,
+        notes: Mapping[str, Any] | None = None,
     ) -> bool:
         """Returns False, without changes, if the name is taken. Raises Overtaken if `earliest` has changed."""
         with self._driver.write(durable=True) as tx:
@@ -163,7 +164,7 @@ class PipeCatalog:
                 check_current(tx, row["target_id"], settings.target)
             if _earliest(tx, row["source_id"]) != earliest:
                 raise Overtaken
-            stored = _stored(settings, {}, rebuild)
+            stored = _stored(settings, notes or {}, rebuild)
             if added := bool(tx.run("add_pipe", **row, settings=stored, state=_running(settings, rebuild))):
                 _save(tx, row["id"], starts)
             return added
@@ -180,11 +181,13 @@ class PipeCatalog:
             tx.run("unblock_pipe", id=pipe.id, blocked=MAY_SKIP if skip else BLOCKED if paused else 0)
 
     @transaction
-    def set_settings(self, pipe: PipeRow, settings: PipeSettings) -> None:
-        """Raises Overtaken."""
+    def set_settings(self, pipe: PipeRow, settings: PipeSettings, notes: Mapping[str, Any] | None = None) -> None:
+        """Also replaces the pipe's notes, if they are given. Raises Overtaken."""
+        if notes is None:
+            notes = pipe.notes
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
             _check_revision(tx, pipe)
-            tx.run("set_pipe_settings", id=pipe.id, settings=_stored(settings, pipe.notes, pipe.rebuild))
+            tx.run("set_pipe_settings", id=pipe.id, settings=_stored(settings, notes, pipe.rebuild))
             tx.run("set_running_state", id=pipe.id, state=_running(settings, pipe.rebuild))
 
     @transaction

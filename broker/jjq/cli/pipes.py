@@ -117,7 +117,7 @@ def create(cli: Invocation, source: str, target: str, **given: Any) -> None:
 def alter(cli: Invocation, pipe: str, **given: Any) -> None:
     """Change a pipe's settings for the records that follow.
 
-    The pipe keeps its position, and the settings that you leave out.
+    The pipe keeps its position, and the settings that you leave out. `--unset warnings` clears its warnings.
     """
     with cli.open() as store:
         found = store.alter_pipe(pipe, **_given(**given))

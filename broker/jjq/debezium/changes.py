@@ -15,9 +15,6 @@ from jjq.debezium.history import TABLE_HEADER, History, Origin, header
 from jjq.debezium.notes import Notes
 from jjq.errors import SchemaMismatch
 
-_FIRST_OF_SNAPSHOT = ("first", "first_in_data_collection")
-_NEW_SNAPSHOT = "a new snapshot does not remove rows whose delete was missed; if changes were lost, use a new topic"
-
 
 def plan(
     topic: Topic | None,
@@ -40,8 +37,6 @@ def plan(
         queue = next((each for each in waiting if history.is_ready(each[0])), waiting[0])
         while True:
             event = queue.popleft()
-            if event.source.get("snapshot") in _FIRST_OF_SNAPSHOT and (topic is not None or changes):
-                notes.add("snapshot", event, _NEW_SNAPSHOT)
             for each in _truncation(event, topic, changes, notes, bool(truncates)) if event.op == TRUNCATE else [event]:
                 if change := history.apply(each):
                     changes += _expand(change, changes)

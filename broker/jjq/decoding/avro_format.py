@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from jjq.columns.coercion import CONVERSION_ERRORS
 from jjq.columns.schema import check_schema
+from jjq.decoding.avro_aliases import Alias, FieldNames
 from jjq.decoding.avro_schemas import translate
 from jjq.decoding.declared import AS_IS, Unasked, top_level
 from jjq.decoding.extras import MissingExtra, require
@@ -26,13 +27,17 @@ _MAX_READERS = 1000
 class _Reader:
     """Reads the values of one schema. Raises ValueError if that is invalid or has no form as columns."""
 
-    def __init__(self, schemas: list[Any], table: pa.Schema, has_epoch_unit: bool, unasked: Unasked) -> None:
+    def __init__(
+        self, schemas: list[Any], table: pa.Schema, has_epoch_unit: bool, unasked: Unasked, names: FieldNames | None
+    ) -> None:
         require("avro")
         import fastavro
 
         self.table = table
         try:
-            plain, (self.type, self._fix), self.unions = translate(schemas, pa.struct(table), has_epoch_unit, unasked)
+            plain, (self.type, self._fix), self.unions = translate(
+                schemas, pa.struct(table), has_epoch_unit, unasked, names
+            )
             self._parsed = fastavro.parse_schema(plain)
             columns: dict[str, pa.Field] = {}
             for field in top_level(self.type):  # of names that differ only in case, the first gets the column
@@ -40,6 +45,7 @@ class _Reader:
             self.columns = check_schema(pa.schema(columns.values()))
         except (*RECORD_ERRORS, TypeError, LookupError, AttributeError, fastavro.schema.SchemaParseException) as error:
             raise ValueError(f"unusable Avro schema: {error}") from None
+        self.warnings = [] if names is None else names.warnings
         self._read: Callable[[io.BytesIO, Any], Any] = fastavro.schemaless_reader
 
     def read(self, data: bytes, is_plain: bool = False) -> Any:
@@ -87,21 +93,28 @@ class AvroFormat:
         self._unasked = Unasked.IGNORED if ignore_new else Unasked.TYPED
         self._registry = registry
         self._has_epoch_unit = has_epoch_unit
-        self._readers: dict[tuple[SchemaName, Unasked], _Reader] = {}
+        self._readers: dict[tuple[SchemaName | None, Unasked], _Reader] = {}
+        self.aliases: set[Alias] = set()
 
-    def _reader(self, name: SchemaName | None, table: pa.Schema, unasked: Unasked = Unasked.TYPED) -> _Reader:
+    def _schemas(self, name: SchemaName | None) -> list[Any]:
         if name is None:
             raise ValueError("invalid Avro: the value does not start with a zero byte and a schema ID")
+        return self._registry.schemas(name)
+
+    def _reader(self, name: SchemaName | None, table: pa.Schema, unasked: Unasked = Unasked.TYPED) -> _Reader:
         reader = self._readers.get((name, unasked))
         if reader is None or reader.table != table:
-            if len(self._readers) >= _MAX_READERS:
+            alias_count = len(self.aliases)
+            reader = _Reader(self._schemas(name), table, self._has_epoch_unit, unasked, FieldNames(self.aliases))
+            if len(self._readers) >= _MAX_READERS or len(self.aliases) > alias_count:
                 self._readers.clear()
-            reader = _Reader(self._registry.schemas(name), table, self._has_epoch_unit, unasked)
             self._readers[name, unasked] = reader
         return reader
 
     def columns(self, prefix: bytes, subject: str | None, table: pa.Schema) -> pa.Schema:
-        return self._reader(schema_name(prefix, subject), table).columns
+        """The columns of a schema, in which a renamed field has its own name."""
+        schemas = self._schemas(schema_name(prefix, subject))
+        return _Reader(schemas, table, self._has_epoch_unit, Unasked.TYPED, names=None).columns
 
     def plain(self, data: bytes, subject: str | None) -> Any:
         """A value without its logical types. Raises ValueError."""
@@ -147,6 +160,7 @@ def _read_version(reader: _Reader, records: dict[int, bytes], rows: Rows) -> Non
     if not found:
         return
     rows.declare(reader.columns)
+    rows.warnings += reader.warnings
     with contextlib.suppress(*CONVERSION_ERRORS):
         table = pa.Table.from_arrays(reader.typed(list(found.values())).flatten(), names=reader.columns.names)
         rows.add_table(list(found), table)

@@ -15,6 +15,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.columns.schema import MAX_COLUMNS, MAX_DIGITS, TIME, TIMESTAMP
+from jjq.decoding.avro_aliases import FieldNames
 from jjq.decoding.connect_types import VARIABLE_DECIMAL, named_time, variable_decimal
 from jjq.decoding.declared import (
     AS_IS,
@@ -60,13 +61,14 @@ _RECORD = b"jjq.avro_record"  # metadata of the first field of a nested record, 
 
 
 def translate(
-    schemas: Sequence[Any], table: pa.StructType, has_epoch_unit: bool, unasked: Unasked
+    schemas: Sequence[Any], table: pa.StructType, has_epoch_unit: bool, unasked: Unasked, names: FieldNames | None
 ) -> tuple[dict[str, Any], Declared, set[pa.DataType]]:
     """The plain form and type of the last schema, which may refer to the others, and the structs that are unions.
 
     Any other type than a record is a field `value`. Values keep the form that they already have in the `table`.
+    With `names`, a renamed field also keeps its column.
     """
-    translator = _Translator(has_epoch_unit, unasked)
+    translator = _Translator(has_epoch_unit, unasked, names)
     last = schemas[-1]
     for each in schemas[:-1]:
         translator.walk(each, "", NEW)
@@ -82,7 +84,8 @@ class _Translator:
     In each method, `column` is the type that the table has for the value.
     """
 
-    def __init__(self, has_epoch_unit: bool, unasked: Unasked) -> None:
+    def __init__(self, has_epoch_unit: bool, unasked: Unasked, names: FieldNames | None) -> None:
+        self._names = names
         self._unasked = unasked
         self._named: dict[str, tuple[dict[str, Any], str]] = {}  # with the namespace around the definition
         self._open: dict[str, str] = {}  # the plain name of each record that is being translated
@@ -177,9 +180,13 @@ class _Translator:
         if schema["type"] == "fixed":
             return plain | {"size": schema["size"]}, Declared(pa.binary(), AS_IS)
         self._open[name] = plain["name"]
+        if self._names is None:
+            field_names = [field["name"] for field in schema["fields"]]
+        else:
+            field_names = self._names.choose(schema, column)
         fields = {
-            each["name"]: self.walk(each["type"], name.rpartition(".")[0], field_type(column, each["name"]))
-            for each in schema["fields"]
+            field_name: self.walk(field["type"], name.rpartition(".")[0], field_type(column, field_name))
+            for field_name, field in zip(field_names, schema["fields"], strict=True)
         }
         if len(fields) != len(schema["fields"]):
             raise ValueError(f"the record {name} repeats a field")

@@ -15,12 +15,14 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.provisional import innermost, leaves, replaced
 from jjq.columns.schema import match_names
+from jjq.decoding.avro_aliases import Alias
 from jjq.decoding.avro_format import AvroFormat
 from jjq.decoding.connect import struct_fields
 from jjq.decoding.extras import MissingExtra, require
 from jjq.decoding.framing import KEY_HEADER, PREFIX_BYTES, VALUE_HEADER, framed, prefix_of, schema_name
 from jjq.decoding.inference import common_schema, width
 from jjq.decoding.json_format import JsonFormat
+from jjq.decoding.json_schemas import Subschema, parse_schema
 from jjq.decoding.names import NO_COLUMNS, RESCUED, Rules, column_name
 from jjq.decoding.protobuf_history import FieldHistory
 from jjq.decoding.registry import Registry
@@ -42,7 +44,7 @@ class Decoder:
 
     `subject` is that of the values' schemas in the registry. By default it is named after each record's topic.
     `field_names` has the columns of Protobuf's field numbers, which the caller keeps from one decoder to the next.
-    After `subject_columns`, it also keeps `history`.
+    It keeps `avro_aliases` likewise, and after `subject_columns` also `history`.
     """
 
     def __init__(
@@ -64,6 +66,7 @@ class Decoder:
         self._registry = None if settings.registry is None else Registry(settings.registry, wait_s, retry_s)
         has_epoch_unit = settings.epoch_unit is not None
         self._avro = None if self._registry is None else AvroFormat(self._registry, has_epoch_unit, ignore_new)
+        self.avro_aliases: set[Alias] = set() if self._avro is None else self._avro.aliases
         self._settings = settings
         self._ignore_new = ignore_new
         self.field_names: dict[str, str] = {}
@@ -94,12 +97,15 @@ class Decoder:
         """Fits binary `values` to `schema`, which the result extends. Raises RegistryUnavailable or TooLarge.
 
         If the table has a key, a null value becomes a row that deletes the key in `keys`. If there are no key columns
-        yet, it has nothing to delete, and is neither a row nor rejected.
+        yet, it has nothing to delete, and is neither a row nor rejected. With `topics`, new JSON columns follow
+        their registered schemas.
         """
         rules = key if isinstance(key, Rules) else Rules(key)
         size = None if max_bytes is None else SizeLimit(values, max_bytes)
         rows = Rows(schema, rules, self._max_columns, self._converters, self._rescue, size)
         indices = pc.arange(0, len(values))
+        if self._is_json and self._registry is not None and topics is not None:
+            rows.find_json_schemas = functools.partial(self._json_schemas, values, headers, topics, rows.warnings)
         topics = pa.nulls(len(values), pa.string()) if topics is None else topics
         headers = headers if self._registry else None
         values = values if self._is_json else framed(values, headers, VALUE_HEADER)
@@ -116,6 +122,26 @@ class Decoder:
             return _with_keys(rows.finish(), match_names(rules.key, rows.schema.names))
         rows.rejected |= dict.fromkeys(rows.deletes, "a null value is a delete, but the table has no key")
         return rows.finish()
+
+    def _json_schemas(
+        self, values: pa.Array, headers: pa.Array | None, topics: pa.Array, warnings: list[str], indices: list[int]
+    ) -> list[Subschema]:
+        """Returns the JSON Schemas of the records at some indices, and adds a warning if one is unusable."""
+        assert self._registry is not None
+        prefixes = self.prefixes(values.take(indices), None if headers is None else headers.take(indices))
+        subjects = _subjects(topics.take(indices), "value", self._subject)
+        distinct_prefixes = set(zip(prefixes.to_pylist(), subjects, strict=True))
+        self._registry.expect(distinct_prefixes)
+        schemas = []
+        for prefix, subject in distinct_prefixes:
+            name = schema_name(prefix, subject)
+            if name is None:
+                continue
+            try:
+                schemas.append(parse_schema(self._registry.sources(name, "JSON")))
+            except RECORD_ERRORS as error:
+                warnings.append(f"new columns have inferred types, because their JSON Schema is unusable: {error}")
+        return schemas
 
     def value(self, data: bytes, subject: str) -> Any:
         """One Avro or Protobuf value, for display. Raises ValueError or RegistryUnavailable."""

@@ -70,13 +70,13 @@ def grown_fields(
             kind = _NONE if field is None else known_type(field)
             kind = _grown(kind, values, True, choices, depth + 1)
             is_new = field is None or is_placeholder(field)
-            found[name] = _inferred_field(name, kind) if is_new else found[name].with_type(kind)
+            found[name] = inferred_field(name, kind) if is_new else found[name].with_type(kind)
         else:
             found[name] = field.with_type(_grown(field.type, values, False, choices, depth + 1))
     return list(found.values())
 
 
-def _inferred_field(name: str, kind: pa.DataType) -> pa.Field:
+def inferred_field(name: str, kind: pa.DataType) -> pa.Field:
     inner = innermost(kind)
     field = pa.field(name, with_innermost(kind, pa.string()) if inner == _NONE else kind)
     return marked(field, inner in (_NONE, _NUMBER, pa.float64(), TIMESTAMP))
@@ -197,7 +197,7 @@ def common_schema(schemas: Iterable[pa.Schema], *, exact_names: bool = False, to
         merged = []
         for namesakes in by_name.values():
             kind = common(map(known_type, namesakes))
-            merged.append(_inferred_field(namesakes[0].name, kind))
+            merged.append(inferred_field(namesakes[0].name, kind))
         return merged
 
     def common(given: Iterable[pa.DataType]) -> pa.DataType:

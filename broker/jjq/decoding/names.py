@@ -42,6 +42,7 @@ class Rules:
     key: Sequence[str] = ()
     sequence_by: str | None = None
     declared: pa.Schema = NO_COLUMNS
+    before_rebuild: pa.Schema = NO_COLUMNS  # the columns of the table that a rebuild will replace
 
     @property
     def required(self) -> list[str]:

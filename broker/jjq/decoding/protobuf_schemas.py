@@ -23,6 +23,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.message import DecodeError
 
 from jjq.base.checks import short_repr
+from jjq.decoding.protobuf_repairs import repair_text
 from jjq.decoding.registry import MAX_FILES, MAX_SCHEMA_BYTES, ROOT_FILE
 from jjq.errors import StoreError
 
@@ -146,7 +147,16 @@ def from_registry(sources: Sequence[tuple[str, str]]) -> Schema:
         else:
             file.name = name
             files.append(file)
-    return Schema(_compile(texts, files) if texts else files, ROOT_FILE in texts)
+    if not texts:
+        return Schema(files)
+    try:
+        compiled_files = _compile(texts, files)
+    except ValueError:
+        repaired_texts = {name: repair_text(text) for name, text in texts.items()}
+        if repaired_texts == texts:
+            raise
+        compiled_files = _compile(repaired_texts, files)
+    return Schema(compiled_files, ROOT_FILE in texts)
 
 
 def from_text(source: str) -> Schema:

@@ -165,13 +165,14 @@ class Registry:
                     f"the schema and its references exceed {MAX_FILES} files or {MAX_SCHEMA_BYTES:,} bytes"
                 )
             context = _CONTEXT.match(reply.get("subject") or "")  # a reference is relative to its parent's context
-            for each in (kind != "JSON" and reply.get("references")) or ():
+            for each in reply.get("references") or ():
                 prefix = context[0] if context and not _CONTEXT.match(each["subject"]) else ""
                 if (other := _version_path(prefix + each["subject"], each["version"])) not in seen:
                     try:
                         found += self._with_references(other, str(each.get("name")), seen).sources
                     except _NotFound as error:
-                        raise _MissingReference(str(error)) from None
+                        if kind != "JSON":  # which can be decoded without its schema
+                            raise _MissingReference(str(error)) from None
             return _Fetched(kind, (*found, (name, reply["schema"])))
         except (AttributeError, KeyError, TypeError):
             raise self._unavailable("its reply has no schema") from None

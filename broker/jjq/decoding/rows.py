@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import bisect
 import contextlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -26,6 +26,7 @@ from jjq.columns.provisional import (
 )
 from jjq.columns.schema import check_limits
 from jjq.decoding.inference import Choices, grown_fields, width
+from jjq.decoding.json_schemas import Subschema, with_registered_types
 from jjq.decoding.names import RESCUED, SOURCE, Rules, column_name
 from jjq.decoding.rescue import Rescuer, admitted
 from jjq.decoding.sizes import SizeLimit, TooLarge
@@ -60,6 +61,7 @@ class Rows:
     """`schema` may have no columns. It grows to at most `max_columns`, and with 0 it does not change at all.
 
     With `rescue`, the result also has the column `RESCUED`, which `schema` leaves out until then.
+    `find_json_schemas` returns the registered schemas of the records at some indices, when those need new columns.
     """
 
     def __init__(
@@ -81,6 +83,8 @@ class Rows:
         self.deletes: list[int] = []
         self.warnings: list[str] = []
         self.set_aside: dict[int, dict[str, Any]] = {}  # by record, the values to rescue that no column could hold
+        self.find_json_schemas: Callable[[list[int]], list[Subschema]] = lambda _: []
+        self._json_schemas: list[Subschema] = []
         self._parts: list[tuple[pa.Array, pa.Table]] = []
         self._adopt(pa.schema([each for each in schema if not (rescue and each.name == RESCUED.name)]))
 
@@ -227,6 +231,7 @@ class Rows:
 
     def _grow(self, objects: dict[int, dict[str, Any]]) -> dict[int, Exception]:
         """Extends the schema for the objects that then fit, and adds those. Returns why the others do not."""
+        self._json_schemas = self.find_json_schemas(list(objects))
         for maps in (False, True):  # maps depend on the batch, so they are only a way to stay within the limit
             with contextlib.suppress(*RECORD_ERRORS):
                 return self._grow_for_all(objects, maps)
@@ -279,6 +284,8 @@ class Rows:
                 admitted(self.schema, objects, room, rules.required, rules.declared.names) if self.rescue else objects
             )
             schema = pa.schema(grown_fields(self.schema, list(parts), choices))
+            if self._json_schemas:
+                schema = with_registered_types(schema, self.schema, self._json_schemas, objects, rules)
             if self._keep_used_types(schema):
                 continue
             try:

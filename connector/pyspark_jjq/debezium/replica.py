@@ -21,6 +21,7 @@ from jjq.debezium.events import TRUNCATE, UNREADABLE, Decoder, Event, Key, layou
 from jjq.debezium.history import headers_of
 from jjq.debezium.placeholder import DEFAULT
 from jjq.debezium.positions import Position, precedes
+from jjq.debezium.snapshots import NEW_SNAPSHOT, SnapshotTracker
 from jjq.debezium.type_changes import TypeChanges, Types
 from jjq.integration import DELETED, QueryInfo, QueryRecord, RunId
 from pyspark_jjq.debezium.notes import Notes
@@ -100,6 +101,8 @@ class Replica:
         described = [event for queue in queues for event in queue if event.sent_columns]
         self._check_key(topic, queues)
         alterations = self._check_columns(topic, described, notes)
+        for repeat in SnapshotTracker({}, has_rows=topic is not None).find_repeats(described):
+            notes.add("snapshot", repeat.event, NEW_SNAPSHOT)
         changes = plan(topic, queues, notes, skip_invalid=self._skip_invalid, allow_new_columns=self._allow_new_columns)
         if topic is None:
             changes = list(itertools.dropwhile(lambda event: event.is_delete, changes))  # there is nothing to delete

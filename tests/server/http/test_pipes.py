@@ -141,3 +141,5 @@ def test_protobuf_schema_is_sent_as_content_and_decodes_records_for_display(fron
     assert (pipe["format"], pipe["rows"], pipe["dead"], len(pipe["warnings"])) == ("protobuf", 1, 1, 1)
     records = front.json("GET", "/api/topics/orders/records?start=earliest&decode=true")["records"]
     assert [record.get("decoded") for record in records] == [{"id": 1, "#2": [2]}, None]
+    assert front.json("PATCH", "/api/pipes/table", json={"max_columns": 9})["warnings"] == pipe["warnings"]
+    assert front.json("PATCH", "/api/pipes/table", json={"warnings": None})["warnings"] == []

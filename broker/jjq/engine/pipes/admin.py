@@ -21,6 +21,7 @@ from jjq.decoding.protobuf_settings import with_compiled_proto
 from jjq.engine import topics
 from jjq.engine.channels.dead_letter_topics import used_by_channels
 from jjq.engine.pipes.source import source_offsets, start_positions
+from jjq.engine.pipes.stored_warnings import WARNINGS, clear_warnings
 from jjq.engine.topic_log import find_topic, open_topic
 from jjq.errors import Hint, InvalidArgument, PipeExists
 from jjq.model import Place, TopicOffsets, TopicRow, check_name
@@ -200,6 +201,10 @@ class EnginePipes:
         """Changes a pipe's settings, trying again if another process changes it first. See also `create`."""
         from jjq.engine.pipes import target as targets
 
+        changes = dict(changes)
+        clears_warnings = WARNINGS in changes
+        if changes.pop(WARNINGS, None) is not None:
+            raise InvalidArgument("a pipe's warnings cannot be set; pass None to clear them")
         while True:
             pipe = self._without_rebuild(name)
             settings = targets.changed(pipe.settings, changes)
@@ -209,8 +214,9 @@ class EnginePipes:
                 targets.check_may_leave_letters(self._context, pipe.settings)
                 _check_no_loop([other for other in self._catalog.all() if other.id != pipe.id], settings)
             targets.alter_target(self._context, name, settings, changes.keys())
+            notes = clear_warnings(pipe.notes) if clears_warnings else pipe.notes
             with suppress(Overtaken):
-                self._catalog.set_settings(pipe, settings)
+                self._catalog.set_settings(pipe, settings, notes)
                 return self._describe([self._find(name)])[0]
 
     def rebuild(self, name: str, changes: dict[str, Any], accept_loss: bool) -> None:
@@ -373,7 +379,7 @@ def _info(pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | N
         on_error=settings.on_error or settings.on_rejection,
         rescued=rescued,
         message=settings.message,
-        warnings=tuple(pipe.notes.get("warnings", ())),
+        warnings=tuple(pipe.notes.get(WARNINGS, ())),
         rebuilt=pipe.notes.get("rebuilt"),
         stopped_partition=stopped_partition,
         created_at=pipe.created_at,

@@ -21,10 +21,11 @@ from jjq.debezium.alterations import Alterations, Columns
 from jjq.debezium.avro import AvroRecords
 from jjq.debezium.events import DELETE, TRUNCATE, Event, Key, layout_of
 from jjq.debezium.history import header, headers_of
-from jjq.debezium.notes import Notes
+from jjq.debezium.notes import Note, Notes
 from jjq.debezium.placeholder import Placeholder
 from jjq.debezium.positions import Position
 from jjq.debezium.records import OLD_KEY_HEADER, SOFT_DELETE, RecordDecoder
+from jjq.debezium.snapshots import RepeatedSnapshot, SnapshotTracker
 from jjq.debezium.type_changes import TypeChanges, types_from_json, types_to_json
 from jjq.decoding.extras import require
 from jjq.decoding.framing import KEY_HEADER, VALUE_HEADER, framed
@@ -58,12 +59,14 @@ class Mirrored(NamedTuple):
     """The result of a batch of change events.
 
     A record can give any number of `rows`, whose last column is `_headers`. The next batch needs the `state`.
+    The `warnings` are to be stored, so they lack the values and counts that the `log_messages` have.
     """
 
     rows: Decoded
     key: tuple[str, ...]
     state: dict[str, Any]
     warnings: list[str]
+    log_messages: list[str]
 
 
 class Mirror:
@@ -147,14 +150,31 @@ class Mirror:
             if "pipe_reason" not in error.details:
                 raise
             raise Blocked(error.details["index"], _reason(error)) from None
+        snapshots = SnapshotTracker(state.get("snapshots", {}), has_rows=stored is not None)
+        for repeat in snapshots.find_repeats(event for event in events if event.topic == self._settings.source):
+            is_one_sequence = is_ordered and len(known) == 1
+            notes.add("snapshot", repeat.event, self._snapshot_warning(repeat, is_one_sequence=is_one_sequence))
         state = {
             **_columns_as_state(known),
             "types": types_to_json(types),
             "truncates": truncates,
             "skipped": skipped,
+            "snapshots": snapshots.state,
         }
-        warnings = [f"{text} ({where})" for text, where in notes.summary()]
-        return Mirrored(rows._replace(rejected=rejected), key, state, warnings)
+        warnings = list(map(_stored_warning, notes.all))
+        log_messages = [f"{text} ({where})" for text, where in notes.summary()]
+        return Mirrored(rows._replace(rejected=rejected), key, state, warnings, log_messages)
+
+    def _snapshot_warning(self, repeat: RepeatedSnapshot, *, is_one_sequence: bool) -> str:
+        """Describes the repair. An offset identifies the outdated rows if the source has one table and one partition."""
+        problem = "Debezium took another snapshot, so the table may keep rows that the database has deleted"
+        if not (is_one_sequence and repeat.is_first_event):
+            return f"{problem}; take a new snapshot into a new topic"
+        condition = f"_source_topic = '{self._settings.source}' AND _source_offset < {repeat.event.offset}"
+        return (
+            f"{problem}; if the snapshot had no filter, wait until it has ended and the pipe has caught up, and run "
+            f'`jjq topic delete-rows {self._settings.target} --where "{condition}"`'
+        )
 
     def _check_gaps(
         self,
@@ -267,7 +287,7 @@ class Mirror:
                 found.setdefault(note.event.index, {})[note.column] = None
         for event in events:
             for column, value, problem in event.skipped:
-                notes.add("value", event, problem, column)
+                notes.add("value", event, problem, column, value)
                 if value is not None:
                     found.setdefault(event.index, {})[column] = value
         if not self._rescues:
@@ -291,6 +311,12 @@ def without_placeholders(decoded: Decoded, placeholder: Placeholder) -> Decoded:
                 "the pipe to the format debezium",
             )
     return decoded
+
+
+def _stored_warning(note: Note) -> str:
+    if note.value is None:
+        return note.message
+    return f"column {note.column!r} has null in place of values that do not fit its type; they are in {RESCUED.name}"
 
 
 def _reason(error: SchemaMismatch) -> str:

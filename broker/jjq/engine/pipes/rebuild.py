@@ -31,6 +31,7 @@ from jjq.engine.pipes.gaps import LOST
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_TOPIC
 from jjq.engine.pipes.source import start_positions
 from jjq.engine.pipes.stored import has_origins, stored_rows, updated_rows
+from jjq.engine.pipes.stored_warnings import add_warnings
 from jjq.engine.redaction_state import REDACTED
 from jjq.engine.swaps import swap
 from jjq.engine.swaps.correction_drafts import reuses_offsets, start_at, used_ends
@@ -66,7 +67,8 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
     targets.check_settings(context, settings, replacing=True)
     for name in (settings.target, dead):
         swap.check_unused(context, name, pipes=[pipe.id])
-    _check_not_redacted(context, pipe, accept_loss)
+    warnings = _check_not_redacted(context, pipe, accept_loss)
+    notes = add_warnings({}, warnings)
     if not accept_loss:
         _check_not_corrected(context, pipe)
         _check_only_writer(context, pipe.name, pipe.settings)
@@ -87,7 +89,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
                 _check_source(context, pipe, source, first_offsets)
             with contextlib.suppress(Overtaken):
                 rebuild = Rebuild(pipe.id, letters.id, accept_loss)
-                if catalog.add(row | {"created_at": context.now_us()}, settings, starts, earliest, rebuild):
+                if catalog.add(row | {"created_at": context.now_us()}, settings, starts, earliest, rebuild, notes):
                     return
                 raise in_progress(pipe.name)
     except (DataLoss, InvalidArgument, TopicDeleted):
@@ -176,12 +178,13 @@ def _output_topics(context: Context, settings: PipeSettings) -> Iterator[TopicRo
             yield row
 
 
-def _check_not_redacted(context: Context, pipe: PipeRow, accept_loss: bool) -> None:
-    """Requires `accept_loss` if the pipe's table or dead letters were redacted.
+def _check_not_redacted(context: Context, pipe: PipeRow, accept_loss: bool) -> list[str]:
+    """Requires `accept_loss` if the pipe's table or dead letters were redacted, and then returns warnings.
 
     Comparing the tables is not enough, because that ignores record keys, headers and the values of dead letters.
     """
     settings = pipe.settings
+    warnings = []
     rebuilt_at = pipe.created_at if "rebuilt" in pipe.notes else 0
     for row in _output_topics(context, settings):
         if REDACTED in row.config or table_redacted_at(row) > rebuilt_at:  # it may be a copy of a redacted topic
@@ -191,6 +194,8 @@ def _check_not_redacted(context: Context, pipe: PipeRow, accept_loss: bool) -> N
             if not accept_loss:
                 raise InvalidArgument(f"{problem}; redact that too, and then rebuild with accept_loss (--accept-loss)")
             _log.warning("%s", problem)
+            warnings.append(problem)
+    return warnings
 
 
 def _check_not_corrected(context: Context, pipe: PipeRow) -> None:

@@ -20,8 +20,9 @@ from jjq.columns.evolution import holds_fields
 from jjq.columns.provisional import replacements
 from jjq.debezium.placeholder import Placeholder
 from jjq.debezium.records import SOFT_DELETE
+from jjq.decoding.avro_aliases import Alias
 from jjq.decoding.decoder import Decoder
-from jjq.decoding.names import RESCUED, SOURCE, Rules
+from jjq.decoding.names import NO_COLUMNS, RESCUED, SOURCE, Rules
 from jjq.decoding.rows import Decoded
 from jjq.decoding.sizes import TooLarge
 from jjq.decoding.values import reason_of
@@ -33,6 +34,7 @@ from jjq.engine.pipes.order import Batch, counts
 from jjq.engine.pipes.origin_columns import SOURCE_TOPIC
 from jjq.engine.pipes.retries import LetterKeys, without_superseded
 from jjq.engine.pipes.stored import replace_types
+from jjq.engine.pipes.stored_warnings import add_warnings, unseen_warnings
 from jjq.engine.topic_log import open_topic
 from jjq.engine.write import staging
 from jjq.errors import InvalidArgument, RecordTooLarge, SchemaMismatch
@@ -46,17 +48,17 @@ METADATA = ("_partition", "_offset", "_timestamp", "_key", "_headers")
 _IS_OBJECT = "the record refers to a large object, which a pipe does not decode"
 _KEEPS_DELETED = f"rows with {SOFT_DELETE} stay in the table; to delete them, rebuild the pipe with the format debezium"
 _FIRST_EVENTS = 500  # these are decoded three times: for the key, for the new table, and for its rows
-_MAX_WARNINGS = 50  # further ones are only logged
 _SCHEMA_ATTEMPTS = 3  # other writers may add conflicting columns
 _DECODED_BYTES = 32 << 20  # the size limit of a decoded batch, not counting its text
 
 
 class _Result(NamedTuple):
-    """A decoded batch, what it adds to the pipe's notes, and what to log once it is committed."""
+    """A decoded batch, what it adds to the pipe's notes and warnings, and what to log once it is committed."""
 
     decoded: Decoded
     notes: dict[str, Any]
     warnings: list[str]
+    log_messages: list[str]
 
 
 class _Stop(NamedTuple):
@@ -89,13 +91,16 @@ class Worker:
         self._decoder = Decoder(self._settings, rescue=self._settings.on_error == "rescue", wait_s=registry_wait_s)
         self._opened: Topic | None = None  # the target, until its settings or schema change
         self._columns: _Columns | None = None
+        self._creation_warnings: list[str] = []  # from choosing the columns of a new target, which happens only once
         self._mirror = Mirror(self._settings, registry_wait_s) if self._settings.mirrors else None
         self._placeholder = Placeholder(self._settings.placeholder)
         self._letter_keys = LetterKeys(with_ids=bool(self._mirror and self._settings.registry))
-        if self._settings.format == PROTOBUF:  # a rebuild or retry must choose the same columns as the table's pipe
+        # A rebuild or retry must choose the same columns as the table's pipe.
+        if self._settings.format in (PROTOBUF, "avro"):
             for other in (*PipeCatalog(context.catalog.driver).all(), pipe):
                 if other.settings.target == self._settings.target:
                     self._decoder.field_names |= other.notes.get("fields", {})
+                    self._decoder.avro_aliases.update(map(Alias._make, other.notes.get("aliases", ())))
 
     def at(self, partition: int) -> Progress:
         """Returns the pipe's progress in a partition of its source."""
@@ -208,14 +213,15 @@ class Worker:
         else:
             kept = _taken(records, decoded.indices)
         if len(kept) and not self._prepare_target(target, decoded, kept):
+            self._creation_warnings = result.warnings
             return False
         has_unused_records = len(kept) + len(decoded.rejected) < len(records)
         if has_unused_records and not (self._mirror and target):
             decoded.rejected.update(self._deletes_to_keep(records, decoded))
         dead = records.take(pa.array(decoded.rejected, pa.int64())) if decoded.rejected else records.slice(0, 0)
         move = self._plan_move(batch, stop, kept, dead, target)
-        if result.notes:
-            notes = self.pipe.notes | result.notes
+        if result.notes or result.warnings:
+            notes = add_warnings(self.pipe.notes | result.notes, result.warnings)
             if notes != self.pipe.notes:
                 move = replace(move, notes=notes)
         if self._settings.on_error == "rescue":
@@ -240,8 +246,8 @@ class Worker:
             else:
                 PipeCatalog(self._context.catalog.driver).move(move)
         self._moved(move)
-        for warning in result.warnings:
-            log.warning("pipe %r: %s", self.pipe.visible_name, warning)
+        for message in result.log_messages:
+            log.warning("pipe %r: %s", self.pipe.visible_name, message)
         if must_read_again:
             raise Overtaken
         return True
@@ -328,6 +334,12 @@ class Worker:
             self._columns = _Columns(version, declared, own)
         return self._columns
 
+    def _columns_before_rebuild(self) -> pa.Schema:
+        if not (self.pipe.rebuild and self._settings.registry):
+            return NO_COLUMNS
+        row = self._context.catalog.topic(self._settings.target)
+        return NO_COLUMNS if row is None or row.schema is None else row.schema
+
     def _source(self) -> TopicRow:
         return self._context.topic_row(self.pipe.source_id)
 
@@ -337,7 +349,7 @@ class Worker:
         pipes = [self.pipe]
         if target and pc.not_equal(records[SOURCE_TOPIC], self._settings.source).true_count:  # retried letters
             pipes += [pipe for pipe in PipeCatalog(self._context.catalog.driver).all() if pipe.target_id == target.id]
-        rows, key, state, warnings = self._mirror.decode(
+        rows, key, state, warnings, log_messages = self._mirror.decode(
             records,
             rejected,
             target,
@@ -352,7 +364,7 @@ class Worker:
             raise Overtaken
         if target is not None:
             rows = without_superseded(self._context, target, rows, records, self._settings.source)
-        return _Result(rows, state, warnings)
+        return _Result(rows, state, warnings, log_messages)
 
     def _latest_letters(self) -> Mapping[bytes | None, tuple[int, int]]:
         """Returns the source partition and offset of each key's last dead letter."""
@@ -370,7 +382,7 @@ class Worker:
             key = target.key or ()
             sequence_by = target.config.sequence_by
         _, declared, own = self._columns_of(target)
-        rules = Rules(key, sequence_by, declared)
+        rules = Rules(key, sequence_by, declared, self._columns_before_rebuild())
         topics = records[SOURCE_TOPIC]
         decode = functools.partial(
             self._decoder.decode, records["value"], topics=topics, headers=records["_headers"], max_bytes=_DECODED_BYTES
@@ -380,7 +392,7 @@ class Worker:
             numeric = targets.with_numeric_sequence(decoded, sequence_by, own)
             if numeric:
                 decoded = decode(numeric, rules, records["_key"])
-        notes, warnings = self._notes(decoded)
+        warnings = [*self._creation_warnings, *decoded.warnings]
         if key:
             decoded = without_placeholders(decoded, self._placeholder)
         origins = _taken(records.select(SOURCE.names), decoded.indices).columns
@@ -393,17 +405,20 @@ class Worker:
             is_rejected = pc.is_in(decoded.indices, pa.array(rejected, pa.int64()))
             decoded = decoded.only(pc.invert(is_rejected), reason=None)
             decoded = decoded._replace(rejected={**decoded.rejected, **rejected})
-        if key and SOFT_DELETE in decoded.schema.names and "warned" not in self.pipe.notes:
-            return _Result(decoded, notes | {"warned": True}, [*warnings, _KEEPS_DELETED])
-        return _Result(decoded, notes, warnings)
+        if key and SOFT_DELETE in decoded.schema.names:
+            warnings.append(_KEEPS_DELETED)
+        if warnings:
+            warnings = unseen_warnings(self.pipe.notes, warnings)
+        return _Result(decoded, self._name_notes(), warnings, log_messages=warnings)
 
-    def _notes(self, decoded: Decoded) -> tuple[dict[str, Any], list[str]]:
-        """Returns the notes to store about Protobuf's field names and warnings, and the new warnings to log."""
-        if not self._decoder.field_names:
-            return {}, []
-        known = self.pipe.notes.get("warnings", [])
-        new = [warning for warning in decoded.warnings if warning not in known][:_MAX_WARNINGS]
-        return {"fields": dict(self._decoder.field_names), "warnings": [*known, *new][:_MAX_WARNINGS]}, new
+    def _name_notes(self) -> dict[str, Any]:
+        """Returns the notes that let renamed Protobuf and Avro fields keep their columns."""
+        notes: dict[str, Any] = {}
+        if self._decoder.field_names:
+            notes["fields"] = dict(self._decoder.field_names)
+        if self._decoder.avro_aliases:
+            notes["aliases"] = sorted(map(list, self._decoder.avro_aliases))
+        return notes
 
     def _first_misfit(self, records: pa.RecordBatch, rejected: Mapping[int, str]) -> int | None:
         """The index of the first rejected record that may not be skipped."""

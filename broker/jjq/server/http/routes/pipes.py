@@ -43,8 +43,8 @@ _PIPE_INFO = shape(
 )
 
 
-class PipeChanges(Body):
-    """Needs read on the source and admin on the target. Null restores a default, and `schema` adds declared columns."""
+class _PipeSettings(Body):
+    """The settings that creating, altering and rebuilding a pipe share."""
 
     format: Literal["json", "avro", "protobuf", "debezium"] | None = None
     registry: str | None = None
@@ -65,13 +65,19 @@ class PipeChanges(Body):
     decimals: Literal["base64", "string"] | None = None
 
 
-class PipeRebuild(PipeChanges):
+class PipeChanges(_PipeSettings):
+    """Needs read on the source and admin on the target. Null restores a default, and `schema` adds declared columns."""
+
+    warnings: Annotated[None, Meta(description="Null clears the pipe's warnings.")] = None
+
+
+class PipeRebuild(_PipeSettings):
     """With `accept_loss`, the new table may lose or undo what the present one has."""
 
     accept_loss: bool = False
 
 
-class NewPipe(PipeChanges, kw_only=True):
+class NewPipe(_PipeSettings, kw_only=True):
     """Needs read on `source` and admin on `target`. A `registry` needs admin on every topic."""
 
     source: TopicName

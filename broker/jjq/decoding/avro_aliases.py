@@ -1,0 +1,72 @@
+"""Chooses the columns of Avro fields that were renamed, as their `aliases` declare."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from jjq.decoding.declared import NEW, field_type
+
+
+class Alias(NamedTuple):
+    """Another name of a field. `record` is the name of its record type, without a namespace."""
+
+    record: str
+    field: str
+    alias: str
+
+
+class FieldNames:
+    """Names the fields of one schema, and collects `warnings` about them.
+
+    It adds the schema's aliases to `known_aliases`, which outlasts it. An older version does not know a field's new
+    name, and a later one may omit the alias.
+    """
+
+    def __init__(self, known_aliases: set[Alias]) -> None:
+        self._known_aliases = known_aliases
+        self.warnings: list[str] = []
+
+    def choose(self, record: dict[str, Any], column: pa.DataType) -> list[str]:
+        """Return the name under which to store each field of a record, for which the table has the type `column`."""
+        record_names = [name.rpartition(".")[2] for name in (record["name"], *_aliases_of(record))]
+        for field in record["fields"]:
+            for alias in _aliases_of(field):
+                self._known_aliases.update(Alias(name, field["name"], alias) for name in record_names)
+        field_names = [field["name"] for field in record["fields"]]
+        aliases = [alias for alias in self._known_aliases if alias.record in record_names]
+        if not aliases or not pa.types.is_struct(column):
+            return field_names
+        taken_names = {name.lower() for name in field_names}
+        chosen_names = []
+        for name in field_names:
+            other_columns = [other for other in _other_names(name, aliases) if field_type(column, other) != NEW]
+            free_columns = [other for other in other_columns if other.lower() not in taken_names]
+            chosen_name = name
+            if free_columns and field_type(column, name) == NEW:
+                chosen_name = free_columns[0]
+                taken_names.add(chosen_name.lower())
+                self.warnings.append(f"{record_names[0]}.{name} is a renamed field; its values are in {chosen_name!r}")
+            elif other_columns:
+                columns = " and ".join(map(repr, sorted([name, *other_columns])))
+                self.warnings.append(f"a renamed field of {record_names[0]} has its values in the columns {columns}")
+            chosen_names.append(chosen_name)
+        return chosen_names
+
+
+def _aliases_of(definition: dict[str, Any]) -> list[str]:
+    aliases = definition.get("aliases")
+    if not isinstance(aliases, list):
+        return []
+    return [alias for alias in aliases if isinstance(alias, str)]
+
+
+def _other_names(name: str, aliases: Iterable[Alias]) -> list[str]:
+    """Return the earlier and later names of a field, through any number of renames."""
+    pairs = [{alias.field, alias.alias} for alias in aliases]
+    names = {name}
+    while linked_pairs := [pair for pair in pairs if pair & names and pair - names]:
+        names.update(*linked_pairs)
+    return sorted(other for other in names if other.lower() != name.lower())

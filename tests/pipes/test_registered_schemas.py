@@ -1,0 +1,174 @@
+"""Pipes use the types of a JSON Schema and the aliases of Avro, and read Protobuf as Karapace prints it."""
+
+import json
+from datetime import date
+
+import pyarrow as pa
+import pytest
+from confluent_kafka.serialization import MessageField
+
+from tests.pipes.decoding import decode, encoded
+from tests.support.pipes import column, piped, progress, push
+from tests.support.protobuf import registered
+from tests.support.registry import record, serialized
+
+pytestmark = pytest.mark.embedded
+TEXT = {"type": "string"}
+NUMBER = {"type": "number"}
+DAY = "2026-01-05"
+
+
+def json_prefix(registry, **properties):
+    registry.register("common", {"schemaType": "JSON", "schema": json.dumps({"$defs": {"a/b": TEXT}})})
+    schema = {"type": "object", "properties": properties, "$defs": {"text": TEXT, "loop": {"$ref": "#/$defs/loop"}}}
+    references = [{"name": f"{subject}.json", "subject": subject, "version": 1} for subject in ("common", "missing")]
+    body = {"schemaType": "JSON", "schema": json.dumps(schema), "references": references}
+    return registry.register("orders-value", body)["id"].to_bytes(5)
+
+
+@pytest.mark.parametrize("on_error", ["stop", "rescue"])
+def test_new_columns_have_the_types_of_their_json_schema(store, registry, on_error):
+    text_struct = pa.struct({"text": pa.string()})
+    cases = {  # the schema, two successive values, and the column's type
+        "text": (TEXT, DAY, "beta", pa.string()),
+        "nullable": ({"anyOf": [{"type": "null"}, {"$ref": "#/$defs/text"}]}, DAY, "beta", pa.string()),
+        "imported": ({"$ref": "common.json#/$defs/a~1b"}, DAY, "beta", pa.string()),
+        "choice": ({"enum": [DAY, "beta"]}, DAY, "beta", pa.string()),
+        "mixed": ({"type": ["integer", "string"]}, 1, "beta", pa.string()),
+        "day": (TEXT | {"format": "date"}, DAY, DAY, pa.date32()),
+        "price": (NUMBER, 1, 2, pa.float64()),
+        "large": (NUMBER, 2**60 + 1, 2, pa.int64()),
+        "tags": ({"type": "array", "items": TEXT}, [], [DAY], pa.list_(pa.string())),
+        "children": ({"items": {"$ref": "#"}}, [], [{"text": DAY}], pa.list_(text_struct)),
+        "parent": ({"$ref": "#"}, {"n": 1}, {"text": DAY}, pa.struct({"n": pa.int64(), "text": pa.string()})),
+        "labels": ({"additionalProperties": TEXT}, {"text": DAY}, {"text": "beta"}, text_struct),
+        "loop": ({"$ref": "#/$defs/loop"}, 1, 2, pa.int64()),
+        "unknown": ({"$ref": "missing.json"}, 1, 2, pa.int64()),
+        "malformed": ({"type": {}, "anyOf": 1, "properties": [1], "$ref": 2}, 1, 2, pa.int64()),
+        "id": (NUMBER, 1, 2, pa.int64()),
+        "at": (TEXT, f"{DAY}T09:00:00+02:00", f"{DAY}T08:00:00Z", pa.timestamp("us", "UTC")),
+    }
+    schemas, first, second, types = (dict(zip(cases, part, strict=True)) for part in zip(*cases.values(), strict=True))
+    prefix = json_prefix(registry, **schemas)
+    source = piped(store, prefix + encoded(first), registry=registry.url, key="id", sequence_by="at", on_error=on_error)
+    push(source, prefix + encoded(second))
+    assert progress(store) == ("running", 0, 2, 0)
+    assert {name: store.topic("table").schema.field(name).type for name in cases} == types
+    assert column(store, "text") == [DAY, "beta"]
+
+
+def test_registry_is_needed_only_for_new_json_columns(store, registry):
+    headers = {"__value_schema_id": json_prefix(registry, old=TEXT, new=TEXT)}
+    source = piped(store, {"old": DAY}, registry=registry.url)
+    registry.status = 503
+    push(source, {"old": DAY}, headers=headers)
+    assert progress(store) == ("running", 0, 2, 0)
+    push(source, {"old": DAY, "new": DAY}, headers=headers)
+    assert progress(store) == ("delayed", 1, 2, 0)
+    registry.status = None
+    store.run_pipes()
+    assert column(store, "old") == [date(2026, 1, 5)] * 3
+    assert column(store, "new") == [None, None, DAY]
+
+
+def test_unknown_json_schema_gives_inferred_types_and_a_warning(store, registry):
+    piped(store, (9).to_bytes(5) + encoded({"id": 1}), registry=registry.url)
+    assert column(store) == [1]
+    assert len(store.pipe("table").warnings) == 1
+
+
+def test_rebuild_changes_an_inferred_type_only_if_it_is_declared(store, registry):
+    prefix = json_prefix(registry, release=TEXT, day=TEXT)
+    source = piped(store, prefix + encoded({"release": DAY, "day": DAY}), on_error="stop")
+    push(source, prefix + encoded({"release": "beta"}))
+    assert progress(store) == ("stopped", 1, 1, 0)
+    store.rebuild_pipe("table", registry=registry.url, schema={"release": str})
+    assert column(store, "release") == [DAY, "beta"]
+    assert column(store, "day") == [date(2026, 1, 5), None]
+
+
+def avro_value(registry, row, aliases=(), record_name="Order", is_nested=False, **options):
+    """Encode a row of integers, whose first field has the aliases."""
+    schema = record(record_name, **dict.fromkeys(row, "long"))
+    schema["fields"][0]["aliases"] = list(aliases)
+    if is_nested:
+        schema = record("Outer", items={"type": "array", "items": ["null", schema]})
+        row = {"items": [row]}
+    return serialized(registry.url, schema, [row], **options)[0]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("names", ["abc", "cba"])
+def test_renamed_avro_field_keeps_its_column_across_restarts(store, registry, names, is_nested):
+    aliases = {"a": [], "b": ["a"], "c": ["b"]}
+    source = piped(store, format="avro", registry=registry.url)
+    for number, name in enumerate(names):
+        push(source, avro_value(registry, {name: number}, aliases[name], is_nested=is_nested))
+        (pipe,) = store.run_pipes()
+    if is_nested:
+        assert column(store, "items") == [[{names[0]: number}] for number in range(3)]
+    else:
+        assert column(store, names[0]) == [0, 1, 2]
+    assert len(pipe.warnings) == 2
+
+
+def test_renamed_avro_key_still_updates_and_deletes(store, registry):
+    values = [avro_value(registry, {"id": number, "n": 0}) for number in (1, 2)]
+    source = piped(store, *values, format="avro", registry=registry.url, key="id")
+    push(source, avro_value(registry, {"order_id": 1, "n": 5}, ["id"]))
+    push(source, None, key=avro_value(registry, {"order_id": 2}, ["id"], "Key", field=MessageField.KEY))
+    store.run_pipes()
+    assert column(store, "n") == [5]
+
+
+def test_alias_takes_no_column_from_another_field_or_record(registry):
+    renamed = [avro_value(registry, {"a": 1}), avro_value(registry, {"b": 2}, ["a"])]
+    for row, record_name in [({"b": 3, "a": 4}, "Order"), ({"b": 3}, "Refund")]:
+        values = [*renamed, avro_value(registry, row, record_name=record_name)]
+        rows = decode(values, format="avro", registry=registry.url).rows
+        assert rows == [{"a": 1, "b": None}, {"a": 2, "b": None}, {"a": None} | row]
+
+
+def test_rebuild_joins_the_two_columns_of_a_renamed_field(store, registry):
+    values = [avro_value(registry, {"a": 1}), avro_value(registry, {"b": 2}), avro_value(registry, {"b": 3}, ["a"])]
+    piped(store, *values, format="avro", registry=registry.url)
+    assert column(store, "b") == [None, 2, 3]
+    assert len(store.pipe("table").warnings) == 1
+    store.rebuild_pipe("table", schema={"b": int}, accept_loss=True)
+    assert column(store, "b") == [1, 2, 3]
+
+
+KARAPACE_TEXT = r"""package shop;
+
+option optimize_for = 1;
+option php_namespace = "Shop\Orders";
+
+message Order {
+  reserved 4, 6 to 9, "fax";
+
+  int32 id = 1;
+  .shop.Order.State state = 2;
+
+  oneof contact {
+    string reserved = 3;
+  }
+
+  enum State {
+    NEW = 0;
+    OPEN = 1;
+    ACTIVE = 1 [deprecated = true];
+    LIVE = 1;
+  }
+  enum Size {
+    SMALL = 0;
+  }
+}
+"""
+
+
+@pytest.mark.parametrize("syntax", ['syntax = "proto3";\n', ""], ids=["proto3", "proto2"])
+def test_protobuf_text_from_karapace_is_repaired(registry, syntax):
+    value = registered(registry, syntax + KARAPACE_TEXT) + b"\0\x08\x07\x10\x01\x1a\x01x"
+    decoded = decode([value], format="protobuf", registry=registry.url)
+    assert decoded.rejected == {}
+    assert decoded.rows == [{"id": 7, "state": "OPEN", "reserved": "x"}]

@@ -33,6 +33,9 @@ WRONG = {
     "max_transaction_bytes": 0, "max_transaction_timeout_s": 604_801, "max_open_transactions": 0,
     "origins": ["example.org"], "audit_log": 3, "log_level": "loud", "nsq_port": 65536, "data": 7,
     "advertise_host": 7, "advertise_flight_port": 65536, "cache_bytes": "lots", "kafka_port": 65536,
+    "second_kafka_port": 65536,
+    "advertise_second_kafka_host": "broker:29092",
+    "advertise_second_kafka_port": 0,
     "advertise_kafka_port": 0,
 }  # fmt: skip
 

@@ -48,16 +48,7 @@ from pyspark_jjq.write.columns import (
     looks_like_kafka,
     timestamp_column,
 )
-from pyspark_jjq.write.partition_columns import (
-    DECLARE,
-    PARTITIONED_BY,
-    declare_columns,
-    is_declared,
-    is_partitioned,
-    partition_columns,
-    property_text,
-    resolve_columns,
-)
+from pyspark_jjq.write.partition_columns import PARTITIONED_BY, declare_columns, undeclared_columns
 
 # The last columns of a DELETE, UPDATE or MERGE: an updated row's headers, and whether the row is an insert.
 CHANGE_COLUMNS = ("_headers", "jjq.inserted")
@@ -148,19 +139,7 @@ def _destination(options: SinkOptions, schema: StructType, streaming: bool) -> D
 
 
 def _with_partition_columns(target: Destination, topic: Topic | None) -> Destination:
-    """Check the partition columns that the write names, and add them if the topic does not declare them yet."""
-    columns = resolve_columns(target.options.partitioned_by, target.wanted)
-    if not columns:
-        return target
-    if topic is not None and is_partitioned(topic):
-        if is_declared(topic, columns):
-            return target
-        if not target.options.overwrite_schema:
-            raise InvalidArgument(
-                f"this write is partitioned by {property_text(columns)}, but table {topic.name!r} by "
-                f"{property_text(partition_columns(topic))}; name the table's columns, or first change them, as in {DECLARE}"
-            )
-    return replace(target, new_partitioning=property_text(columns))
+    return replace(target, new_partitioning=undeclared_columns(target.options, target.wanted, topic))
 
 
 def _with_other_columns(options: SinkOptions, schema: StructType, topic: Topic) -> Destination | None:

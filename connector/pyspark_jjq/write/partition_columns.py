@@ -10,6 +10,7 @@ import pyarrow as pa
 
 from jjq import Forbidden, InvalidArgument, JjqError, Store, Topic
 from jjq.integration import PartitionColumn
+from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.predicate_columns import Fields, comparable
 from pyspark_jjq.schemas import spark_field
 
@@ -87,9 +88,19 @@ def property_text(columns: Iterable[PartitionColumn]) -> str:
     return ",".join(map(str, columns))
 
 
-def is_declared(topic: Topic, columns: Iterable[PartitionColumn]) -> bool:
-    """Return whether these are the topic's partition columns. Their order has no effect."""
-    return set(columns) == set(partition_columns(topic))
+def undeclared_columns(options: SinkOptions, schema: pa.Schema | None, topic: Topic | None) -> str:
+    """Check the partition columns that a write names. Return them as text, unless the topic already declares them."""
+    columns = resolve_columns(options.partitioned_by, schema)
+    if columns and topic is not None:
+        declared_columns = partition_columns(topic)
+        if set(columns) == set(declared_columns):  # their order has no effect
+            return ""
+        if declared_columns and not options.overwrite_schema:
+            raise InvalidArgument(
+                f"this write is partitioned by {property_text(columns)}, but table {topic.name!r} by "
+                f"{property_text(declared_columns)}; name the table's columns, or first change them, as in {DECLARE}"
+            )
+    return property_text(columns)
 
 
 def declare_columns(store: Store, name: str, text: str) -> None:

@@ -1,6 +1,7 @@
 """The second listener advertises its own addresses, and shares everything else with the first."""
 
 import socket
+import ssl
 
 import pytest
 from confluent_kafka import KafkaException
@@ -9,6 +10,7 @@ import jjq
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.kafka.codes import Code
 from jjq.server.settings import load
+from tests.support.certificates import create_certificates
 from tests.support.kafka import WAIT_S, Clients, batch, deliver, kafka_serving, until
 from tests.support.ports import free_port
 
@@ -46,6 +48,17 @@ def test_second_listener_needs_the_same_tokens(serve, tmp_path):
     assert wire.log_in(secret) == Code.NONE
     wire.produce("t", batch([b"known"]))
     assert broker.values("t") == [b"known"]
+
+
+def test_second_listener_needs_tls_if_the_first_does(serve, tmp_path):
+    files = create_certificates(tmp_path / "tls")
+    clients = second_listener(serve(second_kafka_port=free_port(), tls_cert=files.server, tls_key=files.server_key))
+    with pytest.raises(ConnectionResetError):
+        addresses(clients.wire())
+    wire = clients.wire()
+    context = ssl.create_default_context(cafile=files.authority)
+    wire.socket = context.wrap_socket(wire.socket, server_hostname="localhost")
+    assert list(addresses(wire).values()) == [clients.address]
 
 
 @pytest.mark.slow

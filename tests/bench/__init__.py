@@ -28,6 +28,7 @@ MODULES = (
     "rows",
     "keyed",
     "tables",
+    "lookups",
     "change_feed",
     "filters",
     "sql",

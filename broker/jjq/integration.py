@@ -63,6 +63,7 @@ from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
 from jjq.history.queries import QueryInfo, QueryRecord, WrittenTopic, topics_in, unselected_in
 from jjq.history.run_ids import PER_TABLE, RunId, run_with_call
+from jjq.history.sink_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
 from jjq.history.versions import ANY_VERSION, Change
 from jjq.history.versions import UNKNOWN as UNKNOWN_REPLACEMENT
 from jjq.model import TablePart, TableRead, TableSnapshot, check_name, visible_name
@@ -134,8 +135,10 @@ __all__ = [
     "MAX_RECORD_BYTES",
     "NEVER",
     "PER_TABLE",
+    "POSITION_HEADER",
     "RESCUED",
     "SEALED_BATCH_BYTES",
+    "TRUNCATED_HEADER",
     "UNKNOWN_REPLACEMENT",
     "Admitted",
     "Append",
@@ -181,6 +184,7 @@ __all__ = [
     "TablePart",
     "TableRead",
     "TableSnapshot",
+    "TargetPosition",
     "WritePlan",
     "WriterBatch",
     "WrittenTopic",

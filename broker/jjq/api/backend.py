@@ -23,6 +23,7 @@ from jjq.api.pipes import Pipes
 from jjq.api.topic import Topic
 from jjq.api.views import Views
 from jjq.api.writer_positions import WriterPositions
+from jjq.config import MAX_RECORD_BYTES
 from jjq.errors import JjqError, TopicExists, TopicNotFound
 from jjq.model import (
     EPHEMERAL,
@@ -157,6 +158,10 @@ class Backend(Protocol):
 
     def features(self) -> Features:
         return Features()
+
+    def max_value_bytes(self) -> int:
+        """The limit that a broker puts on each value, in addition to the topic's limit on records."""
+        return MAX_RECORD_BYTES
 
     def topic_on_first_use(self, name: str, use: Callable[[Topic], object], **settings: Any) -> Topic:
         """Opens a topic. A missing one is created if the store allows that and `use` succeeds in a dry run."""

@@ -165,6 +165,9 @@ class Client(Backend):
     def features(self) -> Features:
         return self._session.current_features()
 
+    def max_value_bytes(self) -> int:
+        return self._session.max_value_bytes
+
     def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
         """Runs the steps on the broker. If the broker restarts, the redaction starts again and still finishes."""
         require(self.features().redacts, "redact")

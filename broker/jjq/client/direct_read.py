@@ -7,7 +7,6 @@ mount. Any problem with a file falls back to the broker.
 from __future__ import annotations
 
 import contextlib
-import functools
 import json
 import logging
 import time
@@ -16,6 +15,8 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.base.forks import register_at_fork
+from jjq.config import HOT_BYTES
 from jjq.errors import DamagedSegment, InvalidArgument, ObjectStoreUnavailable, StoreError
 from jjq.filters.probe import Probe
 from jjq.format.mapping import mapped
@@ -25,15 +26,17 @@ from jjq.model import Segment, Slice, is_id
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.object_url import check_url
 from jjq.storage.bucket.reader import ColdReader, read_ahead
-from jjq.storage.large_batches import LargeBatches
+from jjq.storage.decoded_cache import DecodedCache, Reading
 from jjq.storage.probing import matching
 from jjq.system import files
 
 # The file is missing, unreadable or not the planned one.
 _READ_ERRORS = (OSError, pa.ArrowException, StoreError, DamagedSegment, InvalidArgument)
 _RETRY_S = 300.0  # how long the broker is used after the bucket has failed
-_KEPT_BYTES = 32 << 20  # for a decoded batch that the next slice may share
 log = logging.getLogger("jjq.client")
+
+_DECODED = DecodedCache(HOT_BYTES // 4)  # for all clients of this process, which have no hot store
+register_at_fork(after_in_child=_DECODED.reset)
 
 
 class LocalFiles:
@@ -117,10 +120,9 @@ class DirectReader:
     ) -> Iterator[pa.RecordBatch]:
         """Reads slices in order, using `fetch` for the rows that are not in a readable sealed file."""
         remote: list[Slice] = []
-        large = LargeBatches(_KEPT_BYTES)
         for each, file in read_ahead(slices, self._open, lambda file: columns_of(file.schema, schema, metadata)):
             at = each.start
-            for batch in rebatch(self._read(each, file, schema, metadata, large), target_bytes):
+            for batch in rebatch(self._read(each, file, schema, metadata), target_bytes):
                 if remote:
                     yield from fetch(remote, schema, metadata, target_bytes)
                     remote = []
@@ -148,7 +150,6 @@ class DirectReader:
         file: Callable[[], SealedReader],
         user: pa.Schema,
         metadata: Sequence[str],
-        large: LargeBatches,
     ) -> Iterator[pa.RecordBatch]:
         """Reads a slice from its sealed file. It may stop after any batch; the caller fetches the rest."""
         if piece.segment is None:
@@ -158,7 +159,8 @@ class DirectReader:
             output = output_schema(user, metadata)
             at = piece.start
             columns = columns_of(sealed.schema, user, metadata)
-            for base, batch in sealed.scan(piece.start, piece.end, columns, functools.partial(large.rows, sealed)):
+            reading = Reading((piece.topic_id, piece.partition))
+            for base, batch in _DECODED.scan(sealed, piece.start, piece.end, columns, reading):
                 first, last = max(base, at), min(base + batch.num_rows, piece.end)
                 if first == at and first < last:
                     cut = batch.slice(first - base, last - first)

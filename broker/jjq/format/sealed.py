@@ -36,8 +36,8 @@ BATCH_BYTES = 1 << 20  # the size of batches returned to readers
 SEALED_BATCH_BYTES = 4 << 20  # the size of stored batches; larger, to amortise the cost per batch
 COMPRESSED_ROWS = 4096  # in a small compressed batch; a random read decompresses all of them
 
-# Takes a batch's number, the columns and an offset in it. Gives pieces that cover the rest, with their first offsets.
-Decode = Callable[[int, Columns | None, int], Iterable[tuple[int, pa.RecordBatch]]]
+# Takes a batch's number. Gives at least the rows that a scan needs of it, in pieces with their first offsets.
+Decode = Callable[[int], Iterable[tuple[int, pa.RecordBatch]]]
 
 
 def sealed_path(directory: Path, uuid: str) -> Path:
@@ -298,7 +298,7 @@ class SealedReader:
 
     def appended(self, position: int, length: int) -> pa.Buffer:
         """Bytes from `SealedWriter.append`, which the caller verifies."""
-        self._check_length()
+        self.check_length()
         return self._range(position, length)
 
     def field(self, number: int) -> fmt.SealedField:
@@ -314,7 +314,7 @@ class SealedReader:
         """Like `_head`, but return the error instead of raising it."""
         found = self._heads[number]
         if found is None:
-            self._check_length()
+            self.check_length()
             head = self._head_bytes(number)
             try:
                 found = self._heads[number] = _Head(fmt.check_sealed(head, len(self.schema)), head)
@@ -368,26 +368,19 @@ class SealedReader:
         for number in self.batches_in(start, end):
             self._approach(number, end, columns)
             first = self.offsets_of(number)[0]
-            pieces = decode(number, columns, max(start, first)) if decode else [(first, self.batch(number, columns))]
+            pieces = decode(number) if decode else [(first, self.batch(number, columns))]
             for at, rows in pieces:
-                low = max(start, at)
-                high = min(end, at + len(rows))
-                self._passed(number, high, columns)
-                if decode and 0 < 8 * (high - low) < len(rows) and self.is_large(number):
-                    yield low, pa.concat_batches([rows[low - at : high - at]])  # a slice would hold all of the batch
-                else:
-                    yield at, rows
-                if high == end:
-                    return
+                self._passed(number, min(end, at + len(rows)), columns)
+                yield at, rows
 
     def _approach(self, number: int, end: int, columns: Columns | None) -> None:
         """Called when a scan up to the offset `end` is about to read a batch."""
-        self._check_length()
+        self.check_length()
 
     def _passed(self, number: int, offset: int, columns: Columns | None) -> None:
         """Called when a scan has read a batch up to an offset."""
 
-    def _check_length(self) -> None:
+    def check_length(self) -> None:
         """Raise DamagedSegment if the file was truncated, since touching the lost pages would kill the process."""
         try:
             length = os.stat(self.location).st_size
@@ -400,10 +393,6 @@ class SealedReader:
 
     def is_compressed(self, number: int) -> bool:
         return flatbuffers.is_compressed(self._head(number).data)
-
-    def is_large(self, number: int) -> bool:
-        """Whether a batch costs too much to decode for each small read."""
-        return self.field(number).rows > COMPRESSED_ROWS and self.is_compressed(number)
 
     def ranges(self, number: int, columns: Columns | None) -> list[layout.Range]:
         """The positions to fetch for some columns of a batch. If the footer has no layout, that is all of the batch."""
@@ -471,7 +460,7 @@ class SealedReader:
         for number in range(len(self._blocks)):
             field = self.field(number)
             if field.max_ts >= ts:
-                self._check_length()
+                self.check_length()
                 batch = self.batch(number, (0,))
                 found = first_at_least(batch, ts)
                 if found is not None:

@@ -12,6 +12,7 @@ from jjq.format.sealed import COMPRESSED_ROWS, SEALED_BATCH_BYTES, rebatch
 from jjq.model import Segment, TopicRow
 
 TOPIC_BYTES = 96 << 20  # divided among the partitions, because a consumer holds one decoded batch of each
+SMALLEST_BYTES = 512 << 10  # a random read decompresses a whole batch; smaller ones compress worse
 _LARGEST_BYTES = 16 << 20
 
 
@@ -20,19 +21,16 @@ class BatchSize:
 
     def __init__(self, topic: TopicRow, config: TopicConfig) -> None:
         is_scanned = topic.schema is not None and not (has_snapshots(topic.config) or type_index.covers(topic.schema))
-        self._share = 0  # a partition's part of `TOPIC_BYTES`, if the topic has large batches
-        if config.compression and is_scanned:
-            self._share = min(_LARGEST_BYTES, TOPIC_BYTES // topic.partitions)
-        self._rows = COMPRESSED_ROWS if config.compression and not self._share else 1 << 20
-        self.bytes = min(max(SEALED_BATCH_BYTES, self._share), config.segment_bytes)
+        share = min(_LARGEST_BYTES, TOPIC_BYTES // topic.partitions) if is_scanned else 0
+        batch_bytes = max(SMALLEST_BYTES, share) if config.compression else SEALED_BATCH_BYTES
+        self._batch_bytes = min(batch_bytes, config.segment_bytes)
+        self._rows = COMPRESSED_ROWS if config.compression and not share else 1 << 20
+        self.bytes = min(max(SEALED_BATCH_BYTES, batch_bytes), config.segment_bytes)  # how much to collect for `cut`
 
     def cut(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        for batch in rebatch(batches, self.bytes, self._rows):
-            if 0 < self._share < self.bytes:
-                rows = max(COMPRESSED_ROWS, len(batch) * self._share // batch.nbytes)
-                yield from rebatch([batch], self.bytes, rows)
-            elif self.bytes > SEALED_BATCH_BYTES and len(batch) <= COMPRESSED_ROWS:
-                yield from rebatch([batch], SEALED_BATCH_BYTES)  # readers detect large batches only by row count
+        for batch in rebatch(batches, self._batch_bytes, self._rows):
+            if self._batch_bytes > SEALED_BATCH_BYTES and len(batch) <= COMPRESSED_ROWS:
+                yield from rebatch([batch], SEALED_BATCH_BYTES)  # older releases cache a batch only if it has more rows
             else:
                 yield batch
 

@@ -1,6 +1,6 @@
 """The hot store: a per-process cache of the segments that subscribers are reading.
 
-It holds open, verified files and decompressed batches. Readers still plan from the catalog, so the cache affects
+It shares one budget between open files and the `DecodedCache`. Readers still plan from the catalog, so the cache affects
 only latency. Each subscriber pins the segments of its read-ahead window, and unpinned segments are evicted first.
 When a window runs low, a background thread prefetches the next one.
 """
@@ -10,9 +10,10 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+import time
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
@@ -24,18 +25,21 @@ from jjq.base.environment import process_settings
 from jjq.config import HOT_BYTES
 from jjq.errors import InvalidArgument, JjqError
 from jjq.format.layout import Columns
-from jjq.format.sealed import SealedReader
+from jjq.format.sealed import BATCH_BYTES, SealedReader
 from jjq.format.stream import StreamReader
 from jjq.model import Segment
 from jjq.storage.bucket.reader import READ_AHEAD_BYTES, ColdReader
-from jjq.storage.large_batches import LargeBatches
+from jjq.storage.decoded_cache import DecodedCache, Reading, SegmentUsage
+from jjq.storage.disk_cache import DISK
 from jjq.storage.reader import File, LogReader
+from jjq.storage.upkeep import Batches
 from jjq.system import descriptors
 from jjq.system.descriptors import READERS
 
-_MAX_FILES = 64  # each open file costs descriptors or a mapping
+_MAX_FILES = 256  # local ones; a sealed file costs a mapping
+_MAX_STREAMS = 64  # of those; a rolled segment also costs descriptors
 _MAX_PREFETCHES = 64  # queued prefetches; the oldest are dropped
-_CONSUMER_PARTS = 4  # consumers other than subscribers keep one such part of a large batch, and decode it for each
+_IN_USE_S = 30.0  # for this long after its last use, the fetched bytes of an object take precedence over decoded ones
 _IDLE_S = 10.0  # the prefetch thread exits after this long without work
 
 
@@ -47,32 +51,12 @@ class _Entry:
     partition: int
     segment: Segment
     file: SealedReader | StreamReader | None = None
-    # (bytes, batch) by batch number, least recently used first
-    batches: OrderedDict[int, tuple[int, pa.RecordBatch]] = field(default_factory=OrderedDict)
-    batch_bytes: int = 0
+    used_at: float = field(default_factory=time.monotonic)
     readers: weakref.WeakSet[SegmentPins] = field(default_factory=weakref.WeakSet)
 
     def size(self) -> int:
-        """Returns the memory used by touched parts of the mapping and by decompressed batches."""
-        return self.batch_bytes + (0 if self.file is None else self.file.mapped)
-
-    def add(self, number: int, batch: pa.RecordBatch) -> None:
-        if number not in self.batches:
-            size = batch.nbytes
-            self.batches[number] = size, batch
-            self.batch_bytes += size
-
-    def shrink(self, wanted: int) -> int:
-        """Evicts least recently used batches until `wanted` bytes are freed. Returns the bytes freed."""
-        before = self.batch_bytes
-        while self.batches and before - self.batch_bytes < wanted:
-            self.batch_bytes -= self.batches.popitem(last=False)[1][0]
-        return before - self.batch_bytes
-
-    def evict(self) -> None:
-        self.file = None
-        self.batch_bytes = 0
-        self.batches.clear()
+        """Returns the memory used by touched parts of the mapping, or by fetched bytes."""
+        return 0 if self.file is None else self.file.mapped
 
     def active_bytes(self) -> int | None:
         return self.reader.live.mapped(self.partition, self.segment.uuid)
@@ -81,55 +65,42 @@ class _Entry:
 class Access:
     """Reads through the cache for one caller at a time.
 
-    With `keeps`, decompressed batches are added to the cache. `missed` records whether anything had to be loaded.
-    Only consumers set `parts`, which is passed on to `LargeBatches.rows`.
+    A consumer may stop after any batch of a read. `missed` records whether anything had to be loaded.
     """
 
-    def __init__(self, hot: HotStore, *, keeps: bool, parts: int = 0) -> None:
+    def __init__(self, hot: HotStore, *, is_consumer: bool) -> None:
         self._hot = hot
-        self._keeps = keeps
-        self._parts = parts
+        self._is_consumer = is_consumer
         self.missed = False
 
     def file(self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]) -> File:
         found, opened = self._hot.file(reader, partition, segment, open_file)
         self.missed |= opened
-        if isinstance(found, ColdReader) and (self._parts or self._keeps):
+        if isinstance(found, ColdReader) and self._is_consumer:
             found.may_prefetch = self._hot.may_prefetch
         return found
 
     def forget(self, reader: LogReader) -> None:
         self._hot.forget(reader)
 
-    def rows(
-        self, log: Hashable, sealed: SealedReader, number: int, columns: Columns | None, start: int
-    ) -> Iterable[tuple[int, pa.RecordBatch]]:
-        if sealed.is_large(number):
-            return self._hot.large.rows(sealed, number, columns, start, log if self._parts else None, self._parts or 1)
-        is_unpinned_consumer = self._parts and not self._keeps
-        if is_unpinned_consumer and not isinstance(sealed, ColdReader) and sealed.is_compressed(number):
-            return self._hot.large.rows(sealed, number, columns, start, log)  # its next fetch continues in this batch
-        return [(sealed.offsets_of(number)[0], self._batch(sealed, number, columns))]
+    def scan(
+        self, log: Hashable, sealed: SealedReader, start: int, end: int, columns: Columns | None, target_bytes: int
+    ) -> Batches:
+        step_bytes = target_bytes if self._is_consumer else None
+        return self._hot.decoded.scan(sealed, start, end, columns, Reading(log, step_bytes, self._record_miss))
 
-    def _batch(self, sealed: SealedReader, number: int, columns: Columns | None) -> pa.RecordBatch:
-        """Returns a batch of a sealed file, with at least these columns."""
-        found = self._hot.batch(sealed, number)
-        if found is not None:
-            return found
-        batch = sealed.batch(number, columns)
-        # Mapped batches are not cached. They are cheap to get, and need verifying each time because the kernel may
-        # reread their pages.
-        if self._keeps and columns is None and sealed.is_compressed(number):
-            self.missed = True
-            self._hot.keep(sealed, number, batch)
-        return batch
+    def preload(self, log: Hashable, sealed: SealedReader, start: int, end: int) -> None:
+        self._hot.decoded.preload(sealed, start, end, Reading(log, BATCH_BYTES, self._record_miss))
+
+    def _record_miss(self) -> None:
+        self.missed = True
 
 
 class SegmentPins(Access):
     """The segments pinned by one reader of the subscriber `label`. The pins end when it is garbage collected."""
 
     def __init__(self, hot: HotStore, label: str) -> None:
-        super().__init__(hot, keeps=True, parts=1)
+        super().__init__(hot, is_consumer=True)
         self.label = label
         self.segments: dict[int, set[str]] = {}  # segments by partition
         self.requested: dict[int, int] = {}  # start offset of the latest prefetch request, by partition
@@ -157,13 +128,13 @@ class HotStore:
         if type(budget_bytes) is not int or budget_bytes < 0:
             raise InvalidArgument(f"hot_bytes must be a non-negative integer, not {short_repr(budget_bytes)}")
         process_settings()  # an invalid one must fail now, and not in a later read
-        self.budget_bytes = budget_bytes
-        self.plain = Access(self, keeps=False)
-        self.consumer = Access(self, keeps=False, parts=_CONSUMER_PARTS)
+        self._full_budget_bytes = budget_bytes
+        self.decoded = DecodedCache(budget_bytes, self._trim)
+        self.plain = Access(self, is_consumer=False)
+        self.consumer = Access(self, is_consumer=True)
         self._reset()
 
     def _reset(self) -> None:
-        self.large = LargeBatches(self.budget_bytes // 2)
         self._mutex = threading.Lock()
         self._changed = threading.Condition(self._mutex)
         self._entries: OrderedDict[str, _Entry] = OrderedDict()  # by segment ID, least recently used first
@@ -178,6 +149,16 @@ class HotStore:
             segments = counted(len(self._entries), "segment")
             return f"<HotStore {segments}, {self._bytes_locked()} of {self.budget_bytes} bytes>"
 
+    @property
+    def budget_bytes(self) -> int:
+        return self.decoded.budget_bytes
+
+    def set_share(self, share: float) -> None:
+        """Limits this process to a fraction of the budgets of both tiers. Other processes use the rest."""
+        self.decoded.budget_bytes = int(self._full_budget_bytes * share)
+        DISK.set_share(share)
+        self._trim()
+
     def pins(self, label: str) -> SegmentPins:
         return SegmentPins(self, label)
 
@@ -191,19 +172,20 @@ class HotStore:
             entry = self._entries.get(segment.uuid)
             if entry is not None and entry.file is not None:
                 self._entries.move_to_end(segment.uuid)
+                entry.used_at = time.monotonic()
                 return cast(File, entry.file), False
         file = open_file()
         with self._mutex:
             if not self._closed:
                 self._entry_locked(reader, partition, segment).file = file
-                self._trim_locked()
+        self._trim()
         if isinstance(file, StreamReader):  # a sealed file is only mapped and needs no descriptor
             READERS.add(self, segment.uuid)
         return file, True
 
     def may_prefetch(self, file: ColdReader, number: int, columns: Columns | None) -> bool:
         """Whether to fetch a consumer's large batch early. Beyond a share of the budget, it would be evicted unread."""
-        if self.large.has(file, number, columns):
+        if self.decoded.has(file, number, columns):
             return False
         with self._mutex:
             fetched = sum(entry.file.mapped for entry in self._entries.values() if isinstance(entry.file, ColdReader))
@@ -225,33 +207,19 @@ class HotStore:
         for uuid in uuids:
             if (path := self.open_path(uuid)) is not None and not os.path.exists(path):
                 self.release_files(uuid)
+        self._trim()  # also drops idle batches
 
     def release_files(self, uuid: str) -> bool:
         """Drop a segment's reader. It closes its files as soon as no thread is using it."""
+        self.decoded.forget({uuid})
         with self._mutex:
             entry = self._entries.get(uuid)
             if entry is not None and entry.file is not None:
                 self.dropped += 1
-                entry.evict()
+                entry.file = None
                 if not entry.readers:
                     del self._entries[uuid]
         return True
-
-    def batch(self, sealed: SealedReader, number: int) -> pa.RecordBatch | None:
-        with self._mutex:
-            entry = self._entries.get(sealed.segment.uuid)
-            if entry is None or number not in entry.batches:
-                return None
-            self._entries.move_to_end(sealed.segment.uuid)
-            entry.batches.move_to_end(number)
-            return entry.batches[number][1]
-
-    def keep(self, sealed: SealedReader, number: int, batch: pa.RecordBatch) -> None:
-        with self._mutex:
-            entry = self._entries.get(sealed.segment.uuid)
-            if entry is not None:
-                entry.add(number, batch)
-                self._trim_locked()
 
     def _entry_locked(self, reader: LogReader, partition: int, segment: Segment) -> _Entry:
         entry = self._entries.get(segment.uuid)
@@ -262,34 +230,47 @@ class HotStore:
         return entry
 
     def _bytes_locked(self) -> int:
-        return self.large.bytes + sum(entry.size() for entry in self._entries.values())
+        return self.decoded.bytes + sum(entry.size() for entry in self._entries.values())
 
-    def _trim_locked(self) -> None:
-        """Evicts unpinned segments, then pinned ones, in LRU order until the limits hold. Active segments stay."""
-        over = self._bytes_locked() - self.budget_bytes
-        files = sum(entry.file is not None for entry in self._entries.values()) - _MAX_FILES
-        cold = [entry.file for entry in self._entries.values() if isinstance(entry.file, ColdReader)]
-        files -= min(len(cold), _extra_objects())
-        spare = -over  # each object's latest batch gets only unused budget, because it is restored without a request
-        for file in reversed(cold):
-            if (spare := spare - file.decompressed_bytes()) < 0:
-                file.drop_decompressed()
+    def _trim(self) -> None:
+        """Restores the limits. Decoded batches yield to the objects that are being read, since those cost requests."""
+        if self._closed:
+            self.decoded.forget()
+            return
+        used_since = time.monotonic() - _IN_USE_S
+        with self._mutex:
+            fetched_bytes = sum(
+                entry.file.mapped
+                for entry in self._entries.values()
+                if isinstance(entry.file, ColdReader) and entry.used_at > used_since and not entry.file.is_exhausted
+            )
+        self.decoded.trim(fetched_bytes)  # without the lock, because it may write to disk
+        with self._mutex:
+            self._close_files_locked()
+
+    def _close_files_locked(self) -> None:
+        """Closes unpinned files, then pinned ones, in LRU order until the limits hold. Active segments stay."""
+        files = [entry.file for entry in self._entries.values() if entry.file is not None]
+        kinds = list(map(type, files))
+        excess_bytes = self.decoded.bytes + sum([file.mapped for file in files]) - self.budget_bytes
+        excess_streams = kinds.count(StreamReader) - _MAX_STREAMS
+        objects = kinds.count(ColdReader)
+        excess_files = max(len(files) - objects - _MAX_FILES, objects - _max_objects())
         for in_use in (False, True):
-            for uuid, entry in list(self._entries.items()):
-                if over <= 0 and files <= 0:
+            for entry in list(self._entries.values()):
+                is_full = excess_bytes > 0 or excess_files > 0
+                if not is_full and excess_streams <= 0:
                     return
-                if bool(entry.readers) is not in_use or (entry.file is None and not entry.batches):
+                is_stream = isinstance(entry.file, StreamReader)
+                if entry.file is None or not (is_full or is_stream) or bool(entry.readers) is not in_use:
                     continue
-                if in_use and files <= 0:
-                    over -= entry.shrink(over)
-                    if over <= 0:
-                        return
                 self.dropped += 1
-                over -= entry.size()
-                files -= entry.file is not None
-                entry.evict()
+                excess_bytes -= entry.size()
+                excess_files -= 1
+                excess_streams -= is_stream
+                entry.file = None
                 if not in_use:
-                    del self._entries[uuid]
+                    del self._entries[entry.segment.uuid]
 
     # Pinning
 
@@ -304,8 +285,8 @@ class HotStore:
                 self._changed.notify_all()
             if self._pin_locked(pins, reader, partition, segments):
                 self._forget_removed_locked()
-            if not reader.is_remote or any(each.key for each in segments):  # inline segments are not cached
-                self._trim_locked()  # more of each mapping has been touched since it was opened
+        if not reader.is_remote or any(each.key for each in segments):  # inline segments are not cached
+            self._trim()  # more of each mapping has been touched since it was opened
 
     def _pin_locked(
         self, pins: SegmentPins, reader: LogReader, partition: int, segments: Sequence[Segment], *, also: bool = False
@@ -352,7 +333,7 @@ class HotStore:
             for uuid, entry in list(self._entries.items()):  # segments that were prefetched beyond the pinned ones
                 if isinstance(entry.file, ColdReader) and not entry.readers and (entry.reader, entry.partition) in left:
                     del self._entries[uuid]
-            self.large.forget({uuid for each in pins.segments.values() for uuid in each} - self._entries.keys())
+            self.decoded.forget({uuid for each in pins.segments.values() for uuid in each} - self._entries.keys())
             pins.segments.clear()
             pins.requested.clear()
 
@@ -380,7 +361,7 @@ class HotStore:
         with self._mutex:
             if self._thread is not threading.current_thread():
                 return  # its start was interrupted; the next request starts another thread
-        access = Access(self, keeps=True)
+        access = Access(self, is_consumer=True)
         while True:
             with self._mutex:
                 if not self._changed.wait_for(lambda: self._queue or self._closed, _IDLE_S) or self._closed:
@@ -401,7 +382,8 @@ class HotStore:
                 access.missed = False
                 if pins is not None and pins.requested.get(partition) == start and not self._closed:
                     self._pin_locked(pins, reader, partition, segments, also=True)
-                self._trim_locked()
+            self._trim()
+            with self._mutex:
                 self._loading = False
                 self._changed.notify_all()
             del reader, pins
@@ -418,7 +400,7 @@ class HotStore:
         """Drops the entries of a closed reader."""
         with self._mutex:
             own = {uuid for uuid, entry in self._entries.items() if entry.reader is reader}
-            self.large.forget(own)
+            self.decoded.forget(own)
             for uuid in own:
                 del self._entries[uuid]
 
@@ -432,10 +414,15 @@ class HotStore:
     def stats(self) -> dict[str, Any]:
         """Returns the hit counters and the cached segments with their subscribers. Sizes are in bytes."""
         with self._mutex:
-            segments = [_describe(entry) for entry in self._entries.values()]
+            usage = self.decoded.usage()
+            segments = [_describe(entry, usage.get(uuid, SegmentUsage())) for uuid, entry in self._entries.items()]
+            closed_file_bytes = sum(used.bytes for uuid, used in usage.items() if uuid not in self._entries)
+            consumer_bytes = self.decoded.charged_bytes
             return {
                 "budget_bytes": self.budget_bytes,
-                "bytes": self.large.bytes + sum(each["bytes"] for each in segments),
+                "bytes": consumer_bytes + closed_file_bytes + sum(segment["bytes"] for segment in segments),
+                "consumer_bytes": consumer_bytes,
+                "disk_bytes": DISK.bytes,
                 "hits": self.hits,
                 "misses": self.misses,
                 "prefetches": self.prefetches,
@@ -447,7 +434,7 @@ class HotStore:
         with self._mutex:
             self._closed = True
             self._entries.clear()
-            self.large.forget()
+            self.decoded.forget()
             self._queue.clear()
             thread = self._thread
             self._changed.notify_all()
@@ -457,16 +444,17 @@ class HotStore:
     def after_fork(self) -> None:
         """Resets the cache in a forked child, where the parent's thread may have left the mutex locked."""
         closed = self._closed
+        self.decoded.reset()
         self._reset()
         self._closed = closed
 
 
-def _extra_objects() -> int:
-    """How many objects stay open beyond `_MAX_FILES`. Each costs requests to reopen, and a descriptor only if local."""
-    return min(descriptors.share(8), 8 * _MAX_FILES)
+def _max_objects() -> int:
+    """How many objects stay open. Each costs requests to reopen, and a descriptor only if the bucket is a directory."""
+    return 64 + min(descriptors.share(8), 512)
 
 
-def _describe(entry: _Entry) -> dict[str, Any]:
+def _describe(entry: _Entry, decoded: SegmentUsage) -> dict[str, Any]:
     active = entry.active_bytes()
     kinds = {"arrow": "sealed", "arrows": "rolled"}
     return {
@@ -476,8 +464,8 @@ def _describe(entry: _Entry) -> dict[str, Any]:
         "state": kinds.get(entry.segment.kind, entry.segment.kind) if active is None else "active",
         "start": entry.segment.base,
         "end": entry.segment.end if active is None else None,
-        "bytes": entry.size() + (active or 0),
+        "bytes": entry.size() + decoded.bytes + (active or 0),
         "cold": isinstance(entry.file, ColdReader),
-        "batches": len(entry.batches),
+        "batches": decoded.batches,
         "for": sorted(each.label for each in entry.readers),
     }

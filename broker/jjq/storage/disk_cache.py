@@ -15,7 +15,7 @@ import threading
 import time
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol
 
@@ -213,36 +213,6 @@ class DiskCache:
         for data in fetched:
             self._keep(file.key, copy, low, data)
         return pa.py_buffer(b"".join([*before, *fetched, *after])) if before or after or not gaps else fetched[0]
-
-    def put(self, key: str, size: int, pieces: Iterable[pa.Buffer]) -> list[int] | None:
-        """Stores about `size` bytes under a new key. Returns the pieces' sizes, or None if they do not all fit."""
-        if not self.admit(key):
-            return None
-        with self._mutex:
-            copy = self._copies.get(key) if self._make_room_locked(size) else None
-        sizes: list[int] = []
-        if copy is not None:
-            for piece in pieces:
-                self._keep(key, copy, sum(sizes), piece)
-                sizes.append(len(piece))
-            if copy.size == sum(sizes):
-                return sizes
-        self.drop(key)
-        return None
-
-    def get(self, key: str, start: int, end: int, *, is_last: bool) -> pa.Buffer | None:
-        """A range of what `put` has stored, unless it was evicted. After the last read, it is the first to go."""
-        with self._mutex:
-            if (copy := self._use_locked(key)) is None:
-                return None
-            if is_last:
-                copy.used_at -= _PROTECTED_S
-                self._copies.move_to_end(key, last=False)
-        try:
-            return pa.py_buffer(b"".join(copy.load(copy.find(start, end)[0], start, end)))
-        except OSError as error:
-            self._turn_off(error)
-            return None
 
     def _make_room_locked(self, size: int) -> bool:
         while self.bytes + size > self._limit:

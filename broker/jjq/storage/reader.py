@@ -48,10 +48,12 @@ class SegmentCache(Protocol):
 
     def file(self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]) -> File: ...
 
-    def rows(
-        self, log: Hashable, sealed: SealedReader, number: int, columns: Columns | None, start: int
-    ) -> Iterable[tuple[int, pa.RecordBatch]]:
-        """A `Decode` for a file of the partition that `log` identifies."""
+    def scan(
+        self, log: Hashable, sealed: SealedReader, start: int, end: int, columns: Columns | None, target_bytes: int
+    ) -> Batches:
+        """Like `sealed.scan`, for a file of the partition that `log` identifies."""
+
+    def preload(self, log: Hashable, sealed: SealedReader, start: int, end: int) -> None: ...
 
     def forget(self, reader: LogReader) -> None: ...
 
@@ -428,7 +430,8 @@ class LogReader:
             planned = self._with_segments(slices)
             files = read_ahead(planned, reader._opener(planned, used), lambda f: columns_of(f.schema, user, metadata))
             for (each, file), stream in zip(files, self._fetched(planned), strict=True):
-                for base, batch, physical in reader._physical(each, user, metadata, used, file, stream):
+                scan = functools.partial(reader._open_and_scan, each, user, metadata, used, file, target_bytes)
+                for base, batch, physical in reader._physical(each, scan, stream):
                     yield project(batch, physical, base, each, user, metadata, output)
 
         return rebatch(projected(), target_bytes, most_rows)
@@ -505,10 +508,7 @@ class LogReader:
             assert each.segment is not None
             if each.segment.kind == "arrow":
                 sealed = self._sealed_reader(partition, each.segment, cache)
-                # The next large batch would take the place of the one that is still being read.
-                if not any(map(sealed.is_large, sealed.batches_in(each.start, each.end))):
-                    for _ in sealed.scan(each.start, each.end, decode=functools.partial(cache.rows, None, sealed)):
-                        pass
+                cache.preload((self.topic_id, partition), sealed, each.start, each.end)
             else:
                 stream_cache = functools.partial(cache.file, self, partition, each.segment)
                 self.source.preload_stream(partition, each.segment, stream_cache)
@@ -516,13 +516,7 @@ class LogReader:
         return segments
 
     def _physical(
-        self,
-        each: Slice,
-        user: pa.Schema,
-        metadata: Sequence[str],
-        cache: SegmentCache,
-        file: Callable[[], SealedReader],
-        stream: Batches | None,
+        self, each: Slice, scan: Callable[[Segment, int, int], Batches], stream: Batches | None
     ) -> Iterator[tuple[int, pa.RecordBatch, pa.Schema]]:
         """Yield (first offset, batch trimmed to the slice, file schema), replanning if a file is gone."""
         at = each.start
@@ -533,7 +527,7 @@ class LogReader:
             segment = plan[0].segment
             assert segment is not None
             stop = min(plan[0].end, each.end)
-            batches = stream or self._open_and_scan(each, segment, at, stop, user, metadata, cache, file)
+            batches = stream or scan(segment, at, stop)
             stream = None
             try:
                 for base, batch in batches:
@@ -560,18 +554,19 @@ class LogReader:
     def _open_and_scan(
         self,
         part: Slice,
-        segment: Segment,
-        start: int,
-        end: int,
         user: pa.Schema,
         metadata: Sequence[str],
         cache: SegmentCache,
         file: Callable[[], SealedReader],
+        target_bytes: int,
+        segment: Segment,
+        start: int,
+        end: int,
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         if segment.kind == "arrow":
             sealed = file() if segment == part.segment else self._sealed_reader(part.partition, segment, cache)
-            decode = functools.partial(cache.rows, (self.topic_id, part.partition), sealed)
-            yield from sealed.scan(start, end, columns_of(sealed.schema, user, metadata), decode)
+            columns = columns_of(sealed.schema, user, metadata)
+            yield from cache.scan((self.topic_id, part.partition), sealed, start, end, columns, target_bytes)
         else:
             stream_cache = functools.partial(cache.file, self, part.partition, segment)
             yield from self.source.scan_stream(part, segment, start, end, stream_cache)

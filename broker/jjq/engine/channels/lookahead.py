@@ -13,6 +13,7 @@ from jjq.columns.buffers import integers
 from jjq.columns.deferral import deferred_rows
 from jjq.columns.records import bytes_of, max_bytes_of, to_records
 from jjq.engine.read import MAX_ROWS, Part, Wanted, read
+from jjq.engine.topic_log import context_of
 from jjq.format.sealed import BATCH_BYTES
 from jjq.model import Record
 
@@ -30,7 +31,8 @@ class Lookahead:
         self.partition = partition
         self.start = self.end = 0  # the buffered offsets
         self._lineage = 0
-        self._rows = _FIRST_ROWS  # the size of the next read
+        self._cache = context_of(topic).hot.decoded
+        self._row_bytes = BATCH_BYTES // _FIRST_ROWS  # the average in the last read
         self._batch: pa.RecordBatch | None = None
         self._deferred: dict[int, int] = {}
         self._max_bytes = 0
@@ -41,15 +43,19 @@ class Lookahead:
         return self.end - place[0] if self.start <= place[0] < self.end and self._lineage == place[1] else 0
 
     def forget(self) -> None:
+        if self._batch is not None:
+            self._cache.charge(self, 0)
         self._batch = None
         self.start = 0
         self.end = 0
         self._deferred = {}
         self._sizes = {}
 
-    def wanted(self, place: Place) -> Wanted:
-        """The next read from a position."""
-        return Wanted(self._topic, self.partition, *place, self._rows)
+    def wanted(self, place: Place, rows: int, read_ahead_bytes: int) -> Wanted:
+        """The next read from a position. It exceeds `read_ahead_bytes` only for the `rows` that are needed now."""
+        max_bytes = min(BATCH_BYTES, max(read_ahead_bytes, rows * self._row_bytes))
+        max_rows = max(16, min(MAX_ROWS, max_bytes // self._row_bytes))
+        return Wanted(self._topic, self.partition, *place, max_rows, min(BATCH_BYTES, 2 * max_bytes))
 
     def fill(self, place: Place, batch: pa.RecordBatch) -> None:
         """Buffers the rows that were read from a position."""
@@ -61,7 +67,9 @@ class Lookahead:
         self.end = offset + batch.num_rows
         self._lineage = lineage
         self._deferred = {offset + row: due for row, due in deferred_rows(batch.column("_headers")).items()}
-        self._rows = max(16, min(MAX_ROWS, BATCH_BYTES // max(1, batch.nbytes // batch.num_rows)))
+        size = batch.nbytes
+        self._row_bytes = max(1, size // batch.num_rows)
+        self._cache.charge(self, size)
 
     def offer(self) -> Offer:
         return Offer(

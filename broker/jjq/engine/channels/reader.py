@@ -44,6 +44,8 @@ class ChannelReader:
         self._first = 0  # the partition to try first; rotates for fairness
         self._redactions = RedactionWatch(topic)
         self._followers = context_of(topic).followers
+        self._cache = context_of(topic).hot.decoded
+        self._offered: list[Lookahead] = []  # in the current deal
         self._live: dict[int, LiveOffer] = {}  # by partition, if the last offers came from the followers
         self._ends: dict[int, Place] | None = None  # likewise
         self._has_buffers = False
@@ -66,6 +68,11 @@ class ChannelReader:
         self._has_buffers = False
 
     def end_deal(self) -> None:
+        """Frees the buffers that the deal has used up."""
+        while self._offered:
+            ahead = self._offered.pop()
+            if not ahead.rows_from(self._places[ahead.partition]):
+                ahead.forget()
         self._live = {}
 
     def count(self, offers: Sequence[Offer]) -> int:
@@ -136,7 +143,8 @@ class ChannelReader:
             step += 1
             is_short = ahead.rows_from(self._places[ahead.partition]) < want - rows
             if is_short and parts is None:
-                wanted = [each.wanted(self._places[each.partition]) for each in order[step - 1 :]]
+                allowed = self._cache.read_ahead_bytes()
+                wanted = [later.wanted(self._places[later.partition], want, allowed) for later in order[step - 1 :]]
                 try:
                     read_parts = read(wanted, _OFFER_BYTES, max_rows=want - rows, wait=wait)
                     parts = {part.wanted.partition: part for part in read_parts}
@@ -145,7 +153,7 @@ class ChannelReader:
                         raise
                     break
             try:
-                if is_short and not self._read_ahead(ahead, (parts or {}).get(ahead.partition)):
+                if is_short and not self._read_ahead(ahead, (parts or {}).get(ahead.partition), want):
                     continue
             except FATAL_ERRORS:
                 raise
@@ -153,6 +161,7 @@ class ChannelReader:
                 error = error or failure
                 continue
             found.append(ahead.offer())
+            self._offered.append(ahead)
             rows += ahead.rows_from(self._places[ahead.partition])
             size += found[-1].max_bytes
             if rows >= want or size >= max(max_bytes, _OFFER_BYTES):
@@ -160,13 +169,13 @@ class ChannelReader:
         self._first = (self._first + 1) % count
         return found, error
 
-    def _read_ahead(self, ahead: Lookahead, part: Part | None) -> bool:
+    def _read_ahead(self, ahead: Lookahead, part: Part | None, want: int) -> bool:
         """Reads ahead from the channel's position. Returns False at the end of the partition."""
         partition = ahead.partition
         while True:
             place = offset, lineage = self._places[partition]
             if part is None or (part.wanted.offset, part.wanted.lineage) != place:
-                part = Part(ahead.wanted(place))
+                part = Part(ahead.wanted(place, want, self._cache.read_ahead_bytes()))
             found: pa.RecordBatch | Loss | None = part.check()
             if found is None and part.offsets.lineage <= lineage:
                 if ahead.rows_from(place) >= part.offsets.end - offset:

@@ -366,6 +366,8 @@ class Feed:
         # No call separates these two steps, so an interrupt cannot come between them.
         window.offset = record.offset + 1
         window.ready.popleft()
+        if not window.ready:
+            window.end_charge()
         if window.wants_prefetch:
             self._reader.prefetch(window)
         self._after(partition)
@@ -458,6 +460,7 @@ class Feed:
                 taken += [window.ready.popleft() for _ in range(part)]
                 window.at_end = False  # the log may grow before the rest is taken
             window.offset = taken[-1].offset + 1
+            window.end_charge()
             if window.wants_prefetch:
                 self._reader.prefetch(window)
             self._after(partition)

@@ -13,9 +13,10 @@ from jjq.base.checks import MAX_INT
 from jjq.columns.records import METADATA, plain_records, to_records
 from jjq.engine.consume.live import LiveRecords
 from jjq.engine.read import MAX_ROWS, Loss, Part, Wanted, read
-from jjq.engine.topic_log import log_reader
+from jjq.engine.topic_log import context_of, log_reader
 from jjq.model import Record
 from jjq.storage.cache import SegmentPins
+from jjq.storage.decoded_cache import DecodedCache
 
 _WINDOW_BYTES = (64 << 10, 1 << 20)  # minimum and maximum per partition
 _FIRST_ROWS = 1024
@@ -24,7 +25,7 @@ _DECODE_BYTES = 2 << 20  # the byte limit of one decoding step
 _VALUE_BYTES = 8  # the size that `bytes_of` assigns to values other than text and bytes
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True)
 class Window:
     """One partition's read-ahead. `ready` starts at `offset`, and the rest of `batch` follows it."""
 
@@ -45,6 +46,7 @@ class Window:
     at_end: bool = False  # `ready` reached the end of the partition when it was read
     crossed: bool = False  # the read-ahead includes segments other than the active one
     part: Part | None = None  # from the last refresh; once it is used up, the window stays empty until the next one
+    charged_to: DecodedCache | None = None  # the cache that counts the read-ahead
 
     def has_records(self) -> bool:
         """Whether any are buffered, or known from a refresh."""
@@ -60,6 +62,13 @@ class Window:
         self.wants_prefetch = False
         self.at_end = False
         self.ready.clear()
+        self.end_charge()
+
+    def end_charge(self) -> None:
+        """Tells the cache if the read-ahead is used up."""
+        if self.charged_to is not None and self.batch is None and not self.ready:
+            self.charged_to.charge(self, 0)
+            self.charged_to = None
 
 
 class WindowReader:
@@ -69,6 +78,7 @@ class WindowReader:
         self._topic = topic
         self._columns = columns
         self._pins = pins
+        self._cache = context_of(topic).hot.decoded
         self._raw = topic.schema is None and columns is None
         self._bytes = _WINDOW_BYTES[1]
         self.read_ahead = log_reader(topic).source.read_ahead
@@ -95,7 +105,8 @@ class WindowReader:
         self.may_have_grown = True
         high = _WINDOW_BYTES[1]
         budget = max(self.read_ahead.max_bytes - filled * high, self._bytes * len(empty))
-        parts = read([self._wanted(each, high) for each in empty], budget)
+        max_bytes = self._cache.read_ahead_bytes()
+        parts = read([self._wanted(window, max_bytes) for window in empty], budget)
         for window, part in zip(empty, parts, strict=True):
             window.part = part
         return {each.wanted.partition: each.offsets.end for each in parts}
@@ -175,7 +186,7 @@ class WindowReader:
                 return self._buffer(window, live, self._bytes)
         # Adding partitions closes all active files, so every reader passes here afterwards.
         self.may_have_grown = True
-        part = Part(self._wanted(window, self._bytes))
+        part = Part(self._wanted(window, min(self._bytes, self._cache.read_ahead_bytes())))
         part.offsets  # noqa: B018 - opens the active file
         if not self._same_file(window) and (active := reader.live.segments(partition)):
             window.checked, window.file = False, active[0].uuid
@@ -227,6 +238,8 @@ class WindowReader:
     def _buffer(self, window: Window, batch: pa.RecordBatch, max_bytes: int) -> bool:
         window.batch = batch
         window.batch_bytes = batch.nbytes
+        window.charged_to = self._cache
+        self._cache.charge(window, window.batch_bytes)
         window.decoded = 0
         window.end = window.offset + batch.num_rows
         window.wants_prefetch = False

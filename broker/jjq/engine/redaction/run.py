@@ -246,7 +246,7 @@ class Redaction:
         self._mark(finished=True)
         time.sleep(redaction_state.RECHECK_S)
         # During the wait, a consumer could still write an old batch to the disk cache.
-        self._context.hot.large.forget(self._replaced)
+        self._context.hot.decoded.forget(self._replaced)
 
 
 def _by_slice(plan: Sequence[Slice], offsets: pa.Array) -> Iterator[OffsetRange]:

@@ -82,7 +82,8 @@ class ColdReader(SealedReader):
         self._fetches: OrderedDict[_Run, _Fetch] = OrderedDict()  # least recently used first
         self._finished: _Run | None = None
         self._ahead: tuple[int, int, Columns | None] | None = None  # the run, end and columns of the last read-ahead
-        self._latest: tuple[int, Columns | None, pa.RecordBatch, int] | None = None
+        self._latest: tuple[int, Columns | None, pa.RecordBatch] | None = None  # an uncompressed batch
+        self.is_exhausted = False  # whether the latest scan has reached the end of the file
         # A cache can limit the read-ahead of large batches. It gets this file, a batch's number and the columns.
         self.may_prefetch: Callable[[ColdReader, int, Columns | None], bool] | None = None
         self._check_size(self._file.size)
@@ -106,7 +107,7 @@ class ColdReader(SealedReader):
         length = min(len(MAGIC) + 8 + flatbuffers.metadata_length(start[len(MAGIC) :]), self.segment.length)
         return start[:length] if length <= len(start) else bytes(self._range(0, length))
 
-    def _check_length(self) -> None:
+    def check_length(self) -> None:
         """Nothing is mapped, so truncation cannot crash the process."""
 
     def _can_select(self, head: bytes, columns: Columns) -> bool:
@@ -177,8 +178,12 @@ class ColdReader(SealedReader):
             numbers = range(self._edges[run[0] + 1], numbers.stop)
         return budget
 
+    def is_large(self, number: int) -> bool:
+        """Whether a batch is compressed, and takes most of a run even so."""
+        return bool(self._entries) and 2 * self._blocks[number][2] > _RUN_BYTES and self.is_compressed(number)
+
     def _is_withheld(self, run: _Run, number: int, columns: Columns | None) -> bool:
-        if self.may_prefetch is None or run in self._fetches or not (self._entries and self.is_large(number)):
+        if self.may_prefetch is None or run in self._fetches or not self.is_large(number):
             return False
         return not self.may_prefetch(self, number, columns)
 
@@ -193,13 +198,14 @@ class ColdReader(SealedReader):
         run = self._run_of(number, columns)
         if self._ahead != (run[0], end, columns):
             self._ahead = run[0], end, columns
-            if self._finished != run and self._entries and self.is_large(number):
+            if self._finished != run and self.is_large(number):
                 with self._mutex:
                     self._drop_locked(self._finished)
             self.prefetch(self.segment.base + self._first_row(number), end, columns=columns)
 
     def _passed(self, number: int, offset: int, columns: Columns | None) -> None:
         """Frees runs as scans pass their ends. The latest stays, for redeliveries and readers that are close behind."""
+        self.is_exhausted = offset == self.segment.end
         run = self._run_of(number, columns)
         if number + 1 < self._edges[run[0] + 1] or offset < self.segment.base + self._end_row(number):
             return
@@ -216,18 +222,9 @@ class ColdReader(SealedReader):
         latest = self._latest
         if latest is not None and latest[:2] == (number, columns):
             return latest[2]
-        found = super().batch(number, columns)
-        size = found.get_total_buffer_size() if self.is_compressed(number) else 0
-        self._latest = None if self.is_large(number) else (number, columns, found, size)  # see `LargeBatches`
-        return found
-
-    def decompressed_bytes(self) -> int:
-        """The memory that the latest batch takes in addition to `mapped`."""
-        return 0 if (latest := self._latest) is None else latest[3]
-
-    def drop_decompressed(self) -> None:
-        if self.decompressed_bytes():
-            self._latest = None
+        batch = super().batch(number, columns)
+        self._latest = None if self.is_compressed(number) else (number, columns, batch)
+        return batch
 
     def damaged(self, why: str, number: int | None = None) -> DamagedSegment:
         """The damage may have happened in transit, so a retry must fetch the bytes again."""

@@ -1,9 +1,13 @@
-"""The current code compared with release 0.1.0, and its import with pyarrow's. Each side runs in its own process."""
+"""The current code compared with release 0.1.0, its import with pyarrow's, and its readers with and without zstd.
+
+Each side runs in its own process.
+"""
 
 import functools
 import json
 import os
 
+from tests.bench import compressed_readers
 from tests.bench.run import Run
 from tests.bench.table import Row, at_most
 from tests.compat.harness import V0_1, run_python
@@ -34,6 +38,6 @@ def imports(run: Run) -> list[Row]:
 
 BENCHMARKS = {
     "import": imports,
-    "release-library": functools.partial(compare, "library", 7),
+    "release-library": lambda run: compare("library", 7, run) + compressed_readers.compare(run),
     "release-spark": functools.partial(compare, "spark", 1),
 }

@@ -212,3 +212,27 @@ def test_long_step_counts_as_work_before_it_ends(tmp_path, monkeypatch):
                 assert list(wait_until(work.take_seconds)) == ["pipe table"]
             finally:
                 released.set()
+
+
+LOGGED_BUDGETS = """
+from jjq.storage.cache import DISK, HotStore
+set_share = HotStore.set_share
+def logged(hot, share):
+    set_share(hot, share)
+    logging.getLogger("jjq.server").info("cache", extra={"fields": {"budgets": [hot.budget_bytes, DISK.limit_bytes]}})
+HotStore.set_share = logged
+"""
+
+
+@pytest.mark.slow
+def test_children_share_the_cache_budgets_of_their_broker(serve, tmp_path):
+    with serve("--hot-bytes", "64MB", patch=LOGGED_BUDGETS) as broker, jjq.open(tmp_path / "store") as store:
+        piped = Piped(store)
+
+        def are_budgets_shared():
+            piped.push()
+            budgets = {line.get("child"): line["budgets"] for line in broker.log() if "budgets" in line}
+            totals = [sum(tier) for tier in zip(*budgets.values(), strict=True)]
+            return len(budgets) > 1 and totals == [64 << 20, 2 << 30]
+
+        wait_until(are_budgets_shared)

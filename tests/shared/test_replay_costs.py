@@ -9,7 +9,7 @@ import pytest
 import jjq
 from jjq.base.environment import DISK_CACHE_BYTES
 from jjq.engine.read import Part, Wanted
-from jjq.storage import disk_cache, spilled_batches
+from jjq.storage import decoded_cache, disk_cache
 from jjq.storage.disk_cache import DISK
 from tests.support.layouts import fetches
 from tests.support.shared import local_shared, wait_until
@@ -71,6 +71,7 @@ def test_a_replay_of_twenty_topics_downloads_each_byte_about_once(store, consume
 
 
 def test_a_replay_continues_when_the_disk_cache_is_lost_or_too_small(store, monkeypatch):
+    store.hot.decoded.budget_bytes = 4 << 20
     steps = fetching(store, store.topic("t0"))
     next(steps)
     assert DISK.bytes
@@ -80,6 +81,7 @@ def test_a_replay_continues_when_the_disk_cache_is_lost_or_too_small(store, monk
 
 
 def test_unused_batches_leave_the_disk(store, monkeypatch):
-    monkeypatch.setattr(spilled_batches, "_IDLE_S", 0.3)
+    monkeypatch.setattr(decoded_cache, "_IDLE_S", 0.3)
+    store.hot.decoded.budget_bytes = 4 << 20
     next(fetching(store, store.topic("t0")))
     assert wait_until(lambda: DISK.bytes == 0)

@@ -164,7 +164,7 @@ def test_unused_segment_stays_cached_while_there_is_room(store: jjq.Store) -> No
 @pytest.mark.slow
 def test_unused_segment_is_evicted_without_room_and_read_again(tmp_path: Path) -> None:
     with jjq.open(tmp_path / "store", hot_bytes=ROWS * VALUE_BYTES, maintenance=False) as store:
-        fill(store)
+        fill(store, compression=None)
         subscriber = store.create_subscriber("t", "s")
         pop_to(subscriber, 3 * ROWS, settled=store)
         assert 0 not in held(store)

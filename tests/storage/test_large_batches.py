@@ -8,7 +8,6 @@ import pytest
 import jjq
 from jjq.columns.compute import arange
 from jjq.engine.read import Part, Wanted
-from jjq.engine.topic_log import context_of
 from jjq.format.sealed import SealedReader
 
 ROWS = 64_000  # about 14 MiB
@@ -38,10 +37,10 @@ def decoded():
         ({}, ROWS, ROWS),
         ({"partitions": 24}, 15_000, 22_000),
         ({"partitions": 48}, 7000, 10_000),
-        ({"partitions": 200}, 3500, 4096),
+        ({"partitions": 200}, 2000, 2600),
         ({"width": 8000}, 400, 600),
-        ({"key": "n"}, 3500, 4096),
-        ({"columns": ("body", "type")}, 3500, 4096),
+        ({"key": "n"}, 2000, 2600),
+        ({"columns": ("body", "type")}, 2000, 2600),
     ],
     ids=str,
 )
@@ -50,20 +49,20 @@ def test_batches_are_smaller_with_many_partitions_long_rows_or_lookups(store, se
     assert least <= len(pa.ipc.open_file(path).get_batch(0)) <= most
 
 
-def test_consumers_keep_a_quarter_of_each_batch(store, decoded):
+def test_consumers_decode_each_batch_once(store, decoded):
     topic, positions = fill(store, partitions=2, filled=2), [0, 0]
     while positions[0] < ROWS:
         for partition, at in enumerate(positions):
             batch = Part(Wanted(topic, partition, at, rows=3000)).read()
             assert batch["n"] == batch["_offset"] == arange(at, at + len(batch))
             positions[partition] += len(batch)
-        assert context_of(topic).hot.large.bytes < 8 << 20
-    assert decoded.call_count == 8
+    assert decoded.call_count == 2
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("hot_bytes", "most"), [(256 << 20, 2), (24 << 20, 2 * 5)])  # pieces of 3 MiB
-def test_subscriber_decodes_a_batch_again_only_if_its_cache_is_small(store, decoded, hot_bytes, most):
+@pytest.mark.parametrize(("hot_bytes", "most"), [(256 << 20, 2), (24 << 20, 2 * 5)])  # chunks of 3 MiB
+def test_subscriber_decodes_a_batch_again_only_if_its_cache_is_small(store, decoded, monkeypatch, hot_bytes, most):
+    monkeypatch.setenv("JJQ_DISK_CACHE_BYTES", "0")
     fill(store, partitions=2, filled=2)
     with jjq.open(store.location, hot_bytes=hot_bytes, maintenance=False) as other:
         subscriber, found = other.create_subscriber("t", start="earliest"), [[], []]

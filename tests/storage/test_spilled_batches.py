@@ -1,26 +1,24 @@
 """Replays of batches that do not fit in memory. A directory serves as the bucket."""
 
-import os
-
 import pyarrow as pa
 
 import jjq
-from jjq.storage import disk_cache, large_batches, spilled_batches
+from jjq.storage import decoded_rows, disk_cache
 from tests.support.cold import evict_everything
 from tests.support.redaction import add_sealed, email, people, short_recheck, without  # noqa: F401
 
 
 def test_replay_from_disk_equals_a_plain_read_and_keeps_no_redacted_value(tmp_path, monkeypatch):
     disk = disk_cache.DiskCache()
-    monkeypatch.setattr(spilled_batches, "DISK", disk)
-    monkeypatch.setattr(spilled_batches, "_PIECE_BYTES", 30_000)
-    monkeypatch.setattr(large_batches, "_SMALLEST_BYTES", 1000)
+    monkeypatch.setattr(decoded_rows, "DISK", disk)
+    monkeypatch.setattr(decoded_rows, "_CHUNK_BYTES", 30_000)
     monkeypatch.setattr(disk_cache, "_FREE_BYTES", 0)
     tags = pa.array([[{"name": str(user)}] * (user % 3) if user % 7 else None for user in range(5000)])
     rows = people(range(5000)).append_column("tags", tags)
 
     def is_on_disk(user: int) -> bool:
-        return any(email(user).encode() in os.pread(copy.fd, copy.size, 0) for copy in disk._copies.values())
+        spilled = [copy.on_drop.__self__ for copy in disk._copies.values()]
+        return any(email(user).encode() in rows._mapping.to_pybytes() for rows in spilled)
 
     def replay(subscriber: jjq.Subscriber) -> list[dict]:
         values = []

@@ -64,14 +64,13 @@ class SnapshotCatalog:
         references: dict[str, bool],
         waits: Waits,
         due_at: int,
-        records_due_at: int,
         is_due: Callable[[Statements], bool],
     ) -> list[tuple[int, Segment]] | None:
         """Drops the segments below new bases of a topic, and returns them with their partitions.
 
         Returns None, without changes, if a log no longer begins at its offset in `starts`, a consumer in `waits`
         needs those segments, or `is_due` fails. `references` says which references to large objects the bases keep.
-        The replaced snapshots' files stay until `due_at`, and those of the segments until `records_due_at`.
+        The files of the segments and of the replaced snapshots stay until `due_at`.
         """
         topic_id = bases[0].topic_id
         ends = {each.partition: each.end for each in bases}
@@ -79,7 +78,7 @@ class SnapshotCatalog:
             if not is_due(tx):
                 return None
             _check_starts(tx, topic_id, {partition: starts[partition] for partition in ends})
-            dropped = expire_in(tx, topic_id, ends, waits, records_due_at, self._driver.now_us())
+            dropped = expire_in(tx, topic_id, ends, waits, due_at, self._driver.now_us())
             _check_starts(tx, topic_id, ends)
             self._replace(tx, bases, due_at)
             tx.run_many("keep_reference", [{"id": each, "kept": KEPT} for each, kept in references.items() if kept])

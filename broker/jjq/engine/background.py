@@ -70,6 +70,10 @@ class BackgroundWork:
             self._runner.stop()
             self._thread.join(_STOP_S)
 
+    def set_cache_share(self, share: float) -> None:
+        """Limits this process to a fraction of the cache's budgets, which a broker shares with its children."""
+        self._context.hot.set_share(share)
+
     def share(self) -> PipeShare:
         """Returns the broker's part of its cluster's pipes."""
         if self.inherited_share is not None:

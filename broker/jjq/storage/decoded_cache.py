@@ -347,11 +347,13 @@ class DecodedCache:
         """Move a batch to disk. Without room there, cut it down, or readers that take turns would evict each other."""
         chunk = entry.chunk
         assert chunk is not None
-        spilled = SpilledRows(chunk)
+        is_complete = len(chunk.rows) == entry.end.offset - entry.start.offset
+        spilled = SpilledRows(chunk) if is_complete else None
         with self._mutex:
             if self._entries.get(entry.id) is not entry:
-                spilled.drop()
-            elif spilled.bytes:
+                if spilled is not None:
+                    spilled.drop()
+            elif spilled is not None and spilled.bytes:
                 entry.spilled = spilled  # first, because readers take no lock
                 entry.chunk = None
                 self._start_timer_locked()

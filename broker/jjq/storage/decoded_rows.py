@@ -47,14 +47,12 @@ class _Message(NamedTuple):
 
 
 class SpilledRows:
-    """Rows in the disk tier, as uncompressed Arrow messages. Thread-safe."""
+    """All rows of a batch in the disk tier, as uncompressed Arrow messages. Thread-safe."""
 
     def __init__(self, source: Chunk) -> None:
         """Write the rows. If the disk tier has no room, `bytes` is 0."""
         self._key = uuid.uuid4().hex
         self._schema = source.rows.schema
-        self._first_row = source.first_row
-        self._end_row = source.end_row
         self._chunk_rows = source.count_rows_in(_CHUNK_BYTES)
         self._messages: list[_Message] = []
         self._mapping = DISK.put_mapped(self._key, source.bytes, lambda file: self._write(file, source), self._unmap)
@@ -65,7 +63,7 @@ class SpilledRows:
         return 0 if mapping is None else len(mapping)
 
     def _write(self, file: BinaryIO, source: Chunk) -> None:
-        for row in range(source.first_row, source.end_row, self._chunk_rows):
+        for row in range(0, source.end_row, self._chunk_rows):
             # A copy, because older versions of pyarrow write some slices wrongly; see `shifted_arrays`.
             data = pa.concat_batches([source.slice(row, self._chunk_rows), source.rows[:0]]).serialize()
             self._messages.append(_Message(file.tell(), len(data), crc32c(data)))
@@ -75,16 +73,16 @@ class SpilledRows:
         self._mapping = None
 
     def read(self, row: int) -> Chunk | None:
-        """Return the mapped chunk that has a row, or None if it is missing, evicted or damaged."""
+        """Return the mapped chunk that has a row, or None if it is evicted or damaged."""
         mapping = self._mapping
-        if mapping is None or not self._first_row <= row < self._end_row or not DISK.touch(self._key):
+        if mapping is None or not DISK.touch(self._key):
             return None
-        index = (row - self._first_row) // self._chunk_rows
+        index = row // self._chunk_rows
         message = self._messages[index]
         data = mapping.slice(message.position, message.length)
         if crc32c(data) != message.crc:
             return None
-        return Chunk.of(self._first_row + index * self._chunk_rows, pa.ipc.read_record_batch(data, self._schema))
+        return Chunk.of(index * self._chunk_rows, pa.ipc.read_record_batch(data, self._schema))
 
     def drop(self) -> None:
         DISK.drop(self._key)

@@ -9,6 +9,7 @@ import contextlib
 import copy
 import functools
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Protocol, TypeVar
 
 import pyarrow as pa
@@ -523,7 +524,7 @@ class LogReader:
         plan = [each] if each.segment is not None else self.plan(each.partition, at, each.end, lineage=each.lineage)
         while at < each.end:
             if not plan:
-                plan = self.plan(each.partition, at, each.end, lineage=each.lineage)
+                plan = self._replan(each, at)
             segment = plan[0].segment
             assert segment is not None
             stop = min(plan[0].end, each.end)
@@ -540,7 +541,7 @@ class LogReader:
                     at = last
             except FileNotFoundError:
                 known = plan[0].segment
-                plan = self.plan(each.partition, at, each.end, lineage=each.lineage)
+                plan = self._replan(each, at)
                 if plan and plan[0].segment == known:
                     raise self.source.missing(each.partition, segment, segment.base, segment.end) from None
                 continue
@@ -550,6 +551,22 @@ class LogReader:
                 plan = []  # the records were discarded after planning; replanning reports that
                 continue
             plan = plan[1:]
+
+    def _replan(self, planned: Slice, start: int) -> list[Slice]:
+        """Plan the next records of a slice whose file is gone.
+
+        If they were rewritten and have then expired, the rewritten file serves the read for its grace period.
+        """
+        try:
+            return self.plan(planned.partition, start, planned.end, lineage=planned.lineage)
+        except DataLoss:
+            offsets = self.offsets(planned.partition)
+            if start >= offsets.start or offsets.lineage != planned.lineage:
+                raise
+            segment = self.source.find_dropped(planned.partition, start)
+            if segment is None:
+                raise
+            return [replace(planned.part(start, min(planned.end, segment.end, offsets.start)), segment=segment)]
 
     def _open_and_scan(
         self,

@@ -9,11 +9,12 @@ from jjq import recovery
 from jjq.engine.maintenance import garbage, run
 from tests.crash.powercut import Chance, Recorder, after_power_cut, make
 from tests.support.cold import values
+from tests.support.redaction import short_recheck
 from tests.support.space import commit, maintain_after, push_and_roll, repetitive
 from tests.support.stores import assert_intact
 from tests.support.sync_rounds import store
 
-__all__ = ["store"]
+__all__ = ["short_recheck", "store"]
 
 RECORDS = repetitive(20)
 
@@ -36,7 +37,7 @@ def test_expired_files_outlast_rewritten_ones(store):
     assert not expired.exists()
 
 
-def test_the_records_below_a_base_outlast_the_replaced_base(store):
+def test_a_replaced_base_stays_as_long_as_the_records_below_the_new_one(store):
     topic = store.create_topic("t", schema={"id": int}, key="id", history="1s")
     push_and_roll(store, "t", [{"id": 1}])
     maintain_after(store, 60)
@@ -44,8 +45,41 @@ def test_the_records_below_a_base_outlast_the_replaced_base(store):
     push_and_roll(store, "t", [{"id": 2}])
     (dropped,) = closed_files(topic)
     maintain_after(store, 60)
-    assert not base.exists()
-    assert dropped.exists()
+    assert (base.exists(), dropped.exists()) == (True, True)
+    maintain_after(store, 660)
+    assert (base.exists(), dropped.exists()) == (False, False)
+
+
+@pytest.mark.parametrize("trims", [[5], [5, 70], [160]], ids=str)
+def test_a_read_outlasts_a_merge_and_a_trim_for_the_grace_period(store, trims):
+    topic = store.create_topic("t")
+    records = repetitive(160)
+    for start in range(0, 160, 20):
+        commit(store, "t", value=records[start : start + 20])
+    merged = closed_files(topic)
+    slow_read = topic.read()
+    late_read = topic.read()
+    maintain_after(store, 60)
+    assert not any(path.exists() for path in merged)
+    for offset in trims:
+        topic.trim({0: offset})
+    assert slow_read.read_all()["value"].to_pylist() == records
+    with pytest.raises(jjq.DataLoss):
+        topic.read(0).read_all()
+    maintain_after(store, 660)
+    with pytest.raises(jjq.DataLoss):
+        late_read.read_all()
+
+
+def test_a_read_after_a_redaction_and_a_trim_gets_no_redacted_value(store, short_recheck):
+    topic = store.create_topic("t", schema={"id": int, "email": str})
+    for number in range(8):
+        commit(store, "t", id=[number], email=["secret"])
+    slow_read = topic.read()
+    maintain_after(store, 60)
+    store.redact("t", "id = 0", columns=["email"])
+    topic.trim({0: 5})
+    assert slow_read.read_all()["email"].to_pylist() == [None] + ["secret"] * 7
 
 
 def test_a_long_run_deletes_files_as_it_goes(store, monkeypatch):
@@ -109,6 +143,7 @@ def test_a_power_cut_after_any_deletion_loses_nothing(tmp_path):
         push_and_roll(before, "t", RECORDS)
     with Recorder(path.parent) as disk, jjq.open(path, maintenance=False) as running:
         maintain_after(running, 60)
+        maintain_after(running, 660)
         events = list(disk.events)
         disk.on = False
     cuts = [at + 1 for at, event in enumerate(events) if event.kind == "unlink" and ".arrow" in event.name]

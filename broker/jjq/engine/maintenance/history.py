@@ -138,7 +138,7 @@ class History:
         """Drops the snapshots that only speed up reads. Returns whether there were any."""
         caches = [snapshot for snapshot in self._catalog.snapshots.usable(topic.id) if not snapshot.is_base]
         if caches:
-            self._catalog.snapshots.drop(caches, self._snapshots.due_at())
+            self._catalog.snapshots.drop(caches, self._snapshots.dropped_due_at())
         return bool(caches)
 
     def expired_deletes(self, topics: Sequence[TopicRow]) -> list[tuple[TopicRow, list[TableSnapshot]]]:
@@ -177,7 +177,7 @@ class History:
             ends = {each.partition: 0 if kept_from else each.end for each in parts}
             found = self._catalog.snapshots.usable(topic.id, list(ends))
             if caches := [each for each in found if not each.is_base and each.end > ends.get(each.partition, each.end)]:
-                self._catalog.snapshots.drop(caches, self._snapshots.due_at())
+                self._catalog.snapshots.drop(caches, self._snapshots.dropped_due_at())
         with contextlib.suppress(DataLoss):  # the topic has just been emptied
             self._snapshots.build(topic, parts, commit, is_base=True, deletes_from=kept_from)
         self._housekeeping.save_topic(topic)
@@ -200,10 +200,9 @@ class History:
         waits = TopicConfig.from_dict(topic.config).retention_waits
         references = dict(self._references(topic, bases))
         is_due = partial(retention.has_same_limits, topic)
-        due_at = self._snapshots.due_at()
-        records_due_at = self._snapshots.records_due_at()
+        due_at = self._snapshots.dropped_due_at()
         snapshots = self._catalog.snapshots
-        dropped = snapshots.add_bases(bases, starts, references, waits, due_at, records_due_at, is_due) or []
+        dropped = snapshots.add_bases(bases, starts, references, waits, due_at, is_due) or []
         self._report.expired += len(dropped)
         self._report.expired_records += sum(each.rows for _, each in dropped if each.kind != LOST)
         self._report.expired_bytes += sum(each.length for _, each in dropped)

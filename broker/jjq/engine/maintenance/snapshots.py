@@ -12,7 +12,7 @@ import pyarrow as pa
 from jjq.base.clock import MINUTE_US
 from jjq.columns import compute as pc
 from jjq.columns.schema import RAW
-from jjq.config import has_snapshots
+from jjq.config import TopicConfig, has_snapshots
 from jjq.engine.maintenance import moved_keys, tombstones
 from jjq.engine.maintenance.garbage import Garbage
 from jjq.engine.snapshots import reading
@@ -47,23 +47,32 @@ class Snapshots:
         self._housekeeping = housekeeping
         self._run = run
         self._report = run.report
-        self.due_at = garbage.rewritten_due_at  # for replaced snapshots
-        self.records_due_at = garbage.dropped_due_at  # for the segments below a new base
+        self._rewritten_due_at = garbage.rewritten_due_at
+        self.dropped_due_at = garbage.dropped_due_at  # for all that a new base replaces, which no read can plan again
+
+    def _drop(self, topic: TopicRow | None, snapshots: Sequence[TableSnapshot]) -> None:
+        """Drops snapshots of one topic. Their files go promptly only if readers can still get their rows elsewhere."""
+        due_at = self.dropped_due_at()
+        history_us = None if topic is None else TopicConfig.from_dict(topic.config).history_us
+        may_leave_history = history_us and any(snapshot.created_at + history_us < due_at for snapshot in snapshots)
+        if not may_leave_history and not any(snapshot.is_base for snapshot in snapshots):
+            due_at = self._rewritten_due_at()
+        self._catalog.snapshots.drop(snapshots, due_at)
 
     def drop_unusable(self, topics: Sequence[TopicRow], *, thorough: bool) -> None:
         """Drops the snapshots that are no longer needed and, in a thorough run, the caches whose file is unusable."""
-        names = {topic.id: topic.name for topic in topics}
+        topics_by_id = {topic.id: topic for topic in topics}
         found = self._catalog.snapshots.all()
         caches = [
             each
             for each, is_current in found
-            if thorough and is_current and not each.is_base and each.topic_id in names
+            if thorough and is_current and not each.is_base and each.topic_id in topics_by_id
         ]
 
         def is_usable(cache: TableSnapshot) -> bool:
             self._run.release_files(cache.uuid)  # an open file outlives its removal
             with contextlib.suppress(Unusable):
-                file = SnapshotFile(self._context, names[cache.topic_id], cache, cached=False)
+                file = SnapshotFile(self._context, topics_by_id[cache.topic_id].name, cache, cached=False)
                 if self._run.stop is None and cache.key is None:  # otherwise a read finds the damage
                     file.check()
                 return True
@@ -76,8 +85,8 @@ class Snapshots:
         }
         unusable.update(self._superseded(each for each, is_current in found if is_current and each not in unusable))
         dropped = (each for each, is_current in found if not is_current or each in unusable)
-        for _, own in itertools.groupby(dropped, lambda each: each.topic_id):
-            self._catalog.snapshots.drop(list(own), self.due_at())
+        for topic_id, own in itertools.groupby(dropped, lambda each: each.topic_id):
+            self._drop(topics_by_id.get(topic_id), list(own))
 
     def drop_earlier(self) -> None:
         """Drops all caches but the newest of each partition. Reads of the past then use the log."""
@@ -85,7 +94,7 @@ class Snapshots:
         newest = set(self._catalog.snapshots.current(None))
         earlier = [snapshot for snapshot in usable if not snapshot.is_base and snapshot not in newest]
         for _, own in itertools.groupby(earlier, lambda snapshot: snapshot.topic_id):
-            self._catalog.snapshots.drop(list(own), self.due_at())
+            self._catalog.snapshots.drop(list(own), self._rewritten_due_at())
 
     def _superseded(self, snapshots: Iterable[TableSnapshot]) -> list[TableSnapshot]:
         """The earlier caches to drop: old ones, and those too near the next. The kept ones thin out with age."""
@@ -138,9 +147,9 @@ class Snapshots:
 
     def build_caches(self, topic: TopicRow, parts: Sequence[TablePart]) -> None:
         with contextlib.suppress(DataLoss):  # the topic was emptied, or lost its end, since the parts were chosen
-            self.build(topic, parts, lambda built: self._catalog.snapshots.replace(built, self.due_at()))
+            self.build(topic, parts, lambda built: self._catalog.snapshots.replace(built, self._rewritten_due_at()))
         if superseded := self._superseded(self._catalog.snapshots.usable(topic.id)):
-            self._catalog.snapshots.drop(superseded, self.due_at())
+            self._drop(topic, superseded)
 
     def build(
         self,

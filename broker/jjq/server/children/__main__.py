@@ -56,6 +56,7 @@ def _work(setup: Setup, assignments: Assignments, reports: BinaryIO) -> None:
             if assignment is None:
                 return False
             work.inherited_share = PipeShare(assignment.broker_id, assignment.pipe_runners)
+            work.set_cache_share(assignment.cache_share)
             work.runs_here = lambda duty: duty in assignment.duties
             reports.write(encode(Report(assignment.duties, work.take_seconds(), activity.totals())))
             reports.flush()

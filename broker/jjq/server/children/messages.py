@@ -31,6 +31,7 @@ class Assignment(NamedTuple):
     duties: Sequence[str]
     broker_id: str | None
     pipe_runners: Sequence[str]
+    cache_share: float  # the child's fraction of the broker's budgets for memory and disk
 
 
 class Report(NamedTuple):

@@ -29,6 +29,7 @@ TICK_S = 1.0
 HUNG_TICKS = 120  # ticks rather than seconds, so that a pause of the whole machine does not count
 _STABLE_S = 60.0  # a child that has lived this long is restarted without the delay of earlier failures
 _DEFAULT_LIMIT = 4
+_CHILDREN_CACHE_SHARE = 0.5  # for all children together; the broker keeps the rest
 
 
 def child_limit(settings: ServerSettings) -> int:
@@ -111,15 +112,18 @@ class _Supervisor:
             self._work.runs_here = lambda duty: True
         finally:
             self._stop(list(self._children))
+            self._work.set_cache_share(1.0)
 
     def _tick(self) -> None:
         placed = self._placement.by_child()
         share = self._work.share()
         seconds = defaultdict(float, self._work.take_seconds())
+        self._work.set_cache_share(1 - _CHILDREN_CACHE_SHARE if placed else 1.0)
         for number, duties in placed.items():
             if number not in self._children:
                 self._children[number] = _Child(self._setup)
-            taken = self._children[number].attend(Assignment(duties, share.broker_id, share.runners))
+            assignment = Assignment(duties, share.broker_id, share.runners, _CHILDREN_CACHE_SHARE / len(placed))
+            taken = self._children[number].attend(assignment)
             for duty, amount in taken.items():
                 seconds[duty] += amount
         delegated = {duty for number in placed for duty in self._children[number].confirmed}

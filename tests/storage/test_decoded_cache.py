@@ -16,11 +16,11 @@ from jjq.format.sealed import SealedReader
 from jjq.storage import batch_size, decoded_cache, decoded_rows, disk_cache
 from jjq.storage.disk_cache import DISK
 from tests.support import wide_readers
-from tests.support.space import commit
+from tests.support.space import commit, maintain_after
 from tests.support.wide_readers import PARTITIONS
 
 MB = 1 << 20
-ROWS = 1100  # in each partition
+ROWS = 1600  # in each partition
 HOT_BYTES = 48 * MB  # less than one batch of each partition
 UNCOUNTED_BYTES = 6 * MB  # for the step in progress, and for the results that the reader keeps
 SEQUENTIAL_READERS = {
@@ -107,14 +107,26 @@ def test_browsing_decodes_each_batch_once(wide_path, decoded):
 def test_readers_do_not_evict_each_other_without_a_disk_tier(wide_path, decoded, monkeypatch):
     monkeypatch.setenv(DISK_CACHE_BYTES, "0")
     assert read_within_budget(wide_path, wide_readers.pages, 96 * MB) == PARTITIONS * ROWS
-    assert sum(map(sum, decoded.values())) < 4 * 1100 * PARTITIONS * ROWS
+    assert sum(map(sum, decoded.values())) < 6 * 1100 * PARTITIONS * ROWS  # for 16 pages
 
 
 @pytest.mark.parametrize("reader", ["pages", "fetches"])
 def test_passed_batches_leave_although_there_is_room(store, monkeypatch, reader):
     monkeypatch.setattr(decoded_cache, "_SPARE_BYTES", MB)
     wide_readers.fill(store, 6000, partitions=1)
-    assert max(store.hot.decoded.bytes for _ in SEQUENTIAL_READERS[reader](store, store.topic("wide"))) < 3 * MB
+    assert max(store.hot.decoded.bytes for _ in SEQUENTIAL_READERS[reader](store, store.topic("wide"))) < 4 * MB
+
+
+def test_small_fetches_of_a_base_decode_it_once(store, decoded):
+    topic = store.create_topic("t", schema={"id": int, "text": str}, key="id", history="1s")
+    commit(store, "t", id=range(500), text=["x" * 1000] * 500)
+    maintain_after(store, 60)
+    assert topic.offsets()[0].start == 500
+    decoded.clear()
+    for offset in range(0, 500, 50):
+        batch = Part(Wanted(topic, 0, offset, rows=50, with_base=True)).read()
+        assert batch["id"].to_pylist() == list(range(offset, offset + 50))
+    assert list(map(len, decoded.values())) == [1]
 
 
 def test_read_ahead_counts_until_its_consumer_closes(store):

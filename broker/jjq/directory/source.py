@@ -15,6 +15,7 @@ from pathlib import Path
 from jjq.base.clock import await_instant, host, now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
+from jjq.directory.dropped_segments import find_dropped
 from jjq.directory.ends import consistent_ends
 from jjq.directory.log.live import LiveFiles
 from jjq.directory.log.recovery import fields_of, survey
@@ -262,6 +263,9 @@ class DirectorySource:
         )
 
     # Reading
+
+    def find_dropped(self, partition: int, offset: int) -> Segment | None:
+        return find_dropped(self._catalog, self._partition_dir(partition), self.topic_id, partition, offset)
 
     def open_sealed(self, partition: int, segment: Segment) -> SealedReader:
         schema = self._metadata.physical(segment.schema_version)

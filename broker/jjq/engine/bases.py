@@ -61,7 +61,8 @@ def rows_of(
 ) -> Iterator[pa.RecordBatch]:
     """The rows from an offset on. `_offset` is added to `metadata`. Raises BaseReplaced or DamagedSegment."""
     with _opened(topic, base) as file:
-        yield from _served(topic, file.rows([(offset, base.end)], user, tuple(dict.fromkeys((*metadata, "_offset")))))
+        metadata = tuple(dict.fromkeys((*metadata, "_offset")))
+        yield from _served(topic, file.rows([(offset, base.end)], user, metadata, is_consumer=True))
 
 
 def _served(topic: Topic, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

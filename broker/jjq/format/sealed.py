@@ -239,6 +239,7 @@ class _Head(NamedTuple):
 
     field: fmt.SealedField
     data: bytes
+    is_compressed: bool
 
 
 class SealedReader:
@@ -317,7 +318,8 @@ class SealedReader:
             self.check_length()
             head = self._head_bytes(number)
             try:
-                found = self._heads[number] = _Head(fmt.check_sealed(head, len(self.schema)), head)
+                field = fmt.check_sealed(head, len(self.schema))
+                found = self._heads[number] = _Head(field, head, flatbuffers.is_compressed(head))
             except flatbuffers.NotAMessage as error:
                 return error
         return found
@@ -392,7 +394,7 @@ class SealedReader:
             self._check_size(length)
 
     def is_compressed(self, number: int) -> bool:
-        return flatbuffers.is_compressed(self._head(number).data)
+        return self._head(number).is_compressed
 
     def ranges(self, number: int, columns: Columns | None) -> list[layout.Range]:
         """The positions to fetch for some columns of a batch. If the footer has no layout, that is all of the batch."""
@@ -411,11 +413,11 @@ class SealedReader:
     def batch(self, number: int, columns: Columns | None) -> pa.RecordBatch:
         """Verify and decode some columns of a batch, or all if `columns` is None."""
         read = self._fetch(number, columns)
-        field, head = self._head(number)
+        field, head, is_compressed = self._head(number)
         position, meta, body_length = self._blocks[number]
         try:
             data = self._verified(number, columns, lambda start, end: read(position + meta + start, end - start))
-            if columns is not None and not self._can_select(head, columns):
+            if columns is not None and (is_compressed or not self._can_select(columns)):
                 batch = self._layout.decode(head, columns, data)
             else:
                 message = read(position, meta + body_length)
@@ -431,15 +433,14 @@ class SealedReader:
             raise self.damaged(f"{counted(batch.num_rows, 'row')}, but the batch metadata says {field.rows:,}", number)
         return batch
 
-    def _can_select(self, head: bytes, columns: Columns) -> bool:
-        """Whether the columns can be taken from the mapping without a copy, and without touching other bytes."""
+    def _can_select(self, columns: Columns) -> bool:
+        """Whether uncompressed columns can be taken from the mapping without a copy, and without touching other bytes."""
         chosen = {self._layout.column_of[i] for i in columns}
-        is_whole = sum(map(chosen.__contains__, self._layout.column_of)) == len(columns)
-        return is_whole and not flatbuffers.is_compressed(head)
+        return sum(map(chosen.__contains__, self._layout.column_of)) == len(columns)
 
     def _verified(self, number: int, columns: Columns | None, read: Callable[[int, int], pa.Buffer]) -> list[pa.Buffer]:
         """The bytes of each of the columns. `read` takes a range of the body. Raises NotAMessage."""
-        (field, head) = self._head(number)
+        field, head, _ = self._head(number)
         body_length = self._blocks[number][2]
         own = self._layout
         ranges = own.ranges(head, body_length)

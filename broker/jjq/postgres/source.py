@@ -143,6 +143,10 @@ class PostgresSource:
     def scan_stream(self, part: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
         return self.stream(segment).scan(start, end)
 
+    def find_dropped(self, partition: int, offset: int) -> Segment | None:
+        """No read needs one, because the inputs of a rewrite stay for the full grace period."""
+        return None
+
     def preload_stream(self, partition: int, segment: Segment, cache: StreamCache) -> None:
         """Rows are fetched when they are read."""
 

@@ -12,7 +12,7 @@ from jjq.format.sealed import COMPRESSED_ROWS, SEALED_BATCH_BYTES, rebatch
 from jjq.model import Segment, TopicRow
 
 TOPIC_BYTES = 96 << 20  # divided among the partitions, because a consumer holds one decoded batch of each
-SMALLEST_BYTES = 512 << 10  # a random read decompresses a whole batch; smaller ones compress worse
+SMALLEST_BYTES = 1 << 20  # a random read decompresses a whole batch, but smaller ones slow scans down
 _LARGEST_BYTES = 16 << 20
 
 

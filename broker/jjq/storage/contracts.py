@@ -254,6 +254,9 @@ class SegmentSource(Protocol):
     def listing(self, partitions: Sequence[int]) -> list[tuple[list[Segment], str | None]]:
         """All segments of each partition, and the ID of the one that still takes appends."""
 
+    def find_dropped(self, partition: int, offset: int) -> Segment | None:
+        """The newest rewritten segment with an offset that has left the log, if its file still awaits deletion."""
+
     def open_sealed(self, partition: int, segment: Segment) -> SealedReader: ...
 
     def scan_stream(self, part: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:

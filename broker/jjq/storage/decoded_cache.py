@@ -198,7 +198,7 @@ class DecodedCache:
             base_offset, end_offset = file.offsets_of(number)
             if file.is_compressed(number):
                 file.check_length()
-                self._load(file, batch_id, max(0, start - base_offset), reading)
+                self._load(file, batch_id, range(max(0, start - base_offset), end - base_offset), reading)
             else:
                 deque(file.scan(max(start, base_offset), min(end, end_offset)), maxlen=0)  # loads its pages
 
@@ -231,7 +231,7 @@ class DecodedCache:
             self._retire_before(_Boundary(reading.log, base_offset, columns), is_near=2 * first_row < batch_rows)
         row = first_row
         while row < end_row:
-            entry, chunk = self._find(batch_id, row) or self._load(file, batch_id, row, reading)
+            entry, chunk = self._find(batch_id, row) or self._load(file, batch_id, range(row, end_row), reading)
             is_bulk = not is_consumer and end - start >= chunk.count_rows_in(SEALED_BATCH_BYTES)
             stop_row = min(end_row, chunk.end_row)
             step_rows = batch_rows
@@ -264,21 +264,23 @@ class DecodedCache:
             return None
         return entry, chunk
 
-    def _load(self, file: SealedReader, batch_id: _BatchId, row: int, reading: Reading) -> tuple[_Entry, Chunk]:
-        """Decode and add a batch, unless another thread is doing so."""
+    def _load(self, file: SealedReader, batch_id: _BatchId, rows: range, reading: Reading) -> tuple[_Entry, Chunk]:
+        """Decode and add a batch for a read of `rows`, unless another thread is doing so."""
         _, number, columns = batch_id
         is_consumer = reading.step_bytes is not None
         is_download = is_consumer and isinstance(file, ColdReader) and file.is_large(number)
         with self._mutex:
             decoding = self._decoding.setdefault(batch_id, threading.Lock())
         with decoding, self._downloads if is_download else contextlib.nullcontext():
-            if cached := self._find(batch_id, row):
+            if cached := self._find(batch_id, rows.start):
                 return cached
             chunk = Chunk.of(0, file.batch(number, columns))
+            is_at_edge = rows.start == 0 or rows.stop == len(chunk.rows)
+            is_sequential = is_consumer or is_at_edge or batch_id in self._entries
             # After a random read, writing a small batch to disk would cost as much as decoding it again.
-            may_spill = is_consumer or row == 0 or chunk.bytes > 2 * BATCH_BYTES
+            may_spill = is_sequential or chunk.bytes > 2 * BATCH_BYTES
             entry = self._add(file, batch_id, chunk, reading.log, may_spill=may_spill)
-            entry.read_from = row
+            entry.read_from = rows.start
             if is_download and isinstance(file, ColdReader):
                 file.release(number, columns)
             self._on_growth()

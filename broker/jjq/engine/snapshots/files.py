@@ -13,13 +13,14 @@ import pyarrow as pa
 from jjq.engine.snapshots.caching import cache_on_disk
 from jjq.errors import DamagedSegment
 from jjq.format.projection import columns_of, output_schema, project
-from jjq.format.sealed import SealedReader
+from jjq.format.sealed import SEALED_BATCH_BYTES, SealedReader
 from jjq.format.snapshots import SnapshotIndex
 from jjq.format.statistics import Bounds
 from jjq.model import Slice, TableSnapshot
 from jjq.scans.latest import numbers_of
 from jjq.storage.bucket.reader import ColdReader
 from jjq.storage.context import Context
+from jjq.storage.decoded_cache import Reading
 
 _indexes: weakref.WeakKeyDictionary[SealedReader, SnapshotIndex] = weakref.WeakKeyDictionary()
 
@@ -39,6 +40,7 @@ class SnapshotFile:
     def __init__(self, context: Context, topic: str, snapshot: TableSnapshot, *, cached: bool = True) -> None:
         self.snapshot = snapshot
         self._reader = context.reader(snapshot.topic_id, topic)
+        self._decoded = context.hot.decoded
         self._slice = Slice(
             snapshot.topic_id, self._reader.topic, snapshot.partition, snapshot.start, snapshot.end, 0, 0
         )
@@ -69,16 +71,22 @@ class SnapshotFile:
             self._file.prefetch(*self._index.row_range(self._file, batches), budget, columns)
 
     def rows(
-        self, spans: Sequence[tuple[int, int]], user: pa.Schema, metadata: Sequence[str]
+        self, spans: Sequence[tuple[int, int]], user: pa.Schema, metadata: Sequence[str], *, is_consumer: bool = False
     ) -> Iterator[pa.RecordBatch]:
-        """The rows with an offset in one of the ordered spans. `metadata` must have `_offset`."""
+        """The rows with an offset in one of the ordered spans. `metadata` must have `_offset`.
+
+        A consumer may stop within a batch, so its batches stay in the cache.
+        """
+        reading = Reading(self.snapshot.uuid, SEALED_BATCH_BYTES if is_consumer else None)
         columns = columns_of(self._file.schema, user, metadata)
         output = output_schema(user, metadata)
         with self._translated():
             for start, end in spans:
                 if start >= self.snapshot.end or not (batches := self._index.batches_in(start, end)):
                     continue
-                for _, batch in self._file.scan(*self._index.row_range(self._file, batches), columns):
+                for _, batch in self._decoded.scan(
+                    self._file, *self._index.row_range(self._file, batches), columns, reading
+                ):
                     offsets = numbers_of(batch.column("_offset"))
                     first, last = bisect.bisect_left(offsets, start), bisect.bisect_left(offsets, end)
                     if first < last:

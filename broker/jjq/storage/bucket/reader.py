@@ -110,8 +110,8 @@ class ColdReader(SealedReader):
     def check_length(self) -> None:
         """Nothing is mapped, so truncation cannot crash the process."""
 
-    def _can_select(self, head: bytes, columns: Columns) -> bool:
-        return not self._entries and super()._can_select(head, columns)
+    def _can_select(self, columns: Columns) -> bool:
+        return not self._entries and super()._can_select(columns)
 
     def _head_bytes(self, number: int) -> bytes:
         position, length, _ = self._blocks[number]

@@ -79,6 +79,7 @@ def test_copies_agree_with_a_scan(store, eager_snapshots, monkeypatch, sequence_
             assert rows.to_pylist() == [table[key] for key in keys if key in table]
         if step % 5 == 4:
             settle(topic)
+            earn_copy(topic, metadata=POSITION)  # updates a rebuilt copy, so that the base does not pass it
             pass_history(store)
 
 

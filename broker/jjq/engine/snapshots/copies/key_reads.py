@@ -79,10 +79,11 @@ def _usable(
 ) -> Iterator[TableCopy]:
     """Yields the copies that have the columns and some of the partitions. Drops outdated and evicted ones."""
     for copy in copies:
-        is_wanted = copy.names.issuperset(names) and not copy.offsets.keys().isdisjoint(partitions)
-        if not copy.matches(definition) or (is_wanted and not all(map(DISK.touch, copy.files))):
+        if not copy.matches(definition):
             keeper.copies.drop(copy)
-        elif is_wanted:
+        elif copy.names.issuperset(names) and not copy.offsets.keys().isdisjoint(partitions):
+            if not all(map(DISK.touch, copy.files)):
+                keeper.copies.drop(copy)  # its files stay mapped for this lookup
             yield copy
 
 

@@ -69,6 +69,7 @@ def test_bad_rows_become_letters_once_in_the_same_commit(store, table, task):
         assert json.loads(letter["value"]) == rows[number]
         found = headers(letter)
         assert f"'{faults[number]}" in found.pop("jjq-dead-reason")
+        assert json.loads(found.pop("jjq-dead-position"))["end_offsets"] == [0, 0]
         assert found == {"jjq-dead-topic": "t", "jjq-dead-writer": "job", "jjq-dead-batch": "0"}
     [writer] = store.writers()
     assert (writer.query.dead_letter.name, writer.query.dead_letters) == ("dead", len(bad))
@@ -234,3 +235,102 @@ def test_letters_that_match_the_source_pattern_never_reach_the_target(store, tmp
     run("in-e.*", "second")
     assert values(store, "out") == [b"good", b"later"]
     assert values(store, "in-dead") == [b"bad"]
+
+
+def retry(store, source="dead", target="t", name="retry"):
+    """Widen the column that has refused the rows, pipe the letters into the table, and return its values by key."""
+    store.alter_topic(target, change_columns={"n": pa.int64()})
+    store.create_pipe(source, target, name=name, on_error="dead_letter", exist_ok=True)
+    store.run_pipes()
+    return {stored["id"]: stored["n"] for stored in store.topic(target).table().to_pylist()}
+
+
+def test_retry_applies_only_the_letters_whose_key_has_not_changed(store, table):
+    source = sink(store, deadLetter="dead")
+    micro_batch(source, [batch_of(row(0), row(3))], 0)
+    micro_batch(source, [batch_of(*[row(number, "n") for number in range(5)], row(4))], 1)
+    micro_batch(source, [batch_of(row(2) | {"n": 5})], 2)
+    table.push({"id": 3, "_deleted": True})
+    store.rename_topic("t", "renamed")
+
+    expected = {0: 300, 1: 300, 2: 5, 4: 1}
+    assert retry(store, target="renamed") == expected
+    assert [json.loads(value)["id"] for value in values(store, "retry.dead")] == [4]  # either row may be the newer
+    assert retry(store, "retry.dead", "renamed", name="again") == expected
+
+
+def test_outdated_letter_stops_neither_its_retry_nor_the_query(store, table):
+    source = sink(store, deadLetter="dead")
+    micro_batch(source, [batch_of(row(0, "n"), row(1, "n"))], 0)
+    micro_batch(source, [batch_of(row(0))], 1)
+    store.alter_topic("t", change_columns={"n": pa.int64()})
+    store.create_pipe("dead", "t")
+    store.run_pipes()
+    micro_batch(source, [batch_of(row(2))], 2)
+    assert store.topic("t").table().sort_by("id")["n"].to_pylist() == [1, 300, 1]
+
+
+def test_later_letter_replaces_the_retry_of_an_earlier_one(store, table):
+    source = sink(store, deadLetter="all")
+    for batch, count in enumerate([300, 400]):
+        micro_batch(source, [batch_of(row(0) | {"n": count})], batch)
+    dead = store.create_topic("dead")
+    retried = []
+    for letter in store.topic("all").read(metadata=["_headers"]).read_all().to_pylist():
+        dead.push(letter["value"], headers=headers(letter))
+        retried.append(retry(store))
+    assert retried == [{0: 300}, {0: 400}]
+
+
+@pytest.mark.parametrize("change", ["empty", "overwrite"])
+def test_retry_does_not_revive_a_key_that_was_removed_with_all_rows(store, table, change):
+    micro_batch(sink(store, deadLetter="dead"), [batch_of(row(0, "n"), row(1, "n"))])
+    table.push_many([row(0), row(1)])
+    expected = {1: 1}
+    if change == "empty":
+        store.empty_topic("t")
+        expected = {}
+    else:
+        store.overwrite_topic("t", pa.Table.from_pylist([row(1)], SCHEMA))
+    assert retry(store) == expected
+
+
+def test_sequence_column_orders_a_retried_letter(store):
+    table = store.create_topic("t", schema=SCHEMA, key="id", sequence_by="n")
+    micro_batch(sink(store, deadLetter="dead"), [batch_of(row(0, "n"), row(1) | {"n": -300})])
+    table.push_many([row(0), row(1)])
+    assert retry(store) == {0: 300, 1: 1}
+
+
+def test_letter_without_a_position_only_adds_a_missing_key(store, table):
+    table.push(row(0))
+    dead = store.create_topic("dead")
+    for number in range(2):
+        dead.push(json.dumps(row(number, "n")), headers={"jjq-dead-topic": "t", "jjq-dead-reason": "too large"})
+    assert retry(store) == {0: 1, 1: 300}
+
+
+@pytest.mark.slow
+@pytest.mark.embedded
+@pytest.mark.parametrize("limits", [{}, {"max_record_bytes": 32 << 20}])
+def test_row_above_a_brokers_limit_becomes_a_truncated_letter(store, broker, limits):
+    table = store.create_topic("t", schema={"page": str, "id": int}, **limits)
+    store.create_topic("dead", **limits)
+    rows = pa.record_batch({"page": ["a", "x" * (17 << 20), "b"], "id": [0, 1, 2]})
+    micro_batch(sink(broker, deadLetter="dead"), [rows])
+    assert ids(table) == [0, 2]
+    [letter] = letters(store)
+    assert json.loads(letter["value"] + b'"}')["id"] == 1
+    assert int(headers(letter)["jjq-dead-truncated"]) > 17 << 20
+
+
+def test_truncated_letter_fits_its_topic_and_is_never_retried(store, table):
+    store.create_topic("raw", max_record_bytes=100)
+    store.create_topic("dead", max_record_bytes=1000)
+    still_valid = json.dumps(row(0)) + " " * 2000
+    rows = pa.record_batch({"key": ["k" * 2000], "value": [still_valid]})
+    micro_batch(sink(store, topic="raw", deadLetter="dead"), [rows])
+    [letter] = letters(store)
+    assert json.loads(letter["value"]) == row(0)
+    assert headers(letter)["jjq-dead-truncated"] == str(len(still_valid))
+    assert retry(store) == {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
@@ -10,13 +11,29 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from jjq import Forbidden, InvalidArgument, SchemaMismatch, Store, Topic, TopicExists
-from jjq.integration import MAX_RECORD_BYTES, Append, ChangeRows, headers_array, json_text, jsonable, python_value
+from jjq.integration import (
+    MAX_RECORD_BYTES,
+    POSITION_HEADER,
+    TRUNCATED_HEADER,
+    Append,
+    ChangeRows,
+    TargetPosition,
+    headers_array,
+    json_text,
+    jsonable,
+    python_value,
+)
 from pyspark_jjq.options.parse import SinkOptions
-from pyspark_jjq.stores import find_topic
+from pyspark_jjq.stores import find_topic, with_retries
 from pyspark_jjq.write.destination import Destination, Staging
+
+log = logging.getLogger("jjq.spark")
 
 _PREFIX = "jjq-dead-"
 _EPOCH = datetime.fromtimestamp(0, UTC)
+_KEPT_BYTES = 64 << 10  # of a letter that is too large
+_LETTER_OVERHEAD_BYTES = 64  # a generous allowance for offsets, of which each header has more
+_HEADER_OVERHEAD_BYTES = 16
 
 Headers = list[tuple[str, bytes | None]]
 
@@ -32,6 +49,11 @@ class _Letter(NamedTuple):
     value: bytes | None
     key: bytes | None
     headers: Headers
+
+    @property
+    def size(self) -> int:
+        headers = sum(_HEADER_OVERHEAD_BYTES + len(name.encode()) + len(value or b"") for name, value in self.headers)
+        return _LETTER_OVERHEAD_BYTES + len(self.value or b"") + len(self.key or b"") + headers
 
 
 def takes_dead_letters(target: Destination) -> bool:
@@ -85,7 +107,17 @@ def stage_letters(
     if name not in staging.topics:
         staging.topics[name] = _dead_letter_topic(staging.store, name)
     topic = staging.topics[name]
-    letters = [_letter(target, rows.slice(position, 1), reason, origin) for position, reason in enumerate(reasons)]
+    max_bytes = min(topic.config.max_record_bytes, staging.store.backend.max_value_bytes())
+    positions: dict[str | None, Headers] = {}  # by target
+    letters = []
+    for index, reason in enumerate(reasons):
+        row = rows.slice(index, 1)
+        target_name = topic_of_row(target, row)
+        if target_name not in positions:
+            positions[target_name] = _position_headers(staging, target_name)
+        about = {"topic": target_name, "writer": origin.writer, "batch": origin.batch, "reason": reason}
+        added: Headers = [(_PREFIX + key, str(value).encode()) for key, value in about.items() if value is not None]
+        letters.append(_letter(target, row, added + positions[target_name], max_bytes))
     columns = {
         "value": pa.array([letter.value for letter in letters], pa.binary()),
         "key": pa.array([letter.key for letter in letters], pa.binary()),
@@ -108,14 +140,46 @@ def topic_of_row(target: Destination, row: pa.RecordBatch) -> str | None:
     return name if isinstance(name, str) else None
 
 
-def _letter(target: Destination, row: pa.RecordBatch, reason: str, origin: LetterOrigin) -> _Letter:
+def _position_headers(staging: Staging, name: str | None) -> Headers:
+    """Record where a keyed target ends, so that a retry can find the rows that are newer than the letter."""
+    topic = staging.topics.get(name or "")
+    if topic is None or not topic.key:
+        return []
+    end_offsets = [partition.end for partition in with_retries(topic.offsets)]
+    return [(POSITION_HEADER, TargetPosition(topic.row.origin, topic.id, end_offsets).to_header())]
+
+
+def _letter(target: Destination, row: pa.RecordBatch, added: Headers, max_bytes: int) -> _Letter:
+    """Return a row's letter, which is truncated if it would exceed `max_bytes`."""
     values = {name: _value(row[name]) for name in row.schema.names}
-    about = {"topic": topic_of_row(target, row), "writer": origin.writer, "batch": origin.batch, "reason": reason}
-    added: Headers = [(_PREFIX + name, str(value).encode()) for name, value in about.items() if value is not None]
-    if not _is_record(target, values):
-        return _Letter(json_text(jsonable(values)).encode(), None, added)
-    own: Headers = [(header["key"], header["value"]) for header in values.get("headers") or ()]
-    return _Letter(_bytes(values["value"]), _bytes(values.get("key")), own + added)
+    is_record = _is_record(target, values)
+    if is_record:
+        own: Headers = [(header["key"], header["value"]) for header in values.get("headers") or ()]
+        letter = _Letter(_bytes(values["value"]), _bytes(values.get("key")), own + added)
+    else:
+        letter = _Letter(json_text(jsonable(values)).encode(), None, added)
+    if letter.size <= max_bytes:
+        return letter
+    if not is_record:  # the small columns identify the row, so they must come before the cut
+        smallest_first = {name: values[name] for name in sorted(values, key=lambda name: row[name].nbytes)}
+        letter = letter._replace(value=json_text(jsonable(smallest_first)).encode())
+    return _truncated(letter, added, max_bytes)
+
+
+def _truncated(letter: _Letter, added: Headers, max_bytes: int) -> _Letter:
+    """Keep the beginnings of the key and the value, and only jjq's headers."""
+    headers = [*added, (TRUNCATED_HEADER, str(len(letter.value or b"")).encode())]
+    room = max(0, min(_KEPT_BYTES, max_bytes - _Letter(None, None, headers).size))
+    key = None if letter.key is None else letter.key[: room // 2]
+    room -= len(key or b"")
+    value = None if letter.value is None else letter.value[:room]
+    log.warning(
+        "a dead letter of about %d bytes exceeds the limit of %d, so only its beginning is kept; to keep such letters "
+        "intact, raise max_record_bytes on the dead-letter topic and on any broker",
+        letter.size,
+        max_bytes,
+    )
+    return _Letter(value, key, headers)
 
 
 def _is_record(target: Destination, values: dict[str, Any]) -> bool:

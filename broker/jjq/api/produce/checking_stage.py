@@ -11,7 +11,7 @@ from jjq.access.partitioning import prepare
 from jjq.access.stage import Stage
 from jjq.api.topic import Topic
 from jjq.columns.evolution import merge_schemas
-from jjq.columns.frames import check_arrays
+from jjq.columns.frames import check_arrays, longest
 from jjq.model import StagedFile
 
 
@@ -31,6 +31,7 @@ class CheckingStage(Stage):
     ) -> None:
         super().__init__(store.backend.state, default_partition, owner)
         self._topics = topics
+        self._max_value_bytes: int = store.backend.max_value_bytes()
 
     def _find_topic(self, name: str) -> tuple[str, pa.Schema | None]:
         topic = self._topics[name]
@@ -52,6 +53,9 @@ class CheckingStage(Stage):
         if merge_schema:
             schema = merge_schemas(topic.schema, table.schema)
         prepare(topic, table, schema=schema, key=key, **extra)
+        for column in [*table.columns, *extra.values()]:
+            if column.nbytes > self._max_value_bytes:
+                topic.check_size(longest(column), self._max_value_bytes, "a value")
 
     def _finish(self) -> list[StagedFile]:
         return []

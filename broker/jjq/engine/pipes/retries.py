@@ -15,7 +15,8 @@ from jjq.decoding.framing import KEY_HEADER, framed
 from jjq.decoding.names import SOURCE
 from jjq.decoding.rows import Decoded
 from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
-from jjq.engine.pipes.stored import has_origins, stored_rows
+from jjq.engine.pipes.sink_retries import without_unsafe_letters
+from jjq.engine.pipes.stored import has_origins, stored_rows, with_microseconds
 from jjq.engine.pipes.target import with_origins
 from jjq.storage.context import Context
 
@@ -30,6 +31,7 @@ def without_superseded(
 
     With `sequence_by`, two rows with different values in that column are not compared, because the column orders them.
     """
+    decoded = without_unsafe_letters(context, target, decoded, records, source)
     is_retry = pc.not_equal(records[SOURCE_TOPIC], pa.scalar(source, pa.string()))
     if not is_retry.true_count:
         return decoded
@@ -49,12 +51,12 @@ def without_superseded(
     keys, _ = KeyFormat(decoded.schema, target.key).apply(decoded.columns)
     changes: dict[bytes, list[dict[str, Any]]] = {}  # the target's records with the keys of this batch
     for batch in stored_rows(context, target, [*SOURCE.names, *own], ["_key", "_timestamp"]):
-        for change in _with_microseconds(batch.filter(pc.is_in(batch["_key"], keys))):
+        for change in with_microseconds(batch.filter(pc.is_in(batch["_key"], keys))):
             changes.setdefault(change["_key"], []).append(change)
     horizon = _history_start(target)
     is_current = []  # no stored change supersedes the row
     is_known = []  # no delete that the target has forgotten can supersede it
-    for key, letter, retried in zip(keys.to_pylist(), _with_microseconds(letters), is_retry.to_pylist(), strict=True):
+    for key, letter, retried in zip(keys.to_pylist(), with_microseconds(letters), is_retry.to_pylist(), strict=True):
         is_delete = letter[DELETED]
         rivals = (
             change
@@ -78,18 +80,12 @@ def _are_new(context: Context, target: Topic, letters: pa.RecordBatch) -> pa.Arr
     if has_origins(target.schema):
         for batch in stored_rows(context, target, SOURCE.names, ["_timestamp"]):
             similar = batch.select(letters.schema.names).filter(pc.is_in(batch[SOURCE_OFFSET], letters[SOURCE_OFFSET]))
-            seen.update(tuple(row.values()) for row in _with_microseconds(similar))
-    for letter in _with_microseconds(letters):
+            seen.update(tuple(row.values()) for row in with_microseconds(similar))
+    for letter in with_microseconds(letters):
         identity = tuple(letter.values())
         found.append(identity not in seen)
         seen.add(identity)
     return pa.array(found, pa.bool_())
-
-
-def _with_microseconds(batch: pa.RecordBatch) -> list[dict[str, Any]]:
-    """Returns the rows as dictionaries, with `_timestamp` as an integer."""
-    index = batch.schema.get_field_index("_timestamp")
-    return list(batch.set_column(index, "_timestamp", batch[index].cast(pa.int64())).to_pylist())
 
 
 def _follows(change: dict[str, Any], letter: dict[str, Any]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 import pyarrow as pa
 
@@ -34,6 +35,12 @@ def stored_rows(
         if snapshot.is_base:
             file = SnapshotFile(context, topic.name, snapshot)
             yield from file.rows([(snapshot.start, snapshot.end)], topic.select(columns), metadata)
+
+
+def with_microseconds(batch: pa.RecordBatch) -> list[dict[str, Any]]:
+    """Returns the rows as dictionaries, with `_timestamp` as an integer."""
+    index = batch.schema.get_field_index("_timestamp")
+    return list(batch.set_column(index, "_timestamp", batch[index].cast(pa.int64())).to_pylist())
 
 
 def replace_types(context: Context, topic: Topic, wanted: Mapping[Path, pa.Field]) -> None:

@@ -1,0 +1,163 @@
+"""Keeps the retried dead letters of Spark's sink from replacing newer rows.
+
+Such a letter has no source offset. It has its target's end offsets instead, from before the commit that left it out. If its
+key has changed after those, the letter is not applied. It is left out if that change came after the letter's commit.
+Otherwise either row may be the newer, so the letter is rejected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED, KeyFormat
+from jjq.decoding.names import SOURCE
+from jjq.decoding.rows import Decoded
+from jjq.engine.channels.dead_letter_topics import PREFIX
+from jjq.engine.pipes.origin_columns import SOURCE_OFFSET, SOURCE_PARTITION, SOURCE_TOPIC
+from jjq.engine.pipes.stored import has_origins, stored_rows, with_microseconds
+from jjq.engine.topic_log import find_topic, log_reader
+from jjq.history.sink_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPosition
+from jjq.model import Segment
+from jjq.storage.context import Context
+
+_TRUNCATED = "this dead letter was truncated, so only the query's source has the row"
+_CHANGED = "this key was also written in the dead letter's commit or later, so a retry could replace a newer row"
+_FORGOTTEN = "the table's history no longer shows whether this key has changed since the letter"
+
+Change = dict[str, Any]  # the origin, deletion flag and sequence value of a row
+
+
+class _Letter(NamedTuple):
+    row_number: int  # among the decoded rows
+    position: TargetPosition
+
+
+def without_unsafe_letters(
+    context: Context, target: Topic, decoded: Decoded, records: pa.RecordBatch, source: str
+) -> Decoded:
+    """Leaves out or rejects the sink's letters that are truncated, or whose key may have changed since."""
+    if not _has_letters(records["_headers"]):
+        return decoded
+    reasons: dict[int, str | None] = {}
+    letters = []
+    for row_number, pairs in enumerate(records["_headers"].take(decoded.indices).to_pylist()):
+        headers = {pair["key"]: pair["value"] for pair in pairs or ()}
+        position = _position_in(target, headers)
+        if TRUNCATED_HEADER in headers:
+            reasons[row_number] = _TRUNCATED
+        elif position is not None and target.key:
+            letters.append(_Letter(row_number, position))
+    if letters:
+        reasons |= _conflicts(context, target, decoded, records, source, letters)
+    indices = decoded.indices.to_pylist()
+    rejected = {**decoded.rejected, **{indices[row_number]: reason for row_number, reason in reasons.items() if reason}}
+    keep = pa.array([row_number not in reasons for row_number in range(len(indices))], pa.bool_())
+    return decoded.only(keep, reason=None)._replace(rejected=rejected)
+
+
+def _has_letters(headers: pa.Array) -> bool:
+    if headers.null_count == len(headers):
+        return False
+    return bool(pc.starts_with(headers.flatten().field(0), PREFIX).true_count)
+
+
+def _position_in(target: Topic, headers: Mapping[str, bytes | None]) -> TargetPosition | None:
+    """Returns the target's position at the time of a letter. None if it is not the sink's, or was for another topic."""
+    position = TargetPosition.from_header(headers.get(POSITION_HEADER))
+    if position is not None and position.origin == target.row.origin:
+        return position
+    named_topic = headers.get(PREFIX + "topic")
+    was_retried = named_topic is None and PREFIX + "writer" in headers  # a pipe's letter loses that header
+    if PREFIX + "offset" not in headers and (named_topic == target.name.encode() or was_retried):
+        # The target was recreated, or an older version wrote the letter, so any row may be newer.
+        return TargetPosition(target.row.origin, target.id, [])
+    return None
+
+
+def _conflicts(
+    context: Context, target: Topic, decoded: Decoded, records: pa.RecordBatch, source: str, letters: Sequence[_Letter]
+) -> dict[int, str | None]:
+    """Returns why each unsafe letter cannot be applied, by row number. None means that it is outdated."""
+    assert target.key
+    sequence = target.config.sequence_by
+    compared = [name for name in (DELETED, sequence) if name and name not in SOURCE.names]
+    rows = records.select([*SOURCE.names, "_partition", "_offset"]).take(decoded.indices)
+    for name in compared:
+        rows = rows.append_column(name, decoded.columns[decoded.schema.names.index(name)])
+    retried = rows.to_pylist()
+    keys, _ = KeyFormat(decoded.schema, target.key).apply(decoded.columns)
+    changes = _stored_changes(context, target, keys, compared)
+    partitions = target.offsets()
+    commit_times = _CommitTimes(context, source)
+
+    reasons: dict[int, str | None] = {}
+    for row_number, position in letters:
+        stored = changes.get(keys[row_number].as_py(), [])
+        later = [change for change in stored if change["_offset"] >= position.end_of(change["_partition"])]
+        has_gap = any(bounds.start > position.end_of(bounds.partition) for bounds in partitions)
+        if position.topic_id != target.id or (has_gap and not stored):
+            reasons[row_number] = _FORGOTTEN
+            continue
+        rivals = list(_rivals(later, retried[row_number], sequence))
+        if rivals:
+            is_outdated = commit_times.precedes_any(retried[row_number], rivals)
+            reasons[row_number] = None if is_outdated else _CHANGED
+    return reasons
+
+
+def _stored_changes(context: Context, target: Topic, keys: pa.Array, columns: list[str]) -> dict[bytes, list[Change]]:
+    if has_origins(target.schema):
+        columns = [*SOURCE.names, *columns]
+    changes: dict[bytes, list[Change]] = {}
+    for batch in stored_rows(context, target, columns, ["_key", "_partition", "_timestamp"]):
+        for change in with_microseconds(batch.filter(pc.is_in(batch["_key"], keys))):
+            changes.setdefault(change["_key"], []).append(change)
+    return changes
+
+
+def _rivals(changes: Sequence[Change], letter: Change, sequence: str | None) -> Iterator[Change]:
+    """Yields each change that is neither the retry of an earlier letter nor ordered by `sequence_by`."""
+    retried_offsets = set()
+    for change in changes:
+        has_delete = change[DELETED] or letter[DELETED]
+        if sequence and not has_delete and change.get(sequence) != letter[sequence]:
+            continue
+        is_retry = all(change.get(name) == letter[name] for name in (SOURCE_TOPIC, SOURCE_PARTITION))
+        offset = change.get(SOURCE_OFFSET)
+        is_earlier_letter = is_retry and offset is not None and offset < letter[SOURCE_OFFSET]
+        if is_earlier_letter and offset not in retried_offsets:  # an UPDATE repeats the origin of a retried row
+            retried_offsets.add(offset)
+        else:
+            yield change
+
+
+class _CommitTimes:
+    """Bounds the time of each letter's commit by the last append to its segment."""
+
+    def __init__(self, context: Context, source: str) -> None:
+        self._topic = find_topic(context, source)
+        self._last_segments: dict[int, Segment] = {}  # by partition
+
+    def precedes_any(self, letter: Change, changes: Sequence[Change]) -> bool:
+        """Returns whether a change is dated after the letter's commit. A pipe's row may itself be a late retry."""
+        segment = self._segment(letter["_partition"], letter["_offset"])
+        if segment is None or not segment.appended_at:
+            return False
+        return any(
+            change.get(SOURCE_TOPIC) is None and change["_timestamp"] > segment.appended_at for change in changes
+        )
+
+    def _segment(self, partition: int, offset: int) -> Segment | None:
+        known = self._last_segments.get(partition)
+        if known is not None and known.base <= offset < known.end:
+            return known
+        for letter_slice in log_reader(self._topic).plan(partition, offset, offset + 1, skip_lost=True):
+            if letter_slice.segment is not None:
+                self._last_segments[partition] = letter_slice.segment
+                return letter_slice.segment
+        return None

@@ -118,3 +118,15 @@ def test_an_unchanged_topic_is_not_looked_up(store, monkeypatch):
     topic.push({"id": 1})
     monkeypatch.setattr("pyspark_jjq.read.new_columns.open_store", None)
     assert advance(reader, start)[1] == [{"id": 1}]
+
+
+def test_column_that_was_widened_after_load_needs_another_load(store):
+    store.create_topic("t", schema={"id": pa.int32()})
+    loaded = source(store)
+    schema = loaded.schema()
+    store.alter_topic("t", change_columns={"id": pa.int64()}).push({"id": 1 << 40})
+    with pytest.raises(jjq.InvalidArgument, match=r"load\(\)"):
+        loaded.streamReader(schema)
+    reader = stream(store, startingOffsets="earliest")
+    _, read_rows = advance(reader, reader.initialOffset())
+    assert read_rows == [{"id": 1 << 40}]

@@ -105,6 +105,13 @@ def test_push_takes_what_create_data_frame_takes(spark: SparkSession, given: Top
         assert given.frame(name).collect() == expected.collect()
 
 
+def test_tuples_can_be_deletes(given: Topics) -> None:
+    rows = [(1, "new", False), (2, "new", False), (3, "new", False), (1, None, True)]
+    given.push("orders", rows, schema="id int, state string, _deleted boolean", key="id")
+    given.push("orders", [(2, None, True)])
+    assert given.store.topic("orders").table()["id"].to_pylist() == [3]
+
+
 def test_later_pushes_use_the_columns_of_the_topic(spark: SparkSession, given: Topics) -> None:
     given.push("people", [("a", "b")], schema="first string, last string", key="first")
     given.push("people", [Row(last="d", first="c")])

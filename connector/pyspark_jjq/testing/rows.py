@@ -22,7 +22,7 @@ def prepare(spark: SparkSession, data: Any, schema: Any, *, is_new: bool) -> tup
     if isinstance(data, Iterator | Sequence | set):
         data = list(data)
         if isinstance(schema, StructType):
-            return data, topic_schema(schema)
+            return [_with_names(record, schema) for record in data], topic_schema(schema)
         is_raw = all(record is None or isinstance(record, bytes | bytearray | memoryview | str) for record in data)
         if schema is None and (is_raw or not is_new):
             return [_by_name(record) for record in data], None
@@ -42,7 +42,8 @@ def push(spark: SparkSession, topic: Topic, records: list[Any], **parts: Any) ->
         named = {name for record in records if isinstance(record, Mapping) for name in record}
         if not named <= set(topic.schema.names):  # Spark would drop the other values
             raise
-        fields = [field for field in topic.schema if field.name != DELETED or DELETED in named]
+        has_flags = DELETED in named or any(_has_all_columns(record, topic.schema) for record in records)
+        fields = [field for field in topic.schema if field.name != DELETED or has_flags]
         try:
             frame = spark.createDataFrame(records, StructType([spark_field(field) for field in fields]))
         except PySparkException as error:
@@ -50,6 +51,17 @@ def push(spark: SparkSession, topic: Topic, records: list[Any], **parts: Any) ->
                 raise refusal from None
             raise SchemaMismatch(f"the rows do not fit topic {topic.name!r}: {error}", topic=topic.name) from None
         topic.push_many(_records(frame), **parts)
+
+
+def _has_all_columns(record: Any, schema: pa.Schema | StructType) -> bool:
+    return isinstance(record, tuple | list) and len(record) == len(schema)
+
+
+def _with_names(record: Any, schema: StructType) -> Any:
+    """Name a tuple's values if they include `_deleted`, which the topic may keep in another position."""
+    if DELETED in schema.names and _has_all_columns(record, schema):
+        return dict(zip(schema.names, record, strict=True))
+    return record
 
 
 def _by_name(record: Any) -> Any:

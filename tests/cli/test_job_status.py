@@ -6,7 +6,7 @@ import pytest
 
 from jjq.base.checks import sized
 from jjq.cli import output, overview
-from tests.support.job_commits import commit_query, offsets_in, record_export
+from tests.support.job_commits import READER_KINDS, add_readers, commit_query, offsets_in, record_export
 
 pytestmark = pytest.mark.sampled(2, fast=1)
 
@@ -56,3 +56,17 @@ def test_stats_divide_the_space_and_give_a_shared_store_no_disk(store):
         "bucket: 15 B used; 1 B records, 2 B snapshots, 3 B replaced topics, 4 B awaiting deletion, 5 B other" in text
     )
     assert "disk" not in text
+
+
+def test_job_list_shows_every_kind_of_reader_with_problems_first(cli):
+    with cli.open() as store:
+        add_readers(store, store.create_topic("orders"))
+        store.pause_pipe("pipe")
+        store.topic("orders").push(b"{}")
+    readers = json.loads(cli.text("job", "list", "--json"))
+    assert {reader["kind"]: reader["lag"] for reader in readers} == dict.fromkeys(READER_KINDS, 1)
+    assert readers[0]["state"] == "paused"
+    assert [reader["name"] for reader in json.loads(cli.text("job", "list", "out", "--json"))] == ["query"]
+    text = " ".join(cli.text("job", "list", "--problems").split())
+    assert "pipe pipe orders decoded 1" in text
+    assert "subscriber" not in text

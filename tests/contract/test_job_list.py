@@ -24,7 +24,8 @@ def test_query_shows_its_topics_and_the_lag_of_each_source(store, orders):
     clicks = store.create_topic("clicks", partitions=2)
     clicks.push_many([b"a", b"b"], partition=0)
     clicks.push(b"not assigned", partition=1)
-    sources = [offsets_in(orders, 4), offsets_in(clicks, 1), '{"orders":{"0":7}}', '{"logOffset":3}', "-"]
+    assigned = offsets_in(clicks, 1, assigned={"clicks": [0]})
+    sources = [offsets_in(orders, 4), assigned, '{"orders":{"0":7}}', '{"logOffset":3}', "-"]
     commit_query(store, "spark:1", sources, ["out"], name="join", dead_letter="bad", dead_letters=2)
 
     [job] = store.stats()["jobs"]
@@ -79,8 +80,9 @@ def test_job_does_not_keep_its_records_or_topics(store, orders):
     assert by_name(store, "lag") == {"job": 3, "/copy": 0}
 
     store.delete_topic("orders")
-    store.create_topic("orders").push(b"of another topic")
     assert by_name(store, "sources") == {"job": [{"kind": "unknown", "topic": "orders", "lag": None, "lost": 0}]}
+    store.create_topic("orders").push(b"of another topic")
+    assert by_name(store, "lag") == {"job": 1}
     store.delete_topic("out")
     assert store.stats()["jobs"] == []
 
@@ -150,9 +152,9 @@ def test_job_is_behind_only_with_unread_records_and_no_recent_commit(store, orde
 @pytest.mark.embedded
 def test_occasional_write_has_its_querys_progress_but_a_copied_checkpoint_has_its_own(store, orders):
     with backdated():
-        commit_query(store, "spark:q:1:rare", [offsets_in(orders, 1)], ["rare"], name="rare")
+        commit_query(store, "spark:q:1:rare", [offsets_in(orders, 1)], ["rare"], name="rare", is_sink=False)
         commit_query(store, "spark:q:to:trial", [offsets_in(orders, 1)], ["trial"], name="trial")
-    commit_query(store, "spark:q:1:out", [offsets_in(orders, 8)], ["out"], name="usual", batch=1)
+    commit_query(store, "spark:q:1:out", [offsets_in(orders, 8)], ["out"], name="usual", batch=1, is_sink=False)
     assert by_name(store, "lag") == {"rare": 2, "usual": 2, "trial": 9}
     assert by_name(store, "state") == {"rare": "active", "usual": "active", "trial": "behind"}
 
@@ -186,3 +188,68 @@ def test_real_export_is_recorded_unless_the_store_is_read_only(store, orders, di
     with jjq.open(directory, read_only=True) as reader:
         assert reader.export_delta("orders", tmp_path / "other").records == 11
     assert by_name(store, "lag") == {str(tmp_path / "copy"): 1}
+
+
+def test_lag_counts_new_partitions_and_topics_and_each_record_once(store, orders):
+    sources = {
+        "plain": [offsets_in(orders, 10)],
+        "assigned": [offsets_in(orders, 10, assigned={"orders": [0]})],
+        "pattern": [offsets_in(orders, 10, pattern="ord.*")],
+        "lookahead": [offsets_in(orders, 10, pattern="(?!out).*")],
+        "twice": [offsets_in(orders, 9), offsets_in(orders, 8)],
+        "with-kafka": [offsets_in(orders, 10), '{"clicks":{"0":7}}'],
+    }
+    for name, offsets in sources.items():
+        commit_query(store, name, offsets, ["out"])
+    expected = dict.fromkeys(sources, 0) | {"twice": 2, "with-kafka": None}
+    assert by_name(store, "lag") == expected
+
+    store.create_topic("orders-2").push_many([b"x"] * 3)
+    store.create_topic("not-orders").push(b"x")
+    assert by_name(store, "lag") == expected | {"pattern": 3, "lookahead": None}
+
+    store.alter_topic("orders", partitions=2).push({"n": 0}, partition=1)
+    assert by_name(store, "lag") == dict.fromkeys(sources, 1) | {"assigned": 0, "pattern": 4, "twice": 3}
+
+
+def test_micro_batch_without_a_write_counts_only_from_the_same_checkpoint(store, orders):
+    commit_query(store, "spark:q:1:out", [offsets_in(orders, 1)], ["out"], name="job", is_sink=False)
+    jobs = store.backend.jobs()
+    jobs.record_progress("q", "here", [offsets_in(orders, 6)])
+    reported_at = by_name(store, "committed_at")
+    jobs.record_progress("q", "here", [offsets_in(orders, 6)])
+    jobs.record_progress("q", "a copy", [offsets_in(orders, 10)])
+    jobs.record_progress("unknown", "here", [offsets_in(orders, 10)])
+    assert by_name(store, "lag") == {"job": 4}
+    assert by_name(store, "committed_at") == reported_at
+
+    commit_query(store, "spark:q:1:out", [offsets_in(orders, 8)], ["out"], name="job", is_sink=False, batch=2)
+    assert by_name(store, "lag") == {"job": 2}
+
+
+def listed_ids(store):
+    return {job["id"] for job in store.stats()["jobs"]}
+
+
+def test_new_checkpoint_or_writer_id_replaces_the_earlier_entry(store, orders):
+    commit_query(store, "spark:old", [offsets_in(orders, 1)], ["out"], name="job")
+    commit_query(store, "spark:new", [offsets_in(orders, 9)], ["out"], name="job")
+    assert listed_ids(store) == {"spark:new"}
+    commit_query(store, "chosen", [offsets_in(orders, 10)], ["out"], query_id="new", batch=1)
+    assert listed_ids(store) == {"chosen"}
+    store.retire_job("chosen")
+    assert listed_ids(store) == set()
+
+
+@pytest.mark.embedded
+def test_stalled_query_is_replaced_by_its_redeployment_but_not_by_a_sibling(store, orders):
+    clicks = store.create_topic("clicks")
+    with backdated():
+        commit_query(store, "spark:sibling", [offsets_in(orders, 1)], ["out"], application="etl")
+        commit_query(store, "spark:stalled", [offsets_in(orders, 1)], ["out"], application="etl")
+    commit_query(store, "spark:sibling", [offsets_in(orders, 10)], ["out"], application="etl", batch=1)
+    commit_query(store, "spark:trial", [offsets_in(orders, 10)], ["trial"], application="etl")
+    commit_query(store, "spark:clicks", [offsets_in(clicks, 0)], ["out"], application="etl")
+    assert "spark:stalled" in listed_ids(store)
+    commit_query(store, "spark:new", [offsets_in(orders, 10)], ["out"], application="etl")
+    assert listed_ids(store) == {"spark:sibling", "spark:trial", "spark:clicks", "spark:new"}

@@ -1,6 +1,7 @@
 """What a broker tells each token about jobs, and their metrics."""
 
 import httpx
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import jjq
@@ -31,6 +32,33 @@ def test_token_sees_and_records_only_the_jobs_of_its_topics(tmp_path):
         assert "secret" not in stats.text
         for jobs in (stats.json()["jobs"], remote.stats("own.out")["jobs"], remote.backend.jobs().all(None)):
             assert [job["name"] for job in jobs] == ["visible", "/permitted"]
+        for readers in (stats.json()["readers"], remote.stats("own.out")["readers"]):
+            assert [reader["name"] for reader in readers] == ["visible", "/permitted"]
+
+
+def test_token_learns_no_dead_letter_topic_and_moves_no_job_without_a_permission(tmp_path):
+    path = tmp_path / "store"
+    with jjq.open(path, maintenance=False) as store:
+        topic = store.create_topic("own.in")
+        store.create_pipe("own.in", "own.table", name="pipe", dead_letter="secret.rejects")
+        store.channel("own.in", "billing", create=True, dead_letter="secret.failures").close()
+        store.channel("own.in", "mail", create=True, dead_letter="own.failures").close()
+        commit_query(store, "spark:q:1:own.out", [offsets_in(topic, 0)], ["own.out"], is_sink=False)
+        later = offsets_in(topic, 1)
+    token = create_token_secret(path, "team", read="own.*")
+
+    with serving(path) as broker, jjq.connect(broker.ready["flight"], token=token) as remote:
+        with httpx.Client(base_url=broker.http, headers={"authorization": f"Bearer {token}"}, trust_env=False) as http:
+            for route in ("stats", "pipes", "pipes/pipe", "channels", "topics/own.in/channels/billing"):
+                text = http.get(f"/api/{route}").text
+                assert "(hidden)" in text
+                assert "secret" not in text
+        assert "secret" not in str(remote.stats("own.in"))
+        assert [pipe.dead_letter for pipe in remote.pipes()] == ["(hidden)"]
+        assert [channel.dead_letter for channel in remote.channels()] == ["(hidden)", "own.failures"]
+        assert remote.channel("own.in", "billing").dead_letter == "(hidden)"
+        with pytest.raises(jjq.Forbidden):
+            remote.backend.jobs().record_progress("q", "here", [later])
 
 
 def samples(server, metric, label):
@@ -54,6 +82,9 @@ def test_metrics_have_the_jobs_that_are_not_retired_and_the_use_of_the_disk(tmp_
         assert samples(server, "jjq_job_lag_records", "name") == {name: 3}
         assert samples(server, "jjq_job_behind", "id") == {"stalled": 1, "kafka": 0}
         assert samples(server, "jjq_job_dead_total", "id") == {"stalled": 4, "kafka": 0}
+        assert samples(server, "jjq_reader_behind", "id") == {"stalled": 1, "kafka": 0}
+        assert samples(server, "jjq_reader_lag_records", "id") == {"stalled": 3}
+        assert samples(server, "jjq_reader_problem", "code") == {"behind": 1, "unknown": 1}
         disk = samples(server, "jjq_disk_used_bytes", "use")
         assert disk.keys() == {"records", "snapshot", "replaced", "obsolete", "other"}
         assert disk["records"] == server.store.stats()["store"]["disk"]["records_bytes"]

@@ -16,3 +16,25 @@ def test_jobs_are_listed_in_a_fixed_number_of_round_trips(shared):
     assert [job["lag"] for job in jobs] == [1] * 20
     assert cost.round_trips <= 5  # four, and sometimes one for the store's clock
     assert cost.store_wide_locks == 0
+
+
+def test_waiting_times_cost_the_same_for_more_readers(shared):
+    store = shared.open()
+
+    def add_lagging_readers(number):
+        topic = store.create_topic(f"t{number}", partitions=20, timestamps="producer")
+        commit_query(store, f"job{number}", [offsets_in(topic, 0)], ["out"])
+        store.create_subscriber(topic.name, f"subscriber{number}").close()
+        store.channel(topic.name, "channel", create=True).close()
+        store.reset_group(f"group{number}", "earliest", topic=topic.name, create=True)
+        topic.push_many([b"x"] * 100, keys=[str(key) for key in range(100)])
+
+    add_lagging_readers(0)
+    with counting() as few:
+        store.stats()
+    for number in range(1, 8):
+        add_lagging_readers(number)
+    with counting() as many:
+        readers = store.stats()["readers"]
+    assert [reader["lag"] for reader in readers] == [100] * 32
+    assert many.round_trips <= few.round_trips + 1  # sometimes, one is for the store's clock

@@ -1,11 +1,11 @@
-"""The text and JSON of Spark queries and Delta exports, for every command that lists them."""
+"""The text and JSON of Spark queries, Delta exports and other readers, for every command that lists them."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jjq.api.jobs import Job
+from jjq.api.jobs import Job, Reader
 from jjq.cli import output
 
 _MAX_NAMES = 3  # in one cell
@@ -23,6 +23,28 @@ def job_blocks(jobs: Sequence[Job]) -> list[output.Block]:
         output.Table([_export_row(job) for job in ordered if job["kind"] == "export"]),
         job_warnings(ordered),
     ]
+
+
+def reader_blocks(readers: Sequence[Reader], empty: str) -> list[output.Block]:
+    """Lay out a table of readers of any kind, and a line for each problem."""
+    rows = [
+        {
+            "NAME": reader["name"],
+            "KIND": reader["kind"],
+            "SOURCES": _listed([source_name(source) for source in reader["sources"]]),
+            "TARGETS": _listed(reader["targets"]),
+            "LAG": output.number(reader["lag"]),
+            "WAITING": output.span(reader["waiting_seconds"]) if reader["waiting_seconds"] else None,
+            "STATE": reader["state"],
+        }
+        for reader in readers
+    ]
+    problems = [
+        f"{reader['kind']} {reader['name']}: {problem['message']}"
+        for reader in readers
+        for problem in reader["problems"]
+    ]
+    return [output.Table(rows, empty), "\n".join(map(output.plain, problems))]
 
 
 def job_warnings(jobs: Sequence[Job]) -> str:

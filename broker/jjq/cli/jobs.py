@@ -1,4 +1,4 @@
-"""The `job`, `demo` and `spark-jar` commands, which start the bundled Spark programs."""
+"""The `job`, `demo` and `spark-jar` commands, which start the bundled Spark programs, and `job list`."""
 
 from __future__ import annotations
 
@@ -8,11 +8,15 @@ import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NoReturn
 
 import click
 
+from jjq.api.features import require
 from jjq.base.extras import install_advice
+from jjq.cli import output
 from jjq.cli.invocation import Invocation
+from jjq.cli.job_tables import reader_blocks
 from jjq.cli.parsing import Choice, Command, option
 from jjq.cli.usage import UsageError
 
@@ -25,27 +29,49 @@ class _JobCommand(Command):
     allow_interspersed_args = False
 
 
+@click.command("list", cls=Command, examples=["jjq job list", "jjq job list flights --problems --json"])
+@click.argument("topic", required=False)
+@option("--problems", "Include only those that need attention.")
+def list_jobs(cli: Invocation, topic: str | None, problems: bool) -> int:
+    """Show the status of Spark queries, Delta exports, pipes, subscribers, channels and Kafka groups."""
+    with cli.open() as store:
+        stats = store.stats(topic)
+    require("readers" in stats, "list the status of its readers")
+    readers = [reader for reader in stats["readers"] if reader["problems"] or not problems]
+    readers.sort(key=lambda reader: (not reader["problems"], reader["name"], reader["id"]))
+    cli.show(readers, *reader_blocks(readers, "no problems" if problems else "no jobs, pipes or consumers"))
+    return output.report_damage(stats["damaged"], as_json=cli.json)
+
+
 @click.command(
     cls=_JobCommand,
     local_only=True,
     examples=[
+        "jjq job list --problems",
         "jjq job ingest --files incoming --output orders --checkpoint checkpoints/orders",
         "jjq job route --help",
         "jjq job --path archive",
     ],
 )
 @option("--path", "Print the job's file, for spark-submit, instead of running it.")
-@click.argument("name", type=Choice(JOBS), metavar="NAME")
+@click.argument("name", type=Choice((*JOBS, "list")), metavar="NAME")
 @click.argument("arguments", nargs=-1)
-def job(cli: Invocation, path: bool, name: str, arguments: Sequence[str]) -> None:
-    """Run a bundled Spark job on this machine.
+def job(cli: Invocation, path: bool, name: str, arguments: Sequence[str]) -> int:
+    """Run a bundled Spark job on this machine, or list the status of all jobs.
 
     NAME is ingest, route, sessionize, archive, replay, mirror, cdc or delays. The arguments after it go to the job.
     Set $PYSPARK_SUBMIT_ARGS to pass options to Spark.
+
+    `jjq job list [TOPIC]` shows everything that reads a topic, with its lag and state. It needs no Spark.
     """
+    if name == "list":
+        if path:
+            raise UsageError("list is not a bundled job, so it has no file; remove --path")
+        with list_jobs.make_context("list", list(arguments), click.get_current_context()) as context:
+            return int(list_jobs.invoke(context))
     if path:
         print(_script(name))
-        return
+        return 0
     _require("spark", "pyspark")
     settings = (
         "spark.sql.session.timeZone=UTC",
@@ -58,7 +84,7 @@ def job(cli: Invocation, path: bool, name: str, arguments: Sequence[str]) -> Non
     variables = {"PYSPARK_SUBMIT_ARGS": f"{defaults} {extra} pyspark-shell"}
     if not any(each.partition("=")[0] in ("--store", "--help", "-h") for each in arguments):
         variables["JJQ_STORE"] = str(cli.store_path())  # an argument would expose a password
-    _execute(cli, [str(_script(name)), *arguments], **variables)
+    return _execute(cli, [str(_script(name)), *arguments], **variables)
 
 
 @click.command(cls=Command, local_only=True, examples=["jjq demo --fast", "jjq demo --store demo-data"])
@@ -106,7 +132,7 @@ def _require(extras: str, *modules: str) -> None:
         )
 
 
-def _execute(cli: Invocation, arguments: Sequence[str], **variables: str) -> None:
+def _execute(cli: Invocation, arguments: Sequence[str], **variables: str) -> NoReturn:
     """Replace this process with a Python program, so that it receives signals and sets the exit code."""
     if cli.json:
         raise UsageError("Spark commands have no JSON output; remove --json")

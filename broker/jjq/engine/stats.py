@@ -17,6 +17,7 @@ from jjq.catalog.uploads import Tiers
 from jjq.engine.channels.channel import all_channels
 from jjq.engine.consume import groups, subscriber_admin
 from jjq.engine.jobs.listing import EngineJobs
+from jjq.engine.jobs.readers import describe_readers
 from jjq.engine.maintenance.scheduler import last_run
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.swaps import hidden_topics
@@ -69,7 +70,8 @@ def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
         _topic(handle, found, archives=cold is not None) | {"small_batches_per_s": small.get(handle.name)}
         for handle, found in measured_topics
     ]
-    return {
+    jobs = EngineJobs(context).measure(topic)
+    statistics = {
         "at": context.now_us(),
         "store": _store(context, usage),
         "topics": topics,
@@ -80,12 +82,14 @@ def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
         "groups": _groups(context, {each["name"] for each in topics}),
         "transactions": HeldTransactions(context).statistics(topic),
         "pipes": [each.to_dict() for each in EnginePipes(context).all() if topic in (None, each.source, each.target)],
-        "jobs": EngineJobs(context).all(topic),
+        "jobs": [measured.job for measured in jobs],
         "damaged": damaged,
         "subscriptions": listening,
         "hot": context.hot.stats(),
         "maintenance": last_run(context),
     }
+    broker_timed = {handle.name for handle in handles.values() if handle.config.timestamps == "broker"}
+    return statistics | {"readers": describe_readers(context, statistics, jobs, broker_timed)}
 
 
 def save_small_batches(context: Context, rates: Mapping[str, int]) -> None:

@@ -426,6 +426,15 @@ class StreamReader:
         """The bytes of one message, not verified."""
         return self._region(entry.position, entry.length)
 
+    def appended_at(self, offset: int) -> int | None:
+        """The time at which an offset was appended, or None if the file ends before it."""
+        count = self.count()
+        number = self._find(offset + 1, count, lambda entry: entry.end)
+        if number >= count:
+            return None
+        [entry] = self.entries(number, number + 1)
+        return entry.appended_at
+
     def batches_from(self, start: int) -> list[Entry]:
         """The entries of messages that hold offsets from `start` on, up to the end of the file as it is now."""
         count = self.count()

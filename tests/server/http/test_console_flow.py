@@ -79,3 +79,36 @@ def test_problem_stands_out_among_200_topics_and_any_other_can_be_found(front, b
     console.type("Search the flow", "Backspace")
     console.type("problems", "Space")
     console.expect(NAMES, ["hub", "stalled", "waiting"])
+
+
+def test_stalled_consumers_are_problems_and_pipes_stay_before_healthy_ones(front, browser):
+    store = front.store
+    with backdated(600):
+        store.create_topic("emails").push(b"x")
+    store.create_subscriber("emails", "audit").close()
+    store.channel("emails", "mailer", create=True).close()
+    store.create_topic("hub")
+    store.create_pipe("hub", "table", name="decode")
+    for number in range(8):
+        store.channel("hub", f"c{number}", create=True).close()
+
+    console = Console(browser, front.url)
+    console.open()
+    console.expect(NAMES, ["emails", "mailer", "audit", "hub", "decode", "c0", "c1", "c2", "c3", "4 more", "table"])
+    console.see("#alerts", "audit, mailer")
+    console.type("problems", "Space")
+    console.expect(NAMES, ["emails", "mailer", "audit"])
+
+
+def test_similar_names_get_labels_that_show_their_difference(front, browser):
+    words = list(itertools.product(["orders", "refunds"], ["east", "west"]))
+    for entity, region in words:
+        topic = front.store.create_topic(f"prod.shop.{entity}.from.the.region.{region}.events.created.v1")
+        front.store.channel(topic.name, "work", create=True).close()
+    console = Console(browser, front.url)
+    console.open()
+    console.expect("#flow li:not(.topic) b", ["work"] * 4)
+    labels = browser.run("return [...document.querySelectorAll('#flow .topic b')].map((node) => node.textContent)")
+    for (entity, region), label in zip(words, labels, strict=True):
+        assert entity in label
+        assert region in label

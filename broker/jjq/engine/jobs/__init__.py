@@ -1,1 +1,1 @@
-"""Describes the Spark queries and Delta exports of a store, from what each has last committed."""
+"""The status of everything that reads a topic, and the list of Spark queries and Delta exports."""

@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import re
-from dataclasses import replace
+from collections.abc import Sequence
 
 from jjq.api.jobs import ExportRun, Job, topics_of
 from jjq.base.checks import check_int, list_of, short_repr
 from jjq.catalog.job_list import ExportRecord, JobListCatalog
 from jjq.catalog.meta_keys import Meta
-from jjq.catalog.writers import described_writers
 from jjq.config import MAX_PARTITIONS
-from jjq.engine.jobs.status import export_status, query_status
+from jjq.engine.jobs.queries import load_queries, record_progress
+from jjq.engine.jobs.redeployments import Deployment, without_superseded
+from jjq.engine.jobs.sources import query_sources
+from jjq.engine.jobs.status import MeasuredJob, export_status, query_status
 from jjq.engine.jobs.tables import Tables
 from jjq.errors import InvalidArgument
-from jjq.model import WriterInfo
 from jjq.storage.context import Context
 
 MAX_LISTED = 500  # of each kind, because every job is a series in the metrics
 _MAX_LOCATION_BYTES = 4096
-_ONE_OF_SEVERAL = re.compile(r"spark:[^:]+:\d+:")  # `write_batches` names its writers spark:QUERY:NUMBER:TOPIC
 
 
 class EngineJobs:
@@ -30,31 +29,36 @@ class EngineJobs:
         self._catalog = JobListCatalog(context.catalog.driver)
 
     def all(self, topic: str | None) -> list[Job]:
+        return [measured.job for measured in self.measure(topic)]
+
+    def measure(self, topic: str | None) -> list[MeasuredJob]:
+        """Like `all`, with the position of each job's unread records."""
         entries = self._catalog.entries()
         exports = [export for export in entries.exports if not export.is_retired]
-        queries = [
-            (writer, writer.query)
-            for writer in _with_shared_progress(described_writers(self._context.catalog.driver))
-            if writer.query is not None and entries.retired_writers.get(writer.id) != writer.updated_at
-        ]
+        queries = load_queries(self._context.catalog.driver, entries.progress)
         if not exports and not queries:
             return []
 
         tables = Tables(self._context)
-        sources = [tables.current(export.origin) for export in exports]
-        for _, query in queries:
-            sources += [tables.current(source.id, source.name) for source in query.sources]
-        tables.load_offsets({row.name for row in sources if row is not None})
-
         now = self._context.now_us()
-        query_jobs = [query_status(tables, writer, query, now) for writer, query in queries]
+        deployments = [Deployment(query, query_sources(tables, query.progress)) for query in queries]
+        listed = [
+            deployment
+            for deployment in without_superseded(deployments, now)
+            if deployment.query.written_at > entries.retired_writers.get(deployment.query.writer, 0)
+        ]
+        rows = [tables.current(export.origin) for export in exports]
+        rows += [source.row for deployment in listed for source in deployment.sources]
+        tables.load_offsets({row.name for row in rows if row is not None})
+
+        query_jobs = [query_status(tables, query, sources, now) for query, sources in listed]
         export_jobs = [export_status(tables, export, now) for export in exports]
         return _latest(query_jobs, topic) + _latest(export_jobs, topic)
 
     def retire(self, job_id: str) -> bool:
-        for writer in _with_shared_progress(described_writers(self._context.catalog.driver)):
-            if writer.id == job_id and writer.query is not None:
-                self._context.catalog.set_meta(Meta.UNLISTED.key(job_id), str(writer.updated_at))
+        for query in load_queries(self._context.catalog.driver, {}):
+            if query.writer == job_id:
+                self._context.catalog.set_meta(Meta.UNLISTED.key(job_id), str(query.written_at))
                 return True
         for export in self._catalog.entries().exports:
             if export.id == job_id:
@@ -80,24 +84,14 @@ class EngineJobs:
         )
         self._catalog.save_export(record)
 
-
-def _with_shared_progress(writers: list[WriterInfo]) -> list[WriterInfo]:
-    """Gives each writer of `write_batches` its query's last commit, so that an occasional write does not seem stalled."""
-    latest: dict[str | None, tuple[int, tuple[str, ...]]] = {}
-    shared = []
-    for writer in sorted(writers, key=lambda writer: writer.updated_at, reverse=True):
-        if writer.query is None or not _ONE_OF_SEVERAL.match(writer.id):
-            shared.append(writer)
-            continue
-        updated_at, offsets = latest.setdefault(writer.query_id, (writer.updated_at, writer.query.source_offsets))
-        query = replace(writer.query, source_offsets=offsets)
-        shared.append(replace(writer, updated_at=updated_at, query=query))
-    return shared
+    def record_progress(self, query_id: str, checkpoint: str, source_offsets: Sequence[str]) -> None:
+        record_progress(self._context, query_id, checkpoint, source_offsets)
 
 
-def _latest(jobs: list[Job | None], topic: str | None) -> list[Job]:
-    wanted = [job for job in jobs if job is not None and (topic is None or topic in topics_of(job))]
-    wanted.sort(key=lambda job: job["committed_at"], reverse=True)
+def _latest(jobs: list[MeasuredJob | None], topic: str | None) -> list[MeasuredJob]:
+    existing = [measured for measured in jobs if measured is not None]
+    wanted = [measured for measured in existing if topic is None or topic in topics_of(measured.job)]
+    wanted.sort(key=lambda measured: measured.job["committed_at"], reverse=True)
     return wanted[:MAX_LISTED]
 
 

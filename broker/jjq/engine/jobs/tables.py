@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from jjq.access.kept_offsets import translate
 from jjq.errors import DamagedSegment, StoreError
+from jjq.history.versions import EarlierUse
 from jjq.model import TopicOffsets, TopicRow, is_hidden
 from jjq.storage.context import Context
 
@@ -15,6 +16,7 @@ from jjq.storage.context import Context
 class Lag(NamedTuple):
     records: int | None  # None if it is unknown
     lost: int = 0  # records that were deleted before the job read them
+    first_unread: Mapping[int, int] = {}  # the offset in each partition that has unread records
 
 
 class Tables:
@@ -38,6 +40,19 @@ class Tables:
             return row
         return None
 
+    def visible(self) -> list[TopicRow]:
+        return list(self._by_name.values())
+
+    def named(self, name: str) -> TopicRow | None:
+        return self._by_name.get(name)
+
+    def recreated(self, name: str, since: int) -> TopicRow | None:
+        """Returns the topic that has taken the name of a deleted one after a time."""
+        row = self._by_name.get(name)
+        if row is not None and row.created_at > since and EarlierUse.load(row.config).name == name:
+            return row
+        return None
+
     def _has_replaced(self, row: TopicRow, topic_id: str) -> bool:
         if row.id == row.origin:
             return False
@@ -45,9 +60,12 @@ class Tables:
 
     def load_offsets(self, names: Collection[str]) -> None:
         """Reads the offsets that `lag` needs, all at once. A damaged topic gets none, and does not hide the others."""
+        names = set(names) - self._offsets.keys()
+        if not names:
+            return
         topics = self._context.storage.topics
         try:
-            self._offsets = topics.offsets(list(names), None)
+            self._offsets |= topics.offsets(list(names), None)
         except (DamagedSegment, StoreError) as error:
             if isinstance(error, StoreError) and "path" not in error.details:  # the whole store has failed
                 raise
@@ -60,16 +78,21 @@ class Tables:
         offsets = self._offsets.get(row.name)
         if offsets is None or offsets.id != row.id:
             return Lag(None)
-        if not row.stands_for(topic_id):  # all rows were replaced, so the job has read none of them
-            return Lag(sum(partition.end - partition.start for partition in offsets.partitions))
+        has_read_none = not topic_id or not row.stands_for(topic_id)  # the topic is new, or all rows were replaced
         earlier = self._rows.get(topic_id, topic_id)
         records = 0
         lost = 0
+        first_unread = {}
         for partition in offsets.partitions:
             if partition.partition not in positions:  # a query with `assign` does not read it
                 continue
-            moved = translate(row, earlier, partition.partition, positions[partition.partition])
-            records += max(0, partition.end - max(moved.offset, partition.start))
-            if moved.is_exact:
-                lost += max(0, partition.start - moved.offset)
-        return Lag(records, lost)
+            next_offset = partition.start
+            if not has_read_none:
+                moved = translate(row, earlier, partition.partition, positions[partition.partition])
+                next_offset = max(moved.offset, partition.start)
+                if moved.is_exact:
+                    lost += next_offset - moved.offset
+            if next_offset < partition.end:
+                records += partition.end - next_offset
+                first_unread[partition.partition] = next_offset
+        return Lag(records, lost, first_unread)

@@ -22,7 +22,7 @@ from jjq.server.auth.guard import NEEDS, Caller, Guard
 from jjq.server.counters import Requests, Slots
 from jjq.server.flight.sessions import SILENCE_S, Session, Sessions, trim
 from jjq.server.operations.internals import cluster_of, store_time_us
-from jjq.server.operations.jobs import visible_jobs
+from jjq.server.operations.jobs import visible_jobs, visible_readers
 from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
 from jjq.server.operations.rights import check_former_name
@@ -241,6 +241,7 @@ def hello(call: Call) -> dict[str, Any]:
         "parts": call.state.cluster is not None,
         "now_us": store_time_us(call.store),
         "silence_s": SILENCE_S,
+        "max_record_bytes": call.state.settings.max_record_bytes,
         "max_request_bytes": call.state.settings.max_request_bytes,
         **call.state.announcement(),
     }
@@ -433,6 +434,7 @@ def stats(call: Call, topic: Any = None) -> dict[str, Any]:
     found["damaged"] = [hide_location(call.store, each) for each in found["damaged"]]
     found["cold"] = hide_location(call.store, found["cold"])
     found["jobs"] = visible_jobs(call.caller, found["jobs"])
+    found["readers"] = visible_readers(call.store, call.caller, found["readers"])
     found["pipes"] = visible_pipes(call.store, call.caller, found["pipes"])
     if not call.can("stats", None):  # store-wide sections must not reveal other topics
         del found["cold"]

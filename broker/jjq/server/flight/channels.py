@@ -17,6 +17,7 @@ from jjq.server.flight.actions import Call, action, named_values, texts
 from jjq.server.flight.sessions import is_cancelled
 from jjq.server.flight.subscribers import typed_fields, waiting
 from jjq.server.operations.deliveries import DeliveryTracker
+from jjq.server.operations.jobs import visible_channel
 from jjq.server.operations.limits import response_bytes
 from jjq.server.operations.rights import get_channel
 
@@ -42,14 +43,13 @@ def channel(call: Call, topic: Any, name: Any, create: bool = False, settings: A
         found = get_channel(call.store, call.caller, topic, name, create=flag(create, "create"), settings=given)
     except TypeError as error:
         raise InvalidArgument(f"unknown channel setting: {error}") from error
-    return wire.pack_channel(found.row)
+    return visible_channel(call.caller, wire.pack_channel(found.row))
 
 
 @action
 def channels(call: Call, topic: Any = None) -> list[dict[str, Any]]:
-    return [
-        wire.pack_channel(each.row) for each in call.store.channels(topic) if call.can("channel.list", each.topic.name)
-    ]
+    rows = [listed.row for listed in call.store.channels(topic) if call.can("channel.list", listed.topic.name)]
+    return [visible_channel(call.caller, wire.pack_channel(row)) for row in rows]
 
 
 @action

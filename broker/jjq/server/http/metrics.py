@@ -71,6 +71,11 @@ _JOB = {
     "dead_total": "Dead letters.",
 }
 _JOB_LAG = {"lag_records": "Records of this store that a Spark query or Delta export has yet to commit."}
+_READER = {
+    "behind": "1 if the work of a query, export, pipe, subscriber, channel or group has waited for ten minutes.",
+    "waiting_seconds": "How long its work has waited.",
+}
+_READER_LAG = {"lag_records": "Its unread records, if their number is known."}
 _CHANNEL = {
     "depth": "Records waiting for a consumer.",
     "in_flight": "Records in flight.",
@@ -152,6 +157,7 @@ def _store_metrics(stats: dict[str, Any]) -> Iterator[Metric]:
     yield family("jjq_disk_free_bytes", "Free bytes on the store's disk.", {(): stats["store"]["disk_free_bytes"]})
     yield from _space_metrics(stats["store"])
     yield from _job_metrics(stats["jobs"])
+    yield from _reader_metrics(stats["readers"])
     yield family("jjq_damaged", "Topics with damaged files.", {each["topic"]: 1 for each in stats["damaged"]}, "topic")
     yield from _families("jjq_topic", _TOPIC, topics, topic="name")
     cold = stats["cold"] | {"bytes": stats["cold"]["cold_bytes"]}
@@ -207,6 +213,17 @@ def _job_metrics(jobs: list[dict[str, Any]]) -> Iterator[Metric]:
     labels = {"id": "id", "name": "name", "kind": "kind"}  # Prometheus reserves `job`
     yield from _families("jjq_job", _JOB, rows, **labels)
     yield from _families("jjq_job", _JOB_LAG, [row for row in rows if row["lag"] is not None], **labels)
+
+
+def _reader_metrics(readers: list[dict[str, Any]]) -> Iterator[Metric]:
+    rows = [reader | {"behind": reader["state"] == "behind", "lag_records": reader["lag"]} for reader in readers]
+    labels = {"id": "id", "name": "name", "kind": "kind"}
+    yield from _families("jjq_reader", _READER, rows, **labels)
+    yield from _families("jjq_reader", _READER_LAG, [row for row in rows if row["lag"] is not None], **labels)
+    problems = {
+        (row["id"], row["name"], row["kind"], problem["code"]): 1 for row in rows for problem in row["problems"]
+    }
+    yield family("jjq_reader_problem", "1 for each kind of problem that it has.", problems, *labels, "code")
 
 
 def _families(prefix: str, fields: dict[str, str], rows: list[dict[str, Any]], **labels: str) -> Iterator[Metric]:

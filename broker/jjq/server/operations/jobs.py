@@ -1,25 +1,73 @@
-"""Jobs as a caller may see them."""
+"""The rule for what a caller may know of queries, exports, pipes and consumers."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
 
-from jjq.api.jobs import Job, topics_of
+from jjq.api.jobs import Job, Reader
+from jjq.model import EPHEMERAL
 from jjq.server.auth.guard import NEEDS, Caller
+from jjq.server.operations.reports import hide_location
+from jjq.store import Store
+
+HIDDEN_TOPIC = "(hidden)"  # released clients expect text, and no topic can have this name
 
 
-def visible_jobs(caller: Caller, jobs: Iterable[Job]) -> list[Job]:
-    """Keep the jobs whose topics the caller may all know of. Others are left out, because even a name can reveal a topic."""
-    if caller.can(NEEDS["stats"], None):
-        return list(jobs)
-    return [job for job in jobs if _is_visible(caller, job)]
-
-
-def _is_visible(caller: Caller, job: Job) -> bool:
-    sources = [source["topic"] for source in job["sources"] if source["topic"] is not None]
+def may_see_reader(caller: Caller, sources: Collection[str], targets: Collection[str]) -> bool:
+    """The caller must be able to read all sources, and know of all targets, because even a name can reveal a topic."""
     if not all(caller.can(NEEDS["stats"], name) for name in sources):
         return False
-    topics = topics_of(job)
-    if not all(caller.can(NEEDS["topic.list"], name) for name in topics):
+    if not all(caller.can(NEEDS["topic.list"], name) for name in targets):
         return False
-    return any(caller.can(NEEDS["stats"], name) for name in topics)
+    return bool(sources) or any(caller.can(NEEDS["stats"], name) for name in targets)
+
+
+def hide_dead_letter(caller: Caller, description: Mapping[str, Any], default: str) -> dict[str, Any]:
+    """Hide the name of a dead-letter topic on which the caller has no permission. The `default` name is no secret."""
+    name = description["dead_letter"]
+    if name is None or re.fullmatch(rf"{re.escape(default)}(-\d+)?", name):
+        return dict(description)
+    if caller.can(NEEDS["topic.list"], name):
+        return dict(description)
+    return {key: _without_name(value, name) for key, value in description.items()} | {"dead_letter": HIDDEN_TOPIC}
+
+
+def visible_channel(caller: Caller, channel: Mapping[str, Any]) -> dict[str, Any]:
+    topic = channel["topic"].removesuffix(EPHEMERAL)
+    name = channel["name"].removesuffix(EPHEMERAL)
+    return hide_dead_letter(caller, channel, f"{topic}.{name}.dead")
+
+
+def _without_name(value: Any, topic: str) -> Any:
+    """Remove a topic's name from the messages that quote it."""
+    if isinstance(value, str):
+        return value.replace(repr(topic), HIDDEN_TOPIC)
+    if isinstance(value, list):
+        return [_without_name(element, topic) for element in value]
+    if isinstance(value, dict):
+        return {key: _without_name(element, topic) for key, element in value.items()}
+    return value
+
+
+def visible_jobs(caller: Caller, jobs: Iterable[Job | Reader]) -> list[Job | Reader]:
+    """Keep the entries of `jobs` or `readers` that the caller may see."""
+    if caller.can(NEEDS["stats"], None):
+        return list(jobs)
+    return [hide_dead_letter(caller, job, f"{job['name']}.dead") for job in jobs if _is_visible(caller, job)]
+
+
+def visible_readers(store: Store, caller: Caller, readers: Iterable[Reader]) -> list[Reader]:
+    """Also hide the store's location, which the reason for a pipe's stop may have."""
+    return [
+        hide_location(store, reader) if reader["kind"] == "pipe" else reader for reader in visible_jobs(caller, readers)
+    ]
+
+
+def _is_visible(caller: Caller, job: Job | Reader) -> bool:
+    sources = [source["topic"] for source in job["sources"] if source["topic"] is not None]
+    targets = list(job["targets"])
+    if job["kind"] == "query" and job["dead_letter"] is not None:  # a query writes there with its own token
+        targets.append(job["dead_letter"])
+    return may_see_reader(caller, sources, targets)

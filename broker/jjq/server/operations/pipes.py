@@ -16,6 +16,7 @@ from jjq.model import check_name
 from jjq.pipe_settings import Decoding, PipeSettings
 from jjq.server.auth.guard import ANY, NEEDS, Caller
 from jjq.server.operations.internals import internals
+from jjq.server.operations.jobs import hide_dead_letter, may_see_reader
 from jjq.server.operations.reports import hide_location
 from jjq.store import Store
 
@@ -40,11 +41,11 @@ def create_pipe(
 
     created = internals(store).pipes.create(settings, name, start, exist_ok, check_dead_letter)
     forget_letter_routes()
-    return hide_location(store, created.to_dict())
+    return _shown(store, caller, created.to_dict())
 
 
 def _to_change(store: Store, caller: Caller, name: Any, changes: dict[str, Any], operation: str) -> dict[str, Any]:
-    pipe = find_pipe(store, caller, name, operation)
+    pipe = _authorized_pipe(store, caller, name, operation)
     caller.may(NEEDS["read"], pipe["source"], named=False)
     if changes.get("registry") is not None:
         caller.may(NEEDS[operation], None)
@@ -56,7 +57,7 @@ def alter_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any])
     _to_change(store, caller, name, changes, "pipe.alter")
     altered = internals(store).pipes.alter(name, changes, lambda topic, _: caller.may(NEEDS["push"], topic))
     forget_letter_routes()
-    return hide_location(store, altered.to_dict())
+    return _shown(store, caller, altered.to_dict())
 
 
 def rebuild_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any], accept_loss: bool) -> None:
@@ -64,7 +65,7 @@ def rebuild_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any
     pipe = _to_change(store, caller, name, changes, "pipe.rebuild")
     pipes = internals(store).pipes
     if pipe["dead_letter"] not in pipes.letter_routes():
-        caller.may(NEEDS["pipe.rebuild"], pipe["dead_letter"])
+        caller.may(NEEDS["pipe.rebuild"], pipe["dead_letter"], named=False)
     pipes.rebuild(name, changes, accept_loss)
 
 
@@ -84,11 +85,11 @@ forget_letter_routes = _letter_routes.cache_clear
 
 def visible_pipes(store: Store, caller: Caller, pipes: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """The reason for a stop quotes the source's records, so a pipe is shown only to those who may read them."""
-    return [
-        hide_location(store, dict(each))
-        for each in pipes
-        if caller.can(NEEDS["pipe.list"], each["source"]) and caller.can(ANY, each["target"])
-    ]
+    return [_shown(store, caller, pipe) for pipe in pipes if may_see_reader(caller, [pipe["source"]], [pipe["target"]])]
+
+
+def _shown(store: Store, caller: Caller, pipe: Mapping[str, Any]) -> dict[str, Any]:
+    return hide_location(store, hide_dead_letter(caller, pipe, f"{pipe['name']}.dead"))
 
 
 def list_pipes(store: Store, caller: Caller) -> list[dict[str, Any]]:
@@ -97,6 +98,10 @@ def list_pipes(store: Store, caller: Caller) -> list[dict[str, Any]]:
 
 def find_pipe(store: Store, caller: Caller, name: Any, operation: str | None = None) -> dict[str, Any]:
     """A pipe, after authorizing the operation on its target or, without one, the caller to see it."""
+    return _shown(store, caller, _authorized_pipe(store, caller, name, operation))
+
+
+def _authorized_pipe(store: Store, caller: Caller, name: Any, operation: str | None) -> dict[str, Any]:
     pipes = {each.name: each.to_dict() for each in store.pipes()}
     if (pipe := pipes.get(check_name(name, "pipe"))) is None:
         raise not_found(name, [each["name"] for each in visible_pipes(store, caller, pipes.values())])
@@ -105,7 +110,7 @@ def find_pipe(store: Store, caller: Caller, name: Any, operation: str | None = N
         caller.may(ANY, pipe["target"], named=False)
     else:
         caller.authorize(operation, pipe["target"], named=False)
-    return hide_location(store, pipe)
+    return pipe
 
 
 def preview(topic: Topic, rescue: bool) -> dict[str, Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import time
 from typing import Any
 
@@ -16,6 +17,7 @@ from jjq.server.http.records import instant, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import CHANNEL, DAMAGE, DELIVERY, shape
 from jjq.server.http.routing import Table, path, query
+from jjq.server.operations.jobs import visible_channel
 from jjq.server.operations.limits import response_bytes
 from jjq.server.operations.rights import get_channel
 
@@ -26,8 +28,8 @@ _PATH = "/api/topics/{topic}/channels/{channel}"
 _NAMES = [TOPIC, path("channel", "Channel name.", pattern=TOPIC_NAME)]
 
 
-def _described(channel: Channel) -> dict[str, Any]:
-    info = channel.describe()
+def _described(request: Request, channel: Channel) -> dict[str, Any]:
+    info = visible_channel(request.caller, channel.describe())
     del info["id"], info["topic_paused"]
     consumers = [each | {"started_at": instant(each["started_at"])} for each in info["consumers"]]
     lag = {"lag": channel.fetch_lag(), "seconds": channel.oldest_seconds()}
@@ -50,7 +52,7 @@ def _open(request: Request) -> Channel:
 async def list_channels(request: Request) -> dict[str, Any]:
     channels = await request.run(request.store.channels, request.topic_filter())
     readable = (each for each in channels if request.can_read(each.topic.name))
-    return await request.run(request.listing, "channels", readable, _described)
+    return await request.run(request.listing, "channels", readable, functools.partial(_described, request))
 
 
 @table.operation(
@@ -69,7 +71,9 @@ async def put_channel(request: Request) -> dict[str, Any]:
     topic = request.arguments["topic"]
     name = request.arguments["channel"]
     return await request.run(
-        lambda: _described(get_channel(request.store, request.caller, topic, name, create=True, settings=given))
+        lambda: _described(
+            request, get_channel(request.store, request.caller, topic, name, create=True, settings=given)
+        )
     )
 
 
@@ -77,7 +81,7 @@ async def put_channel(request: Request) -> dict[str, Any]:
     "GET", _PATH, "channel.use", "Get a channel's settings, counts and consumers.", parameters=_NAMES, returns=CHANNEL
 )
 async def describe_channel(request: Request) -> dict[str, Any]:
-    return await request.run(lambda: _described(_open(request)))
+    return await request.run(lambda: _described(request, _open(request)))
 
 
 @table.operation("DELETE", _PATH, "channel.delete", "Delete a channel. The topic keeps its records.", parameters=_NAMES)

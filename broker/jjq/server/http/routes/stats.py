@@ -21,7 +21,7 @@ from jjq.server.http.routes.pipes import with_instant
 from jjq.server.http.routing import EVENTS, TEXT, Table, query
 from jjq.server.http.shared_call import in_own_thread
 from jjq.server.http.sse import Stream
-from jjq.server.operations.jobs import visible_jobs
+from jjq.server.operations.jobs import visible_jobs, visible_readers
 from jjq.server.operations.json_rows import encode_json
 from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
@@ -49,6 +49,7 @@ def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
         "damaged": request.visible_damage(found["damaged"]),
         "pipes": visible_pipes(request.store, request.caller, map(with_instant, found["pipes"])),
         "jobs": [job | {"committed_at": instant(job["committed_at"])} for job in jobs],
+        "readers": visible_readers(request.store, request.caller, found["readers"]),
         "broker": request.state.broker_stats() | {"urls": request.state.tcp_urls()},
     }
     if request.caller.can("read", None):
@@ -60,6 +61,7 @@ def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
         "store": {},
         "pipes": found["pipes"],
         "jobs": found["jobs"],
+        "readers": found["readers"],
         "hidden": found["hidden"],
         "retired": found["retired"],
         "topics": [each for each in found["topics"] if each["name"] in readable],
@@ -87,6 +89,7 @@ def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
         transactions=OBJECTS,
         pipes=OBJECTS,
         jobs=OBJECTS,
+        readers=OBJECTS,
         hidden=OBJECTS,
         damaged=[DAMAGE],
         broker=dict,

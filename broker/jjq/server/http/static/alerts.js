@@ -37,14 +37,14 @@ function jobAlert(title, jobs) {
 
 const showItems = keyedList(byId("alerts"), (node) => node.textContent, (node) => ({ node, update() {} }));
 
-export function showAlerts({ topics, subscribers, channels, groups, pipes, jobs = [], damaged, cold }) {
+export function showAlerts({ topics, subscribers, channels, groups, pipes, jobs = [], readers = [], damaged, cold }) {
   const damagedTopics = [...new Set(damaged.map((each) => each.topic))].map((name) => ({ name }));
   const items = [
     alertFor("Damaged topics; stop the broker and run jjq repair", damagedTopics),
     cold?.warning ? element("li", {}, `Cold store: ${cold.warning}`) : [],
     pipes.filter((each) => each.problem).slice(0, MAX_NAMES).map(pipeAlert),
     pipes.filter((pipe) => pipe.warnings.length).slice(0, MAX_NAMES).map(pipeWarning),
-    jobAlert("Jobs that are behind and not committing", jobs.filter((job) => job.state === "behind")),
+    jobAlert("More than ten minutes behind", readers.filter((reader) => reader.state === "behind")),
     jobAlert("Jobs whose unread records were deleted", jobs.filter((job) => job.lost)),
     alertFor(
       "Small batches keep a broker busy; raise linger.ms in the Kafka producers of these topics",

@@ -1,10 +1,10 @@
 // Turns statistics into a graph of topics and of whatever reads or writes them.
 //
-// A node is {key, kind, name, detail, href, attention, inputs, outputs}. The last two are sets of nodes.
+// A node is {key, kind, name, detail, href, attention, problems, inputs, outputs}. The last two are sets of nodes.
 
 import { age, compact } from "./format.js";
-import { jobKind, jobNeedsAttention } from "./jobs.js";
-import { groupHash, topicHash } from "./routes.js";
+import { hasProblems, readerHash, readerKind, readersIn } from "./readers.js";
+import { topicHash } from "./routes.js";
 
 export const newNode = (fields) => ({ ...fields, inputs: new Set(), outputs: new Set() });
 
@@ -14,7 +14,7 @@ export function connect(from, to) {
 }
 
 const joined = (...parts) => parts.filter(Boolean).join(" · ");
-const lagText = (records) => (records === null ? "" : `lag ${compact(records)}`);
+const lagText = (records) => (records === null ? "lag unknown" : `lag ${compact(records)}`);
 const lostText = (records) => (records ? `${compact(records)} lost` : "");
 
 class Graph {
@@ -49,59 +49,28 @@ class Graph {
     return this.add({ key: `${kind} ${topic}`, kind: kind === "kafka" ? "Kafka topic" : "Not in this store", name: topic, detail: "" });
   }
 
-  addJob(job) {
+  addReader(reader) {
+    const isLate = reader.state === "behind" || reader.state === "unknown";
     const node = this.add({
-      key: `job ${job.id}`,
-      kind: joined(jobKind(job), job.state),
-      name: job.name,
-      shortName: job.location?.split("/").findLast(Boolean),
-      detail: joined(lagText(job.lag), lostText(job.lost), `${age(job.seconds)} ago`),
-      attention: jobNeedsAttention(job),
+      key: `${reader.kind} ${reader.id}`,
+      kind: joined(readerKind(reader), reader.problems[0]?.code),
+      name: reader.name,
+      shortName: reader.kind === "export" ? reader.name.split("/").findLast(Boolean) : undefined,
+      detail: joined(lagText(reader.lag), lostText(reader.lost), isLate && age(reader.waiting_seconds)),
+      href: readerHash(reader),
+      attention: hasProblems(reader),
+      problems: reader.problems.map((problem) => problem.message),
     });
-    for (const source of job.sources) if (source.topic !== null) connect(this.source(source), node);
-    for (const target of job.targets) connect(node, this.topic(target));
-    this.addDeadLetters(node, job);
-  }
-
-  addPipe(pipe) {
-    const node = this.add({
-      key: `pipe ${pipe.name}`,
-      kind: joined("Pipe", pipe.state),
-      name: pipe.name,
-      detail: joined(lagText(pipe.lag), pipe.warnings.length && "warning"),
-      href: topicHash(pipe.source, "pipes"),
-      attention: pipe.state !== "running" || pipe.warnings.length > 0,
-    });
-    connect(this.topic(pipe.source), node);
-    connect(node, this.topic(pipe.target));
-    this.addDeadLetters(node, pipe);
-  }
-
-  addDeadLetters(node, writer) {
-    if (writer.dead && this.topics.has(writer.dead_letter)) connect(node, this.topic(writer.dead_letter));
-  }
-
-  addConsumer(kind, consumer, lag, href = topicHash(consumer.topic, "consumers")) {
-    connect(this.topic(consumer.topic), this.add({
-      key: `${kind} ${consumer.topic} ${consumer.name}`,
-      kind: joined(kind, consumer.paused && "paused"),
-      name: consumer.name,
-      detail: joined(lagText(lag), lostText(consumer.lost)),
-      href,
-      attention: consumer.paused || consumer.lost > 0,
-    }));
+    for (const source of reader.sources) if (source.topic !== null) connect(this.source(source), node);
+    for (const target of reader.targets) connect(node, this.topic(target));
+    if (reader.dead && this.topics.has(reader.dead_letter)) connect(node, this.topic(reader.dead_letter));
   }
 }
 
 // Returns the nodes. A topic that nothing reads or writes has none.
 export function flowNodes(history) {
-  const { jobs = [], pipes, subscribers, channels, groups } = history.stats;
   const graph = new Graph(history);
-  for (const job of jobs) graph.addJob(job);
-  for (const pipe of pipes) graph.addPipe(pipe);
-  for (const subscriber of subscribers) graph.addConsumer("Subscriber", subscriber, subscriber.records);
-  for (const channel of channels) graph.addConsumer("Channel", channel, channel.depth);
-  for (const group of groups) graph.addConsumer("Kafka group", group, group.records, groupHash(group.name));
+  for (const reader of readersIn(history.stats)) graph.addReader(reader);
   return [...graph.nodes.values()];
 }
 

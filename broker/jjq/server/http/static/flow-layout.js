@@ -34,6 +34,8 @@ function assignColumns(nodes) {
   return columns;
 }
 
+const leadsOn = (node) => node.outputs.size > 0;
+
 function importance(node) {
   if (node.isMatch) return 4;
   if (node.attention) return 3;
@@ -42,10 +44,11 @@ function importance(node) {
 }
 
 // Replaces the least important nodes of a long column with one that counts them.
+// Among equals, a pipe or query stays before a consumer, because more of the flow follows it.
 function shorten(column, maxRows) {
   if (column.length <= maxRows) return column;
   const ranks = new Map(column.map((node) => [node, importance(node)]));
-  const kept = [...column].sort((a, b) => ranks.get(b) - ranks.get(a));
+  const kept = [...column].sort((a, b) => ranks.get(b) - ranks.get(a) || leadsOn(b) - leadsOn(a));
   const omitted = kept.splice(maxRows - 1);
   const problems = omitted.filter((node) => node.attention).length;
   const summary = newNode({
@@ -78,7 +81,6 @@ function meanInputRow(node) {
 // Puts each node beside its inputs if there is room, which avoids most crossings.
 function assignRows(column, maxRows) {
   const sortKey = (node) => (node.isSummary ? maxRows + 1 : Math.min(maxRows, meanInputRow(node)));
-  const leadsOn = (node) => node.outputs.size > 0;
   column.sort((a, b) => sortKey(a) - sortKey(b) || leadsOn(b) - leadsOn(a));
   let firstFree = 0;
   column.forEach((node, i) => {

@@ -3,6 +3,7 @@
 import { button } from "./actions.js";
 import { card, element, hint, input, keyedList, row, setText, svg } from "./dom.js";
 import { flowNodes, narrow, separateFlows } from "./flow-graph.js";
+import { assignLabels } from "./flow-labels.js";
 import { layOut } from "./flow-layout.js";
 import { number } from "./format.js";
 
@@ -14,9 +15,6 @@ const ROW_GAP = 12;
 
 const FIRST_LIMITS = { flows: 4, rows: 6 };
 const GROWTH = 4;  // of the limits, with each "Show more"
-
-// A long name loses its middle, because related topics often share their beginning.
-const shortened = (name) => name.replace(/^(.{6}).{3,}(.{12})$/su, "$1…$2");
 
 const left = (node) => node.column * (WIDTH + COLUMN_GAP);
 const top = (node) => node.row * (HEIGHT + ROW_GAP);
@@ -45,11 +43,11 @@ function nodeView(first, onPoint) {
 
   function update(node) {
     setText(kind, node.kind);
-    setText(name, shortened(node.shortName ?? node.name));
+    setText(name, node.label ?? node.name);
     setText(detail, node.detail);
     if (node.href) name.href = node.href;
     const inputs = [...node.inputs].map((source) => `from ${source.name}`);
-    box.title = [node.name, node.detail, ...inputs].filter(Boolean).join("\n");
+    box.title = [node.name, node.detail, ...(node.problems ?? []), ...inputs].filter(Boolean).join("\n");
     box.classList.toggle("topic", Boolean(node.isTopic));
     box.classList.toggle("summary", Boolean(node.isSummary));
     box.classList.toggle("problem", Boolean(node.attention));
@@ -112,6 +110,7 @@ export function flowCard(history) {
 
   function update() {
     let nodes = flowNodes(history);
+    assignLabels(nodes);
     section.hidden = nodes.length === 0;
     const text = search.value.trim().toLowerCase();
     if (text) nodes = narrow(nodes, (node) => node.name.toLowerCase().includes(text));

@@ -3,12 +3,10 @@
 import { dangerButton, notify } from "./actions.js";
 import { apiPath, request } from "./api.js";
 import { age, number } from "./format.js";
+import { hasProblems, readerKind } from "./readers.js";
 import { numberColumn, OVERVIEW_ROWS, table, textColumn } from "./table.js";
 
 const MAX_NAMES = 3;
-
-export const jobKind = (job) => (job.kind === "export" ? "Delta export" : "Spark query");
-export const jobNeedsAttention = (job) => job.state === "behind" || job.lost > 0;
 
 function listed(names) {
   const shown = names.slice(0, MAX_NAMES).join(", ") || "–";
@@ -31,17 +29,17 @@ const retireButton = (job) => dangerButton(
 export function jobTable(session) {
   const columns = [
     { title: "Job", kind: "name", text: (job) => job.name },
-    textColumn("Type", jobKind),
+    textColumn("Type", readerKind),
     { title: "Sources", kind: "name", text: (job) => listed(job.sources.map(sourceName)) },
     { title: "Targets", kind: "name", text: (job) => listed(job.targets) },
     numberColumn("Lag", (job) => number(job.lag)),
     numberColumn("Lost", (job) => number(job.lost), (job) => job.lost),
     numberColumn("Dead letters", (job) => number(job.dead), (job) => job.dead),
     numberColumn("Committed", (job) => `${age(job.seconds)} ago`),
-    textColumn("State", (job) => job.state, (job) => job.state === "behind"),
+    textColumn("State", (job) => job.state, hasProblems),
   ];
   if (session.can.includes("admin")) columns.push({ title: "Actions", node: retireButton });
   const { node, update } = table({ id: "jobs", label: "Jobs", pageRows: OVERVIEW_ROWS, key: (job) => job.id, columns });
-  const problemsFirst = (a, b) => jobNeedsAttention(b) - jobNeedsAttention(a) || a.name.localeCompare(b.name);
+  const problemsFirst = (a, b) => hasProblems(b) - hasProblems(a) || a.name.localeCompare(b.name);
   return { node, update: (jobs) => update([...jobs].sort(problemsFirst)) };
 }

@@ -8,6 +8,7 @@ import { flowCard } from "./flow.js";
 import { age, number, rate, size, sum } from "./format.js";
 import { jobTable } from "./jobs.js";
 import { pipeTable } from "./pipes.js";
+import { hasProblems, statusFinder } from "./readers.js";
 import { groupLink, topicLink } from "./routes.js";
 import { spaceCard } from "./space.js";
 import { numberColumn, OVERVIEW_ROWS, table, textColumn } from "./table.js";
@@ -62,6 +63,7 @@ const consumerTable = () => table({
     numberColumn("Dead letters", (each) => number(each.dead), hasNewDeadLetters),
     numberColumn("Clients", (each) => number(each.members ?? each.consumers?.length)),
     textColumn("Type", (each) => each.kind + (each.paused ? ", paused" : ""), (each) => each.paused),
+    textColumn("State", (consumer) => consumer.state ?? "–", hasProblems),
   ],
 });
 
@@ -128,17 +130,20 @@ export function overviewPage({ history, session }) {
     flow.update();
     topics.update();
     space.update(stats.store);
-    jobs.update(stats.jobs ?? []);  // a cluster may still have an older broker
+    const statusOf = statusFinder(stats);
+    const withStatus = (kind, consumer) => ({ ...consumer, kind, ...statusOf(kind, `${consumer.topic}/${consumer.name}`) });
+    const listedJobs = stats.jobs ?? [];  // a cluster may still have an older broker
+    jobs.update(listedJobs.map((job) => ({ ...job, ...statusOf(job.kind, job.id) })));
     jobsCard.hidden = !stats.jobs?.length;
     pipes.update(stats.pipes);
     pipesCard.hidden = stats.pipes.length === 0;
     transactions.update([...stats.transactions].sort((a, b) => b.seconds - a.seconds));
     transactionsCard.hidden = stats.transactions.length === 0;
     consumers.update([
-      ...stats.subscribers.map((each) => ({ ...each, kind: "subscriber", lag: each.records })),
-      ...stats.channels.map((each) => ({ ...each, kind: "channel", lag: each.depth })),
-      ...stats.groups.map((each) => ({ ...each, kind: GROUP, lag: each.records })),
-    ].sort((a, b) => b.lag - a.lag));
+      ...stats.subscribers.map((subscriber) => ({ ...withStatus("subscriber", subscriber), lag: subscriber.records })),
+      ...stats.channels.map((channel) => ({ ...withStatus("channel", channel), lag: channel.depth })),
+      ...stats.groups.map((group) => ({ ...withStatus("group", group), kind: GROUP, lag: group.records })),
+    ].sort((a, b) => hasProblems(b) - hasProblems(a) || b.lag - a.lag));
   }
 
   async function refresh() {

@@ -1,0 +1,185 @@
+"""Computes `stats()["readers"]`: one status for queries, exports, pipes, subscribers, channels and Kafka groups."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from jjq.api.jobs import Reader
+from jjq.engine.jobs.rule import BEHIND_S, judge
+from jjq.engine.jobs.status import MeasuredJob
+from jjq.engine.jobs.tables import Tables
+from jjq.engine.jobs.waiting import Backlog, waiting_seconds
+from jjq.storage.context import Context
+
+Entry = Mapping[str, Any]  # of one of the other lists in the statistics
+
+_STATE_MESSAGES = {
+    "behind": "its work has waited for over ten minutes",
+    "unknown": "it has not committed for over ten minutes, and its lag is unknown",
+    "paused": "it is paused",
+}
+
+
+@dataclass
+class _ReaderStatus:
+    kind: str
+    id: str
+    name: str
+    sources: list[dict[str, Any]]
+    lag: int | None
+    lost: int = 0
+    targets: list[str] = field(default_factory=list)
+    dead: int = 0
+    dead_letter: str | None = None
+    is_outdated: bool = False
+    halt: str | None = None  # paused, stopped or delayed
+    halt_reason: str | None = None
+    warnings: Sequence[str] = ()
+    waiting_s: float = 0.0
+    # While the waiting time is still to be measured, one of these says where.
+    positions: Mapping[int, int] | None = None
+    backlogs: Sequence[Backlog] = ()
+
+    def to_entry(self) -> Reader:
+        has_work = bool(self.lag or self.lost or self.is_outdated)
+        is_lag_known = self.lag is not None
+        state = self.halt or judge(has_work=has_work, is_lag_known=is_lag_known, waiting_s=self.waiting_s)
+        is_caught_up = is_lag_known and not has_work
+        return {
+            "kind": self.kind,
+            "id": self.id,
+            "name": self.name,
+            "sources": self.sources,
+            "targets": self.targets,
+            "lag": self.lag,
+            "lost": self.lost,
+            "dead": self.dead,
+            "dead_letter": self.dead_letter,
+            "waiting_seconds": 0.0 if is_caught_up else self.waiting_s,
+            "state": state,
+            "problems": list(self._problems(state)),
+        }
+
+    def _problems(self, state: str) -> Iterator[dict[str, str]]:
+        if state != "ok":
+            yield {"code": state, "message": self.halt_reason or _STATE_MESSAGES.get(state, state)}
+        if self.lost:
+            yield {"code": "lost", "message": f"{self.lost:,} of its records had been deleted before it read them"}
+        if self.is_outdated:
+            yield {"code": "outdated", "message": "it has rows that were since corrected or erased; export it again"}
+        for warning in self.warnings:
+            yield {"code": "warning", "message": warning}
+
+
+def describe_readers(
+    context: Context, stats: Mapping[str, Any], jobs: Sequence[MeasuredJob], broker_timed: Collection[str]
+) -> list[Reader]:
+    """Returns the status of the readers in `stats`. In the topics `broker_timed`, a record's age is its waiting time."""
+    readers = [_job(measured) for measured in jobs]
+    readers += [_pipe(pipe) for pipe in stats["pipes"]]
+    readers += [_subscriber(subscriber, broker_timed) for subscriber in stats["subscribers"]]
+    readers += _channels(context, stats, broker_timed)
+    readers += [_group(group) for group in stats["groups"]]
+    _find_backlogs(context, [reader for reader in readers if reader.lag and reader.positions is not None])
+
+    owners = [reader for reader in readers for _ in reader.backlogs]
+    backlogs = [backlog for reader in readers for backlog in reader.backlogs]
+    for reader, seconds in zip(owners, waiting_seconds(context, backlogs), strict=True):
+        reader.waiting_s = max(reader.waiting_s, seconds)
+    return [reader.to_entry() for reader in readers]
+
+
+def _job(measured: MeasuredJob) -> _ReaderStatus:
+    job = measured.job
+    copied = ("kind", "id", "name", "sources", "lag", "lost", "targets", "dead", "dead_letter")
+    return _ReaderStatus(
+        **{key: job[key] for key in copied},
+        is_outdated=job["outdated"],
+        waiting_s=job["seconds"],
+        backlogs=measured.backlogs,
+    )
+
+
+def _reader_of(kind: str, topic: str, name: str, lag: int, lost: int = 0) -> _ReaderStatus:
+    source = {"kind": "topic", "topic": topic, "lag": lag, "lost": lost}
+    return _ReaderStatus(kind, f"{topic}/{name}", name, [source], lag, lost)
+
+
+def _positions(entry: Entry) -> dict[int, int]:
+    return {int(partition): offset for partition, offset in entry["positions"].items()}
+
+
+def _pipe(pipe: Entry) -> _ReaderStatus:
+    reader = _reader_of("pipe", pipe["source"], pipe["name"], pipe["lag"])
+    reader.targets = [pipe["target"]]
+    reader.dead = pipe["dead"]
+    reader.dead_letter = pipe["dead_letter"]
+    reader.warnings = pipe["warnings"]
+    reader.positions = _positions(pipe)
+    if pipe["state"] != "running":
+        reader.halt = pipe["state"]
+        reader.halt_reason = pipe["problem"]
+    return reader
+
+
+def _subscriber(subscriber: Entry, broker_timed: Collection[str]) -> _ReaderStatus:
+    reader = _reader_of(
+        "subscriber", subscriber["topic"], subscriber["name"], subscriber["records"], subscriber["lost"]
+    )
+    if subscriber["topic"] in broker_timed and subscriber["seconds"] is not None:
+        reader.waiting_s = subscriber["seconds"]
+    else:
+        reader.positions = _positions(subscriber)
+    return reader
+
+
+def _group(group: Entry) -> _ReaderStatus:
+    reader = _reader_of("group", group["topic"], group["name"], group["records"], group["lost"])
+    reader.positions = _positions(group)
+    return reader
+
+
+def _channels(context: Context, stats: Mapping[str, Any], broker_timed: Collection[str]) -> list[_ReaderStatus]:
+    paused_topics = {topic["name"] for topic in stats["topics"] if topic["paused"]}
+    readers = []
+    fetch_offsets: dict[tuple[str, str], dict[int, int]] = {}  # by the names of the topic and the channel
+    for channel in stats["channels"]:
+        topic = channel["topic"]
+        reader = _reader_of("channel", topic, channel["name"], channel["depth"], channel["lost"])
+        readers.append(reader)
+        reader.dead = channel["dead"]
+        if channel["paused"] or topic in paused_topics:
+            reader.halt = "paused"
+        if not channel["depth"]:
+            continue
+        if topic in broker_timed and _is_age_conclusive(channel):
+            reader.waiting_s = channel["seconds"]
+        else:
+            reader.positions = fetch_offsets.setdefault((topic, channel["name"]), {})
+    if fetch_offsets:
+        for topic, name, partition, offset in context.catalog.driver.rows("channel_fetch_offsets"):
+            if (topic, name) in fetch_offsets:
+                fetch_offsets[topic, name][partition] = offset
+    return readers
+
+
+def _is_age_conclusive(channel: Entry) -> bool:
+    """A channel's `seconds` may be the age of a record that is deferred or in flight, and so is not waiting."""
+    if channel["seconds"] is None:
+        return False
+    return channel["seconds"] < BEHIND_S or not (channel["deferred"] or channel["in_flight"])
+
+
+def _find_backlogs(context: Context, readers: Sequence[_ReaderStatus]) -> None:
+    """Gives each reader of one topic its first unread records. A partition without a position is unread."""
+    if not readers:
+        return
+    tables = Tables(context)
+    rows = [tables.named(reader.sources[0]["topic"]) for reader in readers]
+    tables.load_offsets({row.name for row in rows if row is not None})
+    for reader, row in zip(readers, rows, strict=True):
+        if row is not None and reader.positions is not None:
+            positions = {partition: reader.positions.get(partition, 0) for partition in range(row.partitions)}
+            reader.backlogs = [Backlog(row, tables.lag(row, row.id, positions).first_unread)]

@@ -1,0 +1,54 @@
+"""Recognises the writer that a job leaves behind when it gets a new checkpoint or a writerId."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from jjq.engine.jobs.queries import Query
+from jjq.engine.jobs.rule import BEHIND_S
+from jjq.engine.jobs.sources import JobSource
+
+
+class Deployment(NamedTuple):
+    query: Query
+    sources: list[JobSource]
+
+
+def without_superseded(deployments: list[Deployment], now: int) -> list[Deployment]:
+    """Leaves out each query whose work a later one has taken over. It is listed again if it commits."""
+    current = []
+    later_by_targets: dict[frozenset[str], list[Deployment]] = {}
+    for deployment in sorted(deployments, key=_finished_at, reverse=True):
+        targets = frozenset(target.origin for target in deployment.query.record.info.targets)
+        later = later_by_targets.setdefault(targets, [])
+        if not any(_supersedes(successor, deployment, now) for successor in later):
+            current.append(deployment)
+        later.append(deployment)
+    return current
+
+
+def _finished_at(deployment: Deployment) -> int:
+    return deployment.query.progress.finished_at
+
+
+def _supersedes(new: Deployment, old: Deployment, now: int) -> bool:
+    """Both have the same targets, and `new` has committed last."""
+    if new.query.query_id == old.query.query_id:
+        return not (new.query.is_in_foreach_batch and old.query.is_in_foreach_batch)
+    if new.query.name != old.query.name:
+        return False
+    began_afterwards = new.query.record.started_at > _finished_at(old)
+    is_silent = now - _finished_at(old) >= BEHIND_S * 1_000_000
+    if old.query.record.info.name:
+        has_ended = began_afterwards or is_silent  # a rolling deployment runs both for a while
+    else:
+        has_ended = began_afterwards and is_silent  # the unnamed queries of an application share its name
+    return has_ended and _reads_the_same(new, old)
+
+
+def _reads_the_same(new: Deployment, old: Deployment) -> bool:
+    """Returns whether the new query reads every topic and partition of the old one."""
+    partitions = {source.name: source.positions.keys() for source in new.sources}
+    return all(
+        source.name in partitions and source.positions.keys() <= partitions[source.name] for source in old.sources
+    )

@@ -1,0 +1,121 @@
+"""Works out which topics and partitions a Spark query would read next, from the offsets of its sources."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from typing import Literal
+
+import pyarrow as pa
+
+from jjq.api.jobs import kafka_topics_in
+from jjq.catalog.job_list import QueryProgress
+from jjq.columns import compute as pc
+from jjq.engine.jobs.tables import Tables
+from jjq.history.queries import ReadTopic, topics_in, unselected_in
+from jjq.model import TopicRow
+
+_MAX_PATTERN_LENGTH = 10_000
+
+
+@dataclass
+class JobSource:
+    """One input of a job. Only a topic of this store has a `row`, and `positions` in the topic `topic_id`."""
+
+    kind: Literal["topic", "unknown", "kafka", "other"]  # an unknown topic was deleted, or is in another store
+    name: str | None = None
+    row: TopicRow | None = None
+    topic_id: str = ""
+    positions: dict[int, int] = field(default_factory=dict)
+
+
+def query_sources(tables: Tables, progress: QueryProgress) -> list[JobSource]:
+    """Returns a query's inputs. A topic that it reads twice is listed once, with the earlier positions."""
+    sources = []
+    by_topic: dict[str, JobSource] = {}
+    for offsets in progress.source_offsets:
+        for source in _sources_in(tables, offsets, progress.finished_at):
+            if source.row is None:
+                sources.append(source)
+            elif source.row.id in by_topic:
+                _merge_positions(by_topic[source.row.id], source)
+            else:
+                by_topic[source.row.id] = source
+                sources.append(source)
+    return sources
+
+
+def _merge_positions(first: JobSource, second: JobSource) -> None:
+    for partition, offset in second.positions.items():
+        first.positions[partition] = min(offset, first.positions.get(partition, offset))
+
+
+def _sources_in(tables: Tables, offsets: str, finished_at: int) -> list[JobSource]:
+    """Returns the inputs of one Spark source."""
+    topics = topics_in(offsets)
+    if topics is None:
+        return [JobSource("kafka", name) for name in kafka_topics_in(offsets)] or [JobSource("other")]
+    logged = json.loads(offsets)
+    unselected = unselected_in(offsets)
+    selected = [topic for topic in topics if topic.name not in unselected]
+    sources = [_topic_source(tables, topic, finished_at) for topic in selected]
+
+    assigned = logged.get("assigned")
+    if isinstance(assigned, dict):
+        for topic, source in zip(selected, sources, strict=True):
+            _keep_assigned(source, assigned.get(topic.name))
+
+    pattern = logged.get("pattern")
+    read_names = {source.row.name for source in sources if source.row is not None}
+    if isinstance(pattern, str) and read_names:  # without a known topic, the source may be in another store
+        others = [row for row in tables.visible() if row.name not in read_names]
+        sources += _new_matches(pattern, others, finished_at)
+    return sources or [JobSource("other")]
+
+
+def _topic_source(tables: Tables, topic: ReadTopic, finished_at: int) -> JobSource:
+    row = tables.current(topic.id, topic.name)
+    if row is not None:
+        return source_at(row, topic.id, dict(topic.offsets))
+    row = tables.recreated(topic.name, since=finished_at)
+    if row is not None:
+        return _unread(row)
+    return JobSource("unknown", topic.name)
+
+
+def source_at(row: TopicRow, topic_id: str, positions: dict[int, int]) -> JobSource:
+    """Returns an input with these positions, and with the partitions that were added since."""
+    has_gaps = positions.keys() != set(range(len(positions)))  # older versions did not record the option assign
+    if not has_gaps:
+        positions = dict.fromkeys(range(row.partitions), 0) | positions
+    return JobSource("topic", row.name, row, topic_id, positions)
+
+
+def _unread(row: TopicRow) -> JobSource:
+    """Returns a topic that the query will read from its earliest record."""
+    return source_at(row, "", {})
+
+
+def _keep_assigned(source: JobSource, partitions: object) -> None:
+    if isinstance(partitions, list):
+        source.positions = {number: offset for number, offset in source.positions.items() if number in partitions}
+
+
+def _new_matches(pattern: str, rows: list[TopicRow], finished_at: int) -> list[JobSource]:
+    """Returns the topics that match a pattern, or an input of unknown lag if some new topic might."""
+    matches = _match_names(pattern, [row.name for row in rows])
+    if matches is not None:
+        return [_unread(row) for row, is_match in zip(rows, matches, strict=True) if is_match]
+    if any(row.named_at > finished_at for row in rows):
+        return [JobSource("other")]
+    return []
+
+
+def _match_names(pattern: str, names: list[str]) -> list[bool] | None:
+    """Uses RE2, which takes linear time for any client's pattern. Returns None for what it lacks, such as lookahead."""
+    if len(pattern) > _MAX_PATTERN_LENGTH:
+        return None
+    try:
+        return list(pc.match_substring_regex(pa.array(names, pa.string()), f"^(?:{pattern})$").to_pylist())
+    except (pa.ArrowInvalid, UnicodeError):
+        return None

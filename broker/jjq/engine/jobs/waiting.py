@@ -1,0 +1,122 @@
+"""Measures how long unread records have waited, in two round trips and with at most one record for each backlog.
+
+A directory's index has the time of each recent append, and a broker's timestamp is that time too. Otherwise only a
+segment's last append is known. A record has then waited as long as that, plus the time from its timestamp to the
+segment's highest. A constant delay of event times cancels out. A timestamp from before the topic existed is replayed
+history, and adds nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from jjq.errors import DamagedSegment, DataLoss, InvalidArgument, StoreError, TopicDeleted
+from jjq.model import Segment, Slice, TopicRow
+from jjq.storage.bucket.reader import estimate_timestamp
+from jjq.storage.context import Context
+from jjq.storage.contracts import OffsetRange
+from jjq.storage.many_topics import fetch_streams, pin_readers
+from jjq.storage.reader import LogReader
+
+# Damage or a concurrent deletion must not hide the status of other readers.
+_UNREADABLE = (DamagedSegment, DataLoss, FileNotFoundError, InvalidArgument, StoreError, TopicDeleted)
+
+
+class Backlog(NamedTuple):
+    topic: TopicRow
+    first_unread: Mapping[int, int]  # by partition
+
+
+class _Position(NamedTuple):
+    topic_id: str
+    partition: int
+    offset: int
+
+
+class _Record(NamedTuple):
+    topic: TopicRow
+    reader: LogReader
+    slice: Slice
+    segment: Segment
+    appended_at: int | None  # of this record, if that is known
+
+    def arrival(self, timestamp: int) -> int:
+        if self.topic.config.get("timestamps") != "producer":
+            return timestamp
+        appended_at = self.segment.appended_at
+        if not self.topic.created_at <= timestamp <= appended_at:
+            return appended_at
+        return max(timestamp, appended_at - (self.segment.max_ts - timestamp))
+
+    def estimated_arrival(self) -> int:
+        return self.arrival(estimate_timestamp(self.segment, self.slice.start))
+
+    def read_arrival(self) -> int:
+        if self.segment.key:  # monitoring makes no request to a bucket
+            return self.estimated_arrival()
+        try:
+            batch = next(self.reader.read([self.slice], pa.schema([]), ("_timestamp",), 1 << 20))
+        except _UNREADABLE:
+            return self.segment.appended_at
+        return self.arrival(batch.column(0).cast(pa.int64())[0].as_py())
+
+
+def waiting_seconds(context: Context, backlogs: Sequence[Backlog]) -> list[float]:
+    """Returns how long the oldest record of each backlog has waited."""
+    records = _locate(context, backlogs)
+    now = context.now_us()
+    arrivals = []
+    oldest_positions = {}  # by the index of the backlog
+    for index, backlog in enumerate(backlogs):
+        first_records = {position: records[position] for position in _positions(backlog) if position in records}
+        latest_arrivals = [record.appended_at or record.segment.appended_at for record in first_records.values()]
+        arrivals.append(min(latest_arrivals, default=now))
+        undated = [position for position, record in first_records.items() if record.appended_at is None]
+        if undated:
+            oldest_positions[index] = min(undated, key=lambda position: records[position].estimated_arrival())
+
+    to_read = {position: records[position] for position in oldest_positions.values()}
+    with contextlib.suppress(*_UNREADABLE):
+        fetch_streams((record.reader, [record.slice]) for record in to_read.values())
+    read_arrivals = {position: record.read_arrival() for position, record in to_read.items()}
+    for index, position in oldest_positions.items():
+        arrivals[index] = min(arrivals[index], read_arrivals[position])
+    return [max(0, now - arrival) / 1_000_000 for arrival in arrivals]
+
+
+def _positions(backlog: Backlog) -> list[_Position]:
+    return [_Position(backlog.topic.id, partition, offset) for partition, offset in backlog.first_unread.items()]
+
+
+def _locate(context: Context, backlogs: Sequence[Backlog]) -> dict[_Position, _Record]:
+    """Finds the segment of each first unread record."""
+    topics = {position: backlog.topic for backlog in backlogs for position in _positions(backlog)}
+    ranges = [
+        (context.reader(topic.id, topic.name), OffsetRange(position.partition, position.offset, position.offset + 1))
+        for position, topic in topics.items()
+    ]
+    records = {}
+    for position, (unpinned, _), pinned in zip(topics, ranges, pin_readers(ranges), strict=True):
+        reader = pinned or unpinned
+        with contextlib.suppress(*_UNREADABLE):
+            record = _record_at(topics[position], reader, position)
+            if record is not None:
+                records[position] = record
+    return records
+
+
+def _record_at(topic: TopicRow, reader: LogReader, position: _Position) -> _Record | None:
+    slices = reader.plan(position.partition, position.offset, position.offset + 1, skip_lost=True)
+    if not slices or slices[0].segment is None:
+        return None
+    segment = slices[0].segment
+    appended_at = None
+    if segment.kind == "arrows":
+        appended_at = reader.source.stream_appended_at(slices[0], segment)
+    if not (appended_at or segment.appended_at):  # an active file has no times in the catalog
+        return None
+    return _Record(topic, reader, slices[0], segment, appended_at)

@@ -1,0 +1,23 @@
+// The status of everything that reads a topic, which the broker computes.
+
+import { groupHash, topicHash } from "./routes.js";
+
+const KINDS = {
+  query: "Spark query", export: "Delta export", pipe: "Pipe", subscriber: "Subscriber", channel: "Channel", group: "Kafka group",
+};
+
+export const readersIn = (stats) => stats.readers ?? [];  // a cluster may still have an older broker
+export const readerKind = (reader) => KINDS[reader.kind] ?? reader.kind;
+export const hasProblems = (reader) => reader.problems?.length > 0;
+
+export function readerHash({ kind, name, sources }) {
+  if (kind === "group") return groupHash(name);
+  if (kind === "query" || kind === "export") return undefined;
+  return topicHash(sources[0].topic, kind === "pipe" ? "pipes" : "consumers");
+}
+
+// Returns a function that gives the `state` and `problems` of a reader.
+export function statusFinder(stats) {
+  const statuses = new Map(readersIn(stats).map(({ kind, id, state, problems }) => [`${kind} ${id}`, { state, problems }]));
+  return (kind, id) => statuses.get(`${kind} ${id}`);
+}

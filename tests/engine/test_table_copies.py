@@ -20,6 +20,7 @@ from jjq.directory.sqlite import SqliteDriver
 from jjq.engine.change_feed import earlier
 from jjq.engine.snapshots import caching
 from jjq.engine.snapshots.copies import copy_set, filling, keeper, runs
+from jjq.engine.topic_log import context_of
 from jjq.model import TablePart, TableRead
 from jjq.storage.disk_cache import DISK
 from tests.support.copies import copies_of, earn_copy, keepers_of, only_copies, settle
@@ -213,6 +214,18 @@ def test_lookups_work_without_a_temporary_directory(store, monkeypatch, tmp_path
     assert len(topic.get_many(range(200))) == 100
     assert copies_of(topic) == []
     DISK.reset()  # turns the cache on again
+
+
+def test_indexes_and_recent_changes_count_towards_the_memory_budget(store):
+    topic = create(store)
+    cache = context_of(topic).hot.decoded
+    topic.get(1)
+    assert cache.charged_bytes > 16 * 100
+    earn_copy(topic)
+    assert cache.charged_bytes == 0
+    topic.push({"id": 1, "text": "x" * 50_000})
+    topic.get(1)
+    assert 50_000 < cache.charged_bytes < 60_000
 
 
 def test_an_evicted_copy_is_released(store):

@@ -1,9 +1,11 @@
 """The round trips of a latest-by-key read of a small table do not depend on the number of partitions."""
 
+import math
 from unittest import mock
 
 import pytest
 
+from jjq.engine.snapshots.copies import keeper
 from jjq.storage import snapshot_writer
 from tests.support import readers
 from tests.support.costs import WIDTHS, counting
@@ -43,6 +45,7 @@ def test_a_small_table_costs_the_same_at_any_width(store, read, extra, declared)
     assert found[1] <= found[0] + extra
 
 
+@mock.patch.object(keeper, "MIN_KEYS", math.inf)  # test_lookup_costs.py counts the lookups from a copy
 def test_snapshots_and_lookups_cost_the_same_at_any_width(store):
     found = []
     for partitions in WIDTHS:
@@ -68,4 +71,4 @@ def test_snapshots_and_lookups_cost_the_same_at_any_width(store):
         found.append(costs)
         store.delete_topic("t")
     assert [wide - narrow <= 6 for narrow, wide in zip(*found, strict=True)] == [True] * 6, found
-    assert found[1][-1] <= 3
+    assert found[1][-1] <= 2

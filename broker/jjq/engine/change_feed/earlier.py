@@ -74,6 +74,7 @@ class EarlierRecords:
         for segment in (*(snapshot.file for snapshot in snapshots), *segments):
             cache_on_disk(self._locator.context, segment)
         winners = dict(self._in_tails(tails, records))
+        context.hot.decoded.charge(self._indexes, self._indexes.size)
         for file in reading.for_each(self._locator.context, self._open, snapshots):
             wanted = records[p := file.snapshot.partition].select(list({self.key, "_key"}))
             if p in winners and self._sequence_by is None:

@@ -32,6 +32,11 @@ class Indexes:
         self._indexes: dict[Name, list[TailIndex]] = {}  # least recently used first, at both levels
         self._mutex = threading.Lock()
 
+    @property
+    def size(self) -> int:
+        with self._mutex:
+            return sum(index.size for indexes in self._indexes.values() for index in indexes)
+
     def nearest(self, name: Name, basis: object, end: int) -> TailIndex | None:
         """The longest index that does not pass `end`."""
         with self._mutex:

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 import pyarrow as pa
 
+from jjq.columns.buffers import integers
 from jjq.engine.snapshots.caching import cache_on_disk
 from jjq.errors import DamagedSegment
 from jjq.format.projection import columns_of, output_schema, project
@@ -98,10 +99,10 @@ class SnapshotFile:
         output = output_schema(user, metadata)
         with self._translated():
             for number, positions in self._index.candidates(self._file, keys).items():
-                batch = self._file.batch(number, columns)
+                batch = self._decoded.batch(self._file, number, columns)
                 stored = batch.column("_key")
                 if found := [at for at in positions if stored[at].as_py() in keys]:
-                    rows = batch.slice(found[0], 1) if len(found) == 1 else batch.take(pa.array(found, pa.int32()))
+                    rows = batch.take(integers(found, pa.int32()))
                     yield project(rows, self._file.schema, 0, self._slice, user, metadata, output)
 
     def spans_since(self, ts: int) -> list[tuple[int, int]]:

@@ -48,6 +48,7 @@ def release(context: Context, topic_id: str, partitions: Sequence[int]) -> None:
     if indexes := _tails.get(context):
         for partition in partitions:
             indexes.drop((topic_id, partition))
+        context.hot.decoded.charge(indexes, indexes.size)
 
 
 def _find(
@@ -98,6 +99,7 @@ def _tail_changes(locator: Locator, plans: Sequence[Plan]) -> list[dict[bytes, C
                 matches = (tail_index.scan(changes, keys) for changes in itertools.chain([later], unread))
                 later = latest.winners(changes for changes in matches if len(changes[0]))
             found[part.partition] = index.find(part.keys or (), later)
+        locator.context.hot.decoded.charge(indexes, indexes.size)
     return [found[each.part.partition] for each in plans]
 
 

@@ -99,6 +99,11 @@ class TailIndexes:
         self._indexes: dict[tuple[str, int], TailIndex] = {}  # least recently used first
         self._mutex = threading.Lock()
 
+    @property
+    def size(self) -> int:
+        with self._mutex:
+            return sum(index.size for index in self._indexes.values())
+
     def get(self, name: tuple[str, int], basis: object) -> TailIndex | None:
         with self._mutex:
             index = self._indexes.pop(name, None)

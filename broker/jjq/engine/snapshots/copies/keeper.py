@@ -140,7 +140,7 @@ class Keeper:
         """Returns the copy as of `targets`, or None if it is unusable or too far behind."""
         new_records = sum(bounds.end - copy.offsets[bounds.partition].end for bounds in targets)
         try:
-            extended = self.copies.extend(copy, filling.read_changes(context, topic, copy, targets))
+            extended = self._extend(context, topic, copy, targets)
         except (filling.Outdated, NoRoom, JjqError):  # the lookup reports any error when it reads the store
             self.copies.drop(copy)
             return None
@@ -154,6 +154,13 @@ class Keeper:
         if needs_thread or _needs_rebuild(extended):
             self.request_work(context, topic)
         return extended if is_complete else None
+
+    def _extend(
+        self, context: Context, topic: Topic, copy: TableCopy, targets: Sequence[PartitionOffsets]
+    ) -> TableCopy:
+        extended = self.copies.extend(copy, filling.read_changes(context, topic, copy, targets))
+        _charge_memory(context, self.copies.get(copy.first_partition) or extended)
+        return extended
 
     def request_work(self, context: Context, topic: Topic) -> None:
         caching.watch(context, f"table-copy/{self._topic_id}/{id(self)}", self)
@@ -310,6 +317,7 @@ class Keeper:
             drop_files(copy.files)
             raise
         self.copies.add(copy)
+        _charge_memory(context, copy)
         lookups.release(context, topic.id, partitions)
 
     def _follow(self, context: Context, topic: Topic, copy: TableCopy) -> None:
@@ -317,12 +325,17 @@ class Keeper:
         while behind := [bounds for bounds in targets.values() if bounds.end > copy.offsets[bounds.partition].end]:
             self._check_running()
             self._changed_at = time.monotonic()
-            self.copies.extend(copy, filling.read_changes(context, topic, copy, behind))
+            self._extend(context, topic, copy, behind)
             current = self.copies.get(copy.first_partition)
             if current is None or _needs_rebuild(current):
                 self._has_request = True
                 return
             copy = current
+
+
+def _charge_memory(context: Context, copy: TableCopy) -> None:
+    for run in copy.memory_runs:
+        context.hot.decoded.charge(run, run.size)
 
 
 def _current_offsets(context: Context, copy: TableCopy) -> Mapping[int, PartitionOffsets]:

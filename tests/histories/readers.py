@@ -20,6 +20,7 @@ import numpy as np
 import pyarrow as pa
 
 import jjq
+from jjq.scans.lookups import aligned_rows
 from tests.histories.clients import DISCONNECTED, TOPIC, Client, Refused
 from tests.histories.history import Read, View
 from tests.histories.kafka_client import KafkaClient, checked, last_batch
@@ -135,6 +136,25 @@ class Lookup(Table):
 
     def read(self):
         return self.topic().get_many(range(100), metadata=METADATA).to_pylist()
+
+
+class LookupInCopy(Lookup):
+    """Repeats its lookup, which earns a decoded copy of the table. A `get` first updates only one partition of that."""
+
+    def read(self):
+        self.topic().get(self.random.randrange(100))
+        super().read()
+        return super().read()
+
+
+class AlignedLookup(Lookup):
+    """The call behind `pyspark_jjq.lookup`."""
+
+    def read(self):
+        topic = self.topic()
+        keys = pa.table({"id": range(100)}, topic.select(["id"]))
+        aligned = aligned_rows(topic, keys, list(SCHEMA))
+        return aligned.rows.filter(aligned.is_found).to_pylist()
 
 
 class Sql(Table):

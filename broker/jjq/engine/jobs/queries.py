@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from jjq.base.checks import list_of
 from jjq.catalog.job_list import JobListCatalog, QueryProgress
 from jjq.catalog.rows import Driver
-from jjq.catalog.writers import last_batches
+from jjq.catalog.writers import BatchRecord, last_batches
 from jjq.errors import InvalidArgument
 from jjq.history.queries import QueryRecord
 from jjq.history.run_ids import RunId
@@ -75,7 +75,7 @@ def _with_shared_progress(queries: list[Query]) -> list[Query]:
 
 def record_progress(
     context: Context,
-    query_id: str,
+    query_id: object,
     checkpoint: str,
     source_offsets: Sequence[str],
     check_target: Callable[[str | None], None] = lambda _: None,
@@ -85,15 +85,12 @@ def record_progress(
     offsets = tuple(list_of(source_offsets, str, "source_offsets must be a list of strings"))
     if not isinstance(query_id, str) or not query_id.isprintable():
         raise InvalidArgument("query_id must be printable text")
-    batches = last_batches(context.catalog.driver, query_id)
+    batches = [batch for batch in last_batches(context.catalog.driver, query_id) if _is_reportable(batch, checkpoint)]
     if not batches:
         return
     last_write = max(batches, key=lambda batch: batch.updated_at)
     record = last_write.run.query
-    if record is None or record.is_sink:
-        return
-    if record.checkpoint not in ("", checkpoint):  # a trial from a copy must not hide the original's lag
-        return
+    assert record is not None
     if not record.info.targets:
         check_target(None)
     for target in record.info.targets:
@@ -107,3 +104,9 @@ def record_progress(
     )
     if not is_repeat:  # each restart reports again, even if the query then fails
         catalog.save_progress(last_write.writer, QueryProgress(context.now_us(), offsets))
+
+
+def _is_reportable(batch: BatchRecord, checkpoint: str) -> bool:
+    """Returns whether foreachBatch wrote this from the checkpoint. A trial from a copy must not hide the original's lag."""
+    record = batch.run.query
+    return record is not None and not record.is_sink and record.checkpoint in ("", checkpoint)

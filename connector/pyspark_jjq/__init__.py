@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 from pyspark_jjq.decoding import decode
 from pyspark_jjq.foreach_batch import write_batches
+from pyspark_jjq.lookups.join import lookup
 from pyspark_jjq.registration import register, register_catalog
 
 if TYPE_CHECKING:
     from pyspark_jjq.source import DefaultSource
 
-__all__ = ["DefaultSource", "decode", "register", "register_catalog", "write_batches"]
+__all__ = ["DefaultSource", "decode", "lookup", "register", "register_catalog", "write_batches"]
 
 
 def __getattr__(name: str) -> Any:

@@ -11,6 +11,7 @@ import os
 import re
 import shutil
 import sys
+import threading
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +33,8 @@ _INTERPRETER_SETTING = "jjq.interpreter"  # see Interpreter.java
 _CREDENTIAL_VARIABLES = ("JJQ_TOKEN", "JJQ_TLS_CA", "JJQ_CLIENT_CERT", "JJQ_CLIENT_KEY")  # of BROKER_OPTIONS
 _MUTABLE_LOADER = "org.apache.spark.util.MutableURLClassLoader"
 
+_interpreter_lock = threading.RLock()  # each foreachBatch has a thread of its own
+
 
 def register(spark: SparkSession) -> None:
     """Run `format("jjq")` through jjq's adapter, which adds update mode, pruned reads and limits on every Spark.
@@ -44,7 +47,7 @@ def register(spark: SparkSession) -> None:
     `PYSPARK_DRIVER_PYTHON`, and runs that program on executors too. `register_catalog` does all this, except on Spark
     Connect.
     """
-    if _is_remote(spark):
+    if is_remote(spark):
         _register_source(spark)
         return
     if (spark.conf.get(_ADAPTER_SETTING, None) or "").strip().lower() == "false":
@@ -88,14 +91,26 @@ def _register_locally(spark: SparkSession) -> None:
 def _using_task_python(spark: SparkSession) -> Iterator[SparkContext]:
     """Also passes on this process's current credentials, because the JVM has only the variables of its start."""
     context = spark.sparkContext
-    configured = context.pythonExec, context.environment
-    with _activated(spark):
+    environment = context.environment
+    with _activated(spark), using_task_interpreter(spark):
         context.environment = context.environment | _current_credentials(spark)
-        context.pythonExec = _task_python(spark)
         try:
             yield context
         finally:
-            context.pythonExec, context.environment = configured
+            context.environment = environment
+
+
+@contextlib.contextmanager
+def using_task_interpreter(spark: SparkSession) -> Iterator[None]:
+    """Run the Python functions that the block gives to Spark with an interpreter that has jjq."""
+    context = spark.sparkContext
+    with _interpreter_lock:
+        configured = context.pythonExec
+        context.pythonExec = _task_python(spark)
+        try:
+            yield
+        finally:
+            context.pythonExec = configured
 
 
 def _current_credentials(spark: SparkSession) -> dict[str, str]:
@@ -151,14 +166,15 @@ def _task_python(spark: SparkSession) -> str:
     """
     context = spark.sparkContext
     driver = shutil.which(os.environ.get("PYSPARK_DRIVER_PYTHON", ""))
-    if context.pythonExec == "python3" and context._jsc.isLocal():
+    is_local = str(context.master).partition("[")[0] == "local"
+    if context.pythonExec == "python3" and is_local:
         return sys.executable
     if "PYSPARK_PYTHON" not in os.environ and driver == sys.executable:
         return os.environ["PYSPARK_DRIVER_PYTHON"]
     return context.pythonExec
 
 
-def _is_remote(spark: SparkSession) -> bool:
+def is_remote(spark: SparkSession) -> bool:
     return type(spark).__module__.startswith("pyspark.sql.connect.")
 
 
@@ -181,7 +197,7 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
     known = spark.conf.get(setting, None)
     if known not in (None, CATALOG_CLASS):
         raise InvalidArgument(f"the session already has another catalog named {name!r}; choose another name")
-    remote = _is_remote(spark)
+    remote = is_remote(spark)
     if given.get("path") and not remote:
         given["path"] = os.path.abspath(local(given["path"]))
     public = f"{setting}."

@@ -1,0 +1,144 @@
+"""Runs a lookup in Spark's Python workers. Only the keys go there, so the frame keeps its watermark.
+
+Spark 4.0 has no Arrow UDFs. Its pandas UDFs would round integers beside nulls, and shift or overflow timestamps, so
+such keys travel as text, and the results in forms that pandas leaves alone.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import pyarrow as pa
+from pyspark.sql import Column, SparkSession, functions, types
+
+from jjq import JjqError, SchemaMismatch
+from pyspark_jjq import versions
+from pyspark_jjq.errors import message_first
+from pyspark_jjq.lookups.key_columns import KeyColumn
+from pyspark_jjq.lookups.matcher import Matcher
+from pyspark_jjq.lookups.table import TableAddress, TableDefinition
+from pyspark_jjq.registration import is_remote, using_task_interpreter
+from pyspark_jjq.stores import with_retries
+
+
+@message_first()
+def describe(spark: SparkSession, address: TableAddress) -> TableDefinition:
+    """Read the table's definition. A Spark Connect client may not reach the store, so it asks a task."""
+    if not is_remote(spark):
+        return _read_definition(address)
+
+    def jjq_describe(_: Any) -> Iterator[pa.RecordBatch]:
+        answer: TableDefinition | JjqError
+        try:
+            answer = _read_definition(address)
+        except JjqError as error:
+            answer = error
+        yield pa.record_batch({"answer": [pickle.dumps(answer)]})
+
+    [row] = spark.range(0, 1, numPartitions=1).mapInArrow(jjq_describe, "answer binary").collect()
+    answer: TableDefinition | JjqError = pickle.loads(row.answer)  # noqa: S301 - from the function above
+    if isinstance(answer, JjqError):
+        raise answer
+    return answer
+
+
+def _read_definition(address: TableAddress) -> TableDefinition:
+    return TableDefinition.of(with_retries(address.open))
+
+
+def call(spark: SparkSession, matcher: Matcher, keys: Sequence[KeyColumn]) -> Column:
+    """Return a column with the match of each row."""
+    # A Spark Connect client can be newer than its server.
+    has_arrow_udfs = hasattr(functions, "arrow_udf") and not spark.version.startswith("4.0.")
+    call_udf = _call_arrow_udf if has_arrow_udfs else _call_pandas_udf
+    if is_remote(spark):
+        return call_udf(matcher, keys)
+    with using_task_interpreter(spark):
+        return call_udf(matcher, keys)
+
+
+def _call_arrow_udf(matcher: Matcher, keys: Sequence[KeyColumn]) -> Column:
+    key_types = [versions.arrow_type(key.data_type) for key in keys]
+
+    def jjq_lookup(*arrays: pa.Array) -> pa.Array:
+        # The session chooses the time zone of timestamps, and the width of the offsets of text.
+        return matcher.match([array.cast(key_type) for array, key_type in zip(arrays, key_types, strict=True)])
+
+    create_udf: Any = functions.arrow_udf  # type: ignore[attr-defined]
+    match: Column = create_udf(jjq_lookup, matcher.match_type)(*(key.values for key in keys))
+    return match
+
+
+def _call_pandas_udf(matcher: Matcher, keys: Sequence[KeyColumn]) -> Column:
+    import pandas as pd
+
+    for column in matcher.spark_columns:
+        if '"type":"udt"' in column.dataType.json():
+            raise SchemaMismatch(
+                f"column {column.name!r} has a user-defined type, which lookup cannot return on Spark 4.0; leave it "
+                "out with columns, or upgrade Spark"
+            )
+    key_types = [key.data_type for key in keys]
+
+    def jjq_lookup(*series: Any) -> Any:
+        matches = matcher.match(list(map(_decode_key, series, key_types)))
+        return pd.DataFrame({field.name: _to_series(matches.field(field.name), field) for field in matcher.match_type})
+
+    jjq_lookup.__annotations__ = {"series": pd.Series, "return": pd.DataFrame}  # Spark infers the kind of UDF from them
+    create_udf: Any = functions.pandas_udf  # type: ignore[attr-defined]
+    match: Column = create_udf(jjq_lookup, matcher.match_type)(*map(_encode_key, keys))
+    return match
+
+
+def _encode_key(key: KeyColumn) -> Column:
+    if isinstance(key.data_type, types.TimestampType):
+        return functions.unix_micros(key.values).cast("string")
+    if isinstance(key.data_type, types.IntegralType | types.TimestampNTZType):
+        return key.values.cast("string")
+    return key.values
+
+
+def _decode_key(series: Any, data_type: types.DataType) -> pa.Array:
+    values = pa.Array.from_pandas(series)
+    if isinstance(values, pa.ChunkedArray):
+        values = values.combine_chunks()
+    if isinstance(data_type, types.TimestampType):
+        values = values.cast(pa.int64())
+    return values.cast(versions.arrow_type(data_type))
+
+
+def _to_series(values: pa.Array, field: types.StructField) -> Any:
+    import pandas as pd
+
+    if not pa.types.is_nested(values.type):
+        return pd.Series(pd.arrays.ArrowExtensionArray(values))
+    return pd.Series([_to_object(value, field.dataType) for value in values.to_pylist()], dtype=object)
+
+
+def _to_object(value: Any, data_type: types.DataType) -> Any:
+    """Convert one of Arrow's Python values to the form that Spark 4.0 takes from a pandas UDF."""
+    if value is None:
+        return None
+    if isinstance(data_type, types.VariantType):
+        return types.VariantVal(value["value"], value["metadata"])
+    if isinstance(data_type, types.StructType):
+        return {field.name: _to_object(value[field.name], field.dataType) for field in data_type}
+    if isinstance(data_type, types.ArrayType):
+        return [_to_object(element, data_type.elementType) for element in value]
+    if isinstance(data_type, types.MapType):
+        return _MapEntries(
+            [(_to_object(key, data_type.keyType), _to_object(mapped, data_type.valueType)) for key, mapped in value]
+        )
+    return value
+
+
+class _MapEntries:
+    """Stands for a dict, which cannot have the structs or arrays that a map can have as keys."""
+
+    def __init__(self, entries: list[tuple[Any, Any]]) -> None:
+        self._entries = entries
+
+    def items(self) -> list[tuple[Any, Any]]:
+        return self._entries

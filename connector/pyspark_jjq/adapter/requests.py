@@ -35,6 +35,7 @@ from pyspark_jjq.adapter.stream import AdapterStream, MicroBatchReader, pruned
 from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.errors import OLD_JAR
 from pyspark_jjq.options.parse import parse_source, warn_ignored
+from pyspark_jjq.read import repeated_scans
 from pyspark_jjq.source import DefaultSource
 from pyspark_jjq.write.writer import BatchWriter, StreamWriter
 
@@ -210,5 +211,6 @@ _STATEMENTS: dict[str, Callable[[Any], Any]] = {
     "can_delete": deletes.can_delete,
     "truncate": deletes.truncate,
     "delete": deletes.delete,
+    "repeated_scan": lambda request: repeated_scans.warn(request["name"]),
     "refuse": _refuse,
 }

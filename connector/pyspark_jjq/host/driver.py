@@ -10,7 +10,7 @@ from pyspark.sql.datasource import DataSourceReader, InputPartition
 
 from pyspark_jjq.adapter import requests
 from pyspark_jjq.adapter.messages import StreamRequest, WriteRequest
-from pyspark_jjq.adapter.scan import EMPTY_TASK
+from pyspark_jjq.adapter.scan import EMPTY_TASK, QueryReader
 from pyspark_jjq.adapter.stream import AdapterStream
 from pyspark_jjq.host.link import Link, Message
 
@@ -29,7 +29,8 @@ class DriverCalls:
         match request["operation"]:
             case "tasks":
                 reader: DataSourceReader = message.load(0)
-                return _tasks(reader.partitions() or [EMPTY_TASK])
+                tasks = reader.partitions() or [EMPTY_TASK]
+                return _tasks(tasks, reader.large_table if isinstance(reader, QueryReader) else None)
             case "writer":
                 return Message(None, [pickle.dumps(requests.writer(request))])
             case "commit" | "abort" as step:
@@ -76,6 +77,6 @@ class DriverCalls:
         return Message(None if offsets is None else json.dumps(offsets))
 
 
-def _tasks(tasks: Sequence[InputPartition]) -> Message:
-    """The JVM ends an empty task by itself."""
-    return Message(None, [b"" if task.value in (None, ()) else pickle.dumps(task) for task in tasks])
+def _tasks(tasks: Sequence[InputPartition], large_table: str | None = None) -> Message:
+    """The JVM ends an empty task by itself. `large_table` is for RepeatedScans.java."""
+    return Message(large_table, [b"" if task.value in (None, ()) else pickle.dumps(task) for task in tasks])

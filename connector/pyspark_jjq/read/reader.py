@@ -37,7 +37,7 @@ from jjq.integration import (
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST
 from pyspark_jjq.options.parse import BrokerUrl, SharedUrl, SourceOptions
-from pyspark_jjq.read import backdated, feed_ranges, layouts, ranges, scans, table_tasks
+from pyspark_jjq.read import backdated, feed_ranges, layouts, ranges, repeated_scans, scans, table_tasks
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column, selection
 from pyspark_jjq.read.event_time.redactions import report_erased_times
@@ -61,7 +61,11 @@ _OVERSIZED_TASK_BYTES = 8 * TASK_BYTES_MAX
 _log = logging.getLogger("jjq.spark")
 
 
-class SlicePartition(InputPartition):
+class _Task(InputPartition):
+    large_table: str | None = None  # set in the first task of a scan; see `repeated_scans`
+
+
+class SlicePartition(_Task):
     """The input of one task: consecutive slices of one partition, or of several small ones.
 
     A task with `parts` reads those, and its slices only stand for their rows. `times` filters the rows.
@@ -83,7 +87,7 @@ class SlicePartition(InputPartition):
         self.topics = {piece.topic_id: topics.get(piece.topic_id) for piece in slices}
 
 
-class LivePartition(InputPartition):
+class LivePartition(_Task):
     """The input of a task that plans its own share of the partitions, including those that are added later.
 
     Spark plans a DataFrame once and keeps the tasks, even for the static side of a stream's join.
@@ -255,6 +259,8 @@ class BatchReader(DataSourceReader):
     _pushed: Predicate | None = None  # the query's filters, with pushDownPredicate
     _declared: Rows | None = None  # all columns of the DataFrame, if `rows` has only those of one query
     _is_reused = True  # Spark may run its tasks again in a later query
+    _counts_scans_in_tasks = True  # see `repeated_scans`
+    large_table: str | None = None  # the large keyed table that the planned tasks scan
 
     def __init__(self, options: SourceOptions, rows: Rows, *, with_base: bool = False) -> None:
         """Refuse the options of streams. `with_base` also reads the bases, which hold the rows from before the log."""
@@ -274,8 +280,13 @@ class BatchReader(DataSourceReader):
     @message_first()
     def partitions(self) -> Sequence[InputPartition]:
         planned = with_retries(self._partitions)
-        if not self.options.live_read:
-            return planned
+        if self.options.live_read:
+            planned = self._live_tasks(planned)
+        if planned and self.large_table is not None and self._counts_scans_in_tasks:
+            cast(_Task, planned[0]).large_table = self.large_table
+        return planned
+
+    def _live_tasks(self, planned: Sequence[InputPartition]) -> list[InputPartition]:
         # Every task plans again, and only a single task sees one state of all partitions, so they are kept few.
         slices = [piece for task in planned for piece in task.value]
         partitions = {(piece.topic_id, piece.partition) for piece in slices}
@@ -296,7 +307,10 @@ class BatchReader(DataSourceReader):
         options = self.options
         if share is not None:  # this task reads all the parts, so splitting would only repeat work
             options = replace(options, min_partitions=None, max_records_per_partition=None)
-        return self._tasks(options, *self._plan(share))
+        slices, divided = self._plan(share)
+        if share is None:
+            self.large_table = repeated_scans.find_large_table(options, divided)
+        return self._tasks(options, slices, divided)
 
     def _tasks(
         self, options: SourceOptions, slices: Sequence[Sequence[Slice]], divided: Sequence[Divided]
@@ -414,6 +428,8 @@ class BatchReader(DataSourceReader):
         return ranges.plan_all(topic, wanted, policy)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        if isinstance(partition, _Task) and partition.large_table is not None:
+            repeated_scans.record_in_task(partition.large_table)
         planned = [partition]
         if isinstance(partition, LivePartition):
             with message_first():

@@ -17,6 +17,7 @@ final class Call {
   private final ObjectNode request;
   private Link.Reply reply;
   private InputPartition[] tasks;
+  private String largeTable;
 
   Call(String operation, ObjectNode arguments) {
     request = Link.request(operation);
@@ -63,12 +64,20 @@ final class Call {
   synchronized InputPartition[] tasks() {
     try {
       if (tasks == null) {
-        tasks = TaskReads.tasks(send(interpreter, Link.request("tasks"), new Object[] {attachment()}));
+        Link.Reply planned = send(interpreter, Link.request("tasks"), new Object[] {attachment()});
+        largeTable = planned.result.textValue();
+        tasks = TaskReads.tasks(planned);
       }
       return tasks;
     } catch (IOException error) {
       throw Errors.onDriver(error);
     }
+  }
+
+  /** The name of the large keyed table that those tasks scan, or null. */
+  synchronized String largeTable() {
+    tasks();
+    return largeTable;
   }
 
   /** Python raises the error, with its advice. */

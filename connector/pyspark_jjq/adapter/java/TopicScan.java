@@ -143,6 +143,9 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
     if (request != null) { // the first plan's reader runs these tasks, which carry their filter
       call = scanCall(request, true);
     }
+    if (!isTarget && call.largeTable() != null) {
+      RepeatedScans.count(call.largeTable());
+    }
     return call.tasks();
   }
 

@@ -22,7 +22,20 @@ from jjq.system import files
 _UNCHECKED_BYTES = 16 << 20  # that a process writes to a disk with ample space before it measures again
 _BUSY_STORE_BYTES = 64 << 20  # after writing this much, a process creates the reserve however large the disk is
 _WAIT_S = 10.0  # how long a writer waits for space to be reclaimed
-_QUICK_S = 1.0  # a reclaim that fails after longer than this is not repeated at once
+
+
+class _ReclaimThread(threading.Thread):
+    """Reclaims space for a writer, which may hold a lock that the work needs."""
+
+    def __init__(self, reclaim: Reclaim, has_room: Callable[[], bool], stop: threading.Event) -> None:
+        super().__init__(target=reclaim, args=(self._check_room, stop), name="jjq-reclaim", daemon=True)
+        self.found_room = False
+        self._has_room = has_room
+
+    def _check_room(self) -> bool:
+        has_room = self._has_room()
+        self.found_room |= has_room
+        return has_room
 
 
 class DiskSpace:
@@ -38,8 +51,7 @@ class DiskSpace:
     def after_fork(self) -> None:
         self._mutex = threading.RLock()
         self._closing = threading.Event()
-        self._reclaiming: threading.Thread | None = None
-        self._futile_until = 0.0
+        self._reclaiming: _ReclaimThread | None = None
 
     def close(self) -> None:
         with self._mutex:
@@ -70,32 +82,34 @@ class DiskSpace:
         if self.reclaim is not None:
             self.reclaim(lambda: False, stop)
 
-    def wait_for_room(self, has_room: Callable[[], bool]) -> None:
-        """Have space reclaimed, and wait a limited time for that.
+    def wait_for_room(self, has_room: Callable[[], bool]) -> bool:
+        """Have space reclaimed for a limited time, and return whether there is room.
 
-        Another thread does the work, because it may need a lock that the writer holds.
+        Reclaiming stops as soon as one write fits. If another writer takes that space, it starts again.
         """
         before_blocking()
+        deadline = time.monotonic() + _WAIT_S
+        while thread := self._ensure_reclaiming(has_room):
+            thread.join(deadline - time.monotonic())
+            if has_room():
+                return True
+            if not thread.found_room or time.monotonic() >= deadline:
+                break
+        return False
+
+    def _ensure_reclaiming(self, has_room: Callable[[], bool]) -> _ReclaimThread | None:
+        """Return the running thread or a new one, or None if none can start."""
         with self._mutex:
-            if self._closing.is_set() or time.monotonic() < self._futile_until:
-                return
-            thread = self._reclaiming
-            if thread is None or not thread.is_alive():
-                thread = threading.Thread(target=self._reclaim, args=(has_room,), name="jjq-reclaim", daemon=True)
+            if self._closing.is_set() or self.reclaim is None:
+                return None
+            if self._reclaiming is None or not self._reclaiming.is_alive():
+                thread = _ReclaimThread(self.reclaim, has_room, self._closing)
                 try:
                     thread.start()
                 except RuntimeError:  # the interpreter is exiting
-                    return
+                    return None
                 self._reclaiming = thread
-        thread.join(_WAIT_S)
-
-    def _reclaim(self, has_room: Callable[[], bool]) -> None:
-        began = time.monotonic()
-        if self.reclaim is not None:
-            self.reclaim(has_room, self._closing)
-        took = time.monotonic() - began
-        if took > _QUICK_S and not has_room():
-            self._futile_until = time.monotonic() + took
+            return self._reclaiming
 
 
 class Disk:
@@ -126,10 +140,8 @@ class Disk:
         def has_room() -> bool:
             return size <= reserve.measure(directory).free - kept
 
-        if not has_room():
-            self._space.wait_for_room(has_room)
-            if not has_room():
-                raise _refusal(directory, kept)
+        if not has_room() and not self._space.wait_for_room(has_room):
+            raise _refusal(directory, kept)
 
 
 def admit_rewrite(directory: Path, size: int) -> None:

@@ -2,11 +2,13 @@
 
 import errno
 import itertools
+import time
 
 import pytest
 
 import jjq
 from jjq.directory import layout
+from jjq.engine.maintenance.run import Maintenance
 from tests.support.cold import values
 from tests.support.small_disks import memory_disk
 from tests.support.space import commit, noise, repetitive
@@ -61,6 +63,40 @@ REMEDIES = {
 def test_removing_records_makes_room(store, remedy):
     fill_topic(store, partitions=2)
     REMEDIES[remedy](store)
+    assert_has_room(store)
+
+
+@pytest.mark.parametrize("remedy", REMEDIES)
+def test_remedy_works_at_once_after_a_slow_attempt_to_reclaim(store, remedy, monkeypatch):
+    topic = fill_topic(store, partitions=2)
+    store.create_topic("other")
+    durations = []
+    monotonic = time.monotonic
+    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + sum(durations))
+    with monkeypatch.context() as patch:
+        patch.setattr(Maintenance, "make_room", lambda *_: durations.append(60))
+        for _ in range(2):
+            with pytest.raises(jjq.StoreError):
+                topic.push(CHUNK * 10)
+    assert durations == [60]
+    REMEDIES[remedy](store)
+    store.topic("other").push(CHUNK * 10)
+    assert values(store.topic("other")) == [CHUNK * 10]
+
+
+def test_writer_reclaims_again_if_another_takes_the_freed_space(store, memory_disk, monkeypatch):
+    other_file = memory_disk / "other"
+    other_file.write_bytes(CHUNK * 20)
+    fill_topic(store)
+    store.alter_topic("t", retention="1 ms")
+
+    def free_space_briefly(has_room, _):
+        monkeypatch.undo()
+        other_file.unlink()
+        assert has_room()
+        other_file.write_bytes(CHUNK * 20)
+
+    monkeypatch.setattr(store.context.storage.space, "reclaim", free_space_briefly)
     assert_has_room(store)
 
 

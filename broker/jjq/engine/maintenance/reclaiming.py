@@ -6,7 +6,8 @@ import logging
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 
 from jjq.engine.maintenance.run import Maintenance
 from jjq.errors import JjqError
@@ -17,32 +18,52 @@ _log = logging.getLogger("jjq.maintenance")
 
 _BUSY_WAIT_S = 5.0  # for another run of maintenance, which frees space too
 _POLL_S = 0.1
+_QUICK_S = 1.0  # an attempt that fails after longer than this is not repeated at once
+
+
+@dataclass
+class _Pause:
+    """Spaces out slow attempts that fail. It ends early if a topic's settings change, because that may be the remedy."""
+
+    until: float = 0.0
+    settings_by_topic: Mapping[str, object] | None = None
 
 
 def reclaimer(context: Context) -> Reclaim:
     """Return the function that reclaims a store's space. It lets an unclosed store be garbage collected."""
     reference = weakref.ref(context)
+    pause = _Pause()
 
     def reclaim(has_room: Callable[[], bool], stop: threading.Event) -> None:
         current = reference()
-        if current is not None:
-            _reclaim(current, has_room, stop)
+        if current is None:
+            return
+        try:
+            _reclaim(current, has_room, stop, pause)
+        except (JjqError, OSError) as error:  # the writer reports the lack of space
+            if not current.closed:
+                _log.warning("could not reclaim space in %s: %s", current.location, error)
 
     return reclaim
 
 
-def _reclaim(context: Context, has_room: Callable[[], bool], stop: threading.Event) -> None:
-    """Free space until there is room. Failures are not raised, because the writer reports the lack of space."""
-    deadline = time.monotonic() + _BUSY_WAIT_S
-    try:
-        while True:
-            with Maintenance(context, stop=stop) as work:
-                work.remove_obsolete(has_room)
-                if not work.report.busy:
-                    work.make_room(has_room)
-                    return
-            if has_room() or time.monotonic() > deadline or stop.wait(_POLL_S):
+def _reclaim(context: Context, has_room: Callable[[], bool], stop: threading.Event, pause: _Pause) -> None:
+    """Free space until there is room. During a pause, only remove obsolete files."""
+    started_at = time.monotonic()
+    settings_by_topic = {topic.id: topic.config for topic in context.catalog.topics()}
+    is_paused = started_at < pause.until and settings_by_topic == pause.settings_by_topic
+    while True:
+        with Maintenance(context, stop=stop) as work:
+            work.remove_obsolete(has_room)
+            if is_paused or stop.is_set() or has_room():
                 return
-    except (JjqError, OSError) as error:
-        if not context.closed:
-            _log.warning("could not reclaim space in %s: %s", context.location, error)
+            if not work.report.busy:
+                if work.make_room(has_room):
+                    return
+                break
+        if time.monotonic() > started_at + _BUSY_WAIT_S or stop.wait(_POLL_S):
+            break
+    duration_s = time.monotonic() - started_at
+    if duration_s > _QUICK_S:
+        pause.until = time.monotonic() + duration_s
+        pause.settings_by_topic = settings_by_topic

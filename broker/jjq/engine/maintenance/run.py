@@ -245,8 +245,8 @@ class Maintenance:
     def _remove_all_obsolete(self) -> None:
         self.remove_obsolete(lambda: False)
 
-    def make_room(self, has_room: Callable[[], bool]) -> None:
-        """Runs the steps that free space, cheapest first, until there is room."""
+    def make_room(self, has_room: Callable[[], bool]) -> bool:
+        """Runs the steps that free space, cheapest first, until there is room. Returns whether there is."""
         retired = hidden_topics.retired(self._context)
         topics = self._catalog.topics()
         valid = self._valid([topic for topic in topics if topic.id not in retired])
@@ -262,10 +262,13 @@ class Maintenance:
             partial(self.expire, *expiring),
         ]
         for step in steps:
-            if has_room() or self._stop.is_set():
-                return
+            if has_room():
+                return True
+            if self._stop.is_set():
+                break
             self._try("reclaiming space", step)
             self.remove_obsolete(has_room)
+        return has_room()
 
     def _seal_active(self, topics: list[TopicRow]) -> None:
         """Closes and seals the active segments, which are neither compressed nor subject to retention."""

@@ -1,6 +1,7 @@
-"""The revert of a marked topic brings back the records around the gaps that a repair has left."""
+"""A revert keeps the gaps that a repair has left, and a correction or restore explains how to remove them."""
 
 import os
+from datetime import UTC, datetime
 
 import pyarrow as pa
 import pytest
@@ -66,3 +67,27 @@ def test_revert_of_a_base_with_lost_keys_needs_force(connect, location):
         with pytest.raises(jjq.CommitConflict):
             store.revert_topic("t")
         assert store.revert_topic("t", force=True).table()["n"].to_pylist() == [0, 2, 3, 4]
+
+
+CORRECTIONS = {
+    "delete": lambda store, _: store.delete_rows("t", "n > 0"),
+    "overwrite": lambda store, _: store.overwrite_topic("t", [{"n": 9}], "n > 0"),
+    "restore": lambda store, time: store.restore_topic("t", time),
+}
+
+
+@pytest.mark.parametrize("key", [None, "n"])
+@pytest.mark.parametrize("correction", CORRECTIONS)
+def test_correction_across_a_gap_advises_a_copy_that_works(connect, location, correction, key):
+    with create_with_gaps(connect, location, [1], key=key) as store:
+        topic = store.topic("t")
+        time = datetime.now(UTC)
+        topic.push({"n": 1})
+        with pytest.raises(jjq.DataLoss) as refused:
+            CORRECTIONS[correction](store, time)
+        assert "draft_topic" in refused.value.message
+        assert refused.value.message_for("cli").count("--on-data-loss") == 1
+        draft = store.draft_topic("t", mode="overwrite")
+        draft.push_table(topic.read(on_data_loss="skip", latest_by_key=bool(key)).read_all())
+        store.swap_topic(draft)
+        assert store.delete_rows("t", "n > 0") == 4

@@ -18,6 +18,7 @@ from jjq.filters.pruning import Filter
 from jjq.format.projection import output_schema
 from jjq.format.sealed import BATCH_BYTES
 from jjq.model import PartitionOffsets
+from jjq.plans.gaps import advising_a_copy
 from jjq.plans.preconditions import Precondition
 from jjq.scans import planning
 from jjq.scans.dividing import divide
@@ -38,7 +39,8 @@ def note_superseded(point: ReadPoint) -> None:
 def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, kept: Sequence[pa.Array]) -> pa.Table:
     """Return a delete for each row at `point` that matches `where`, unless its record key is among `kept`."""
     try:
-        table = _matching_keys(topic, point, where)
+        with advising_a_copy():
+            table = _matching_keys(topic, point, where)
     except DataLoss as error:
         if last_emptied(topic._log.row()) == point.emptied_at:
             raise

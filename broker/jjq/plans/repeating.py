@@ -15,6 +15,7 @@ from jjq.api.topic import Topic
 from jjq.errors import CommitConflict, DataLoss, TopicDeleted, TopicNotFound
 from jjq.filters.predicates import Predicate
 from jjq.model import visible_name
+from jjq.plans.gaps import advising_a_copy
 from jjq.plans.preconditions import Precondition, discarded_draft, may_copy_again, was_trimmed
 from jjq.plans.rebasing import rebase
 from jjq.plans.target import WriteStore, topic_at
@@ -46,7 +47,8 @@ def losing_as_conflict(name: str) -> Iterator[None]:
 def removal_as_conflict(store: WriteStore, point: ReadPoint) -> Iterator[None]:
     """Raises CommitConflict if the block misses records because the topic was emptied or trimmed after `point`."""
     try:
-        yield
+        with advising_a_copy():
+            yield
     except DataLoss as error:
         topic = topic_at(store, point)  # raises the conflict for an emptied topic
         if was_trimmed(topic, point):

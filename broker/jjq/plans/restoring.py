@@ -25,6 +25,7 @@ from jjq.history.versions import Change
 from jjq.model import StagedFile, TableRead, TopicRow
 from jjq.plans.copies import CARRIED, Records, stage_records
 from jjq.plans.corrections import Correction
+from jjq.plans.gaps import advising_a_copy
 from jjq.plans.keeping import copy_records
 from jjq.plans.plan import ChangeRows, Swap
 from jjq.plans.preconditions import check_may_change, warn_of_unknown_trim
@@ -119,7 +120,7 @@ class Restore:
         store = self._store
         files = list[StagedFile]()
         plan = self._begin_swap() if self.replaces_topic else ChangeRows(self._point)
-        with plan.aborting(store, files):
+        with plan.aborting(store, files), advising_a_copy():
             if isinstance(plan, Swap):
                 self.copy_to(plan.draft, files, progress)
             else:

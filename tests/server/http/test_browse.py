@@ -1,6 +1,7 @@
 """Paging through partitions merged by time."""
 
 import random
+import re
 from pathlib import Path
 
 import pytest
@@ -87,6 +88,21 @@ def test_pages_before_a_time_include_its_backdated_rows(front, route, options, e
     while not page["end"]:
         page = front.json("GET", f"/api/topics/t/{route}", params=options | {"start": page["next"], "max": size})
         numbers += [record["value"]["n"] for record in page["records"]]
+        assert re.fullmatch(r"\w+=0:\d+@\d+", page["next"])
+        options = options | {"before": page["before"]}
     assert numbers == expected
     following = front.json("GET", "/api/topics/t/records", params={"start": page["next"]})
     assert following["records"][0]["value"] == {"n": 10}
+
+
+def test_pages_without_before_miss_no_backdated_row(front):
+    create_backdated(front.store)
+    first = front.json("GET", "/api/topics/t/browse", params={"start": day(3).isoformat(), "max": 1})
+    second = front.json("GET", "/api/topics/t/browse", params={"start": first["next"]})
+    assert [record["value"]["n"] for record in first["records"] + second["records"]] == [22, 21, 40, 30, 10]
+
+
+@pytest.mark.parametrize("query", ["before=3", "before=soon", "before=2020-01-03T00:00:00Z&order=oldest"])
+def test_before_needs_a_time_and_the_newest_first(front, query):
+    front.store.create_topic("t")
+    assert front.code("GET", f"/api/topics/t/browse?{query}")[0] == 400

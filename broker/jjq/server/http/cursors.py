@@ -5,9 +5,6 @@
 Each topic has a prefix of its ID, the next offset of each partition, and after `@` their lineages: one number if all
 are equal. The ID reveals a recreated topic, and the lineages reveal offsets that were reused after a failover.
 
-A page that goes back from a time may start among later records, because backdated rows follow those. Its cursor then ends
-with `_` and that time in microseconds. Forward reads ignore this part.
-
 Releases up to 0.2.0 issued cursors without lineages, and for a single topic also without the ID. Those cannot be
 checked, and are taken as plain offsets.
 """
@@ -30,7 +27,6 @@ Places = dict[int, Place]  # the next offset and its lineage by partition
 
 NO_TOPICS = "none"
 _ID_CHARACTERS = 12
-_TIME_LIMIT = re.compile(r"(?<=\d)_(-?\d{1,17})\Z", re.ASCII)
 _TOPIC = re.compile(
     rf"(\w{{1,{_ID_CHARACTERS}}})=(\d{{1,4}}:\d{{1,19}}(?:,\d{{1,4}}:\d{{1,19}})*)(?:@(\d{{1,18}}(?:\.\d{{1,18}})*))?",
     re.ASCII,
@@ -69,7 +65,7 @@ def format_cursor(topics: Mapping[str, Mapping[int, Place]]) -> str:
 def parse_cursor(text: str) -> dict[str, TopicCursor] | None:
     """Parse a cursor into positions by `topic_key`, or return None if the text is not one."""
     found: dict[str, TopicCursor] = {}
-    for part in [] if text == NO_TOPICS else _TIME_LIMIT.sub("", text).split(";"):
+    for part in [] if text == NO_TOPICS else text.split(";"):
         match = _TOPIC.fullmatch(part)
         if match is None:
             return None
@@ -79,15 +75,6 @@ def parse_cursor(text: str) -> dict[str, TopicCursor] | None:
             raise RequestError("the cursor is incomplete; pass `next` or the event ID unchanged")
         found[match[1]] = TopicCursor(offsets, dict(zip(offsets, numbers * len(offsets), strict=False)))
     return found
-
-
-def with_time_limit(cursor: str, time_us: int | None) -> str:
-    return cursor if time_us is None else f"{cursor}_{time_us}"
-
-
-def time_limit_of(cursor: str) -> int | None:
-    match = _TIME_LIMIT.search(cursor)
-    return int(match[1]) if match else None
 
 
 def offsets_of(places: Mapping[int, Place]) -> dict[int, int]:

@@ -50,7 +50,15 @@ RECORD = shape(
 )
 RECORDS = shape("Records", "Empty if the timeout passed.", records=[RECORD])
 PAGE = shape("Page", "`next` is the position after these records.", records=[RECORD], next=str)
-SEARCH = shape("SearchPage", "Continue from `next` unless `end` is true.", records=[RECORD], next=str, end=bool)
+SEARCH = shape(
+    "SearchPage",
+    "Continue from `next` unless `end` is true, and pass on any `before`.",
+    records=[RECORD],
+    next=str,
+    end=bool,
+    before=str,
+    optional=["before"],
+)
 LOSS = shape("Loss", "Records deleted before they were read.", topic=str, partition=int, lost=int, earliest=int)
 MULTI_PAGE = shape("MultiTopicPage", "`next` covers all topics.", records=[RECORD], next=str, lost=[LOSS])
 PUSHED = shape(

@@ -12,7 +12,8 @@ from starlette.responses import Response, StreamingResponse
 
 from jjq.access.data_loss import ON_DATA_LOSS
 from jjq.api.topic import Topic
-from jjq.base.checks import MAX_INT
+from jjq.base.checks import MAX_INT, short_repr
+from jjq.base.clock import iso
 from jjq.errors import TopicDeleted
 from jjq.format.codec import tight
 from jjq.model import Record
@@ -21,17 +22,7 @@ from jjq.scans.past import resolve_scan
 from jjq.scans.planning import omitted_base_rows
 from jjq.scans.reading import open_scan
 from jjq.scans.scan import Scan
-from jjq.server.http.cursors import (
-    Places,
-    checked_start,
-    format_cursor,
-    moved,
-    offsets_of,
-    parse_cursor,
-    places_of,
-    time_limit_of,
-    with_time_limit,
-)
+from jjq.server.http.cursors import Places, checked_start, format_cursor, moved, offsets_of, parse_cursor, places_of
 from jjq.server.http.errors import RequestError
 from jjq.server.http.long_poll import long_poll
 from jjq.server.http.parameters import LAST_EVENT_ID, OFFSET, PARTITION, PARTITION_FILTER, TICKET, TOPIC, max_records
@@ -54,6 +45,7 @@ _STARTS = (
     "offsets by partition such as `0:17,1:4`, or `next` from a response."
 )
 START = query("start", _STARTS, default="earliest")
+BEFORE = query("before", "`newest` only: leave out records from this time on. Pass `before` from the previous page.")
 DECODE = query("decode", "JSON only: add `decoded` to Avro and Protobuf records whose schema a pipe knows.", bool)
 
 
@@ -183,6 +175,7 @@ def one_record(topic: Topic, partition: int, offset: int) -> Record:
         TOPIC,
         query("order", "Which records come first.", Literal["newest", "oldest"], default="newest"),
         query("start", _STARTS),
+        BEFORE,
         max_records(100, 1000),
         PARTITION_FILTER,
         DECODE,
@@ -207,6 +200,7 @@ async def browse_records(request: Request) -> Any:
         query("ignore_case", "Match upper and lower case alike.", bool),
         query("order", "Which records come first.", Literal["newest", "oldest"], default="oldest"),
         query("start", _STARTS),
+        BEFORE,
         max_records(100),
         PARTITION_FILTER,
         DECODE,
@@ -222,29 +216,45 @@ async def search_records(request: Request) -> Any:
 
 async def _answer_page(request: Request, find: Callable[..., Page], *arguments: object, backwards: bool) -> Any:
     start = request.arguments["start"] or ("latest" if backwards else "earliest")
+    before = request.arguments["before"]
+    if before and not backwards:
+        raise RequestError("before needs order=newest")
 
-    def read(topic: Topic) -> tuple[Page, str]:
+    def read(topic: Topic) -> tuple[Page, dict[str, str]]:
         places = _places(request, topic, start, request.arguments["partition"])
         positions = offsets_of(places)
+        start_us = _time_of(topic, start) if backwards and topic.row.swap.backdated else None
+        before_us = _time_limit(topic, before, start_us)
         spans = {}
-        time_us = _start_time(topic, start) if backwards and topic.row.swap.backdated else None
-        if time_us is not None:
-            limits = positions if parse_cursor(start) else dict.fromkeys(positions, MAX_INT)
-            spans = backdated.spans_before(topic, time_us, limits)
+        continuation = {}
+        if before_us is not None:
+            limits = positions if start_us is None else dict.fromkeys(positions, MAX_INT)
+            spans = backdated.spans_before(topic, before_us, limits)
             positions |= {partition: backdated.end_of(ranges) for partition, ranges in spans.items() if ranges}
+            continuation["before"] = iso(before_us)
         page = find(topic, positions, *arguments, backwards=backwards, spans=spans)
-        cursor = format_cursor({topic.id: moved(places, page.next)})
-        return page, with_time_limit(cursor, time_us)
+        continuation["next"] = format_cursor({topic.id: moved(places, page.next)})
+        return page, continuation
 
-    page, following = await request.read_topic(read)
-    return await request.answer({"records": await _shown(request, page.records), "next": following, "end": page.end})
+    page, continuation = await request.read_topic(read)
+    return await request.answer({"records": await _shown(request, page.records), **continuation, "end": page.end})
 
 
-def _start_time(topic: Topic, start: str) -> int | None:
-    """Return the time at which the first page began, if it began at one."""
-    if parse_cursor(start):
-        return time_limit_of(start)
-    return min(backdated.times_of(topic, start_of(start)).values(), default=None)
+def _time_of(topic: Topic, position: str) -> int | None:
+    """Return a position in microseconds, if it is a time."""
+    if parse_cursor(position) is not None:
+        return None
+    return min(backdated.times_of(topic, start_of(position)).values(), default=None)
+
+
+def _time_limit(topic: Topic, before: str | None, start_us: int | None) -> int | None:
+    """Return the earlier of the two times, either of which may be missing."""
+    if not before:
+        return start_us
+    before_us = _time_of(topic, before)
+    if before_us is None:
+        raise RequestError(f"before must be a time such as 2026-01-31T12:00:00Z, not {short_repr(before)}")
+    return before_us if start_us is None else min(before_us, start_us)
 
 
 async def _read_arrow(request: Request) -> StreamingResponse:

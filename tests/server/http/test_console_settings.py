@@ -34,6 +34,15 @@ def test_settings_use_human_units_and_send_only_changes(console: Console, store:
     assert store.topic("orders").describe()["config"] == expected | {"retention_us": None}
 
 
+def test_retention_on_a_keyed_topic_gets_a_warning(console: Console, store: jjq.Store) -> None:
+    store.create_topic("people", schema={"id": int}, key="id")
+    console.open("topic/people/settings")
+    console.type("retention", "36h", "Enter")
+    console.see("dialog", "history")
+    console.confirm("Cancel")
+    assert store.topic("people").config.retention_us is None
+
+
 def test_settings_show_the_last_redaction(console: Console, store: jjq.Store, monkeypatch) -> None:
     monkeypatch.setattr("jjq.engine.redaction_state.RECHECK_S", 0)
     store.create_topic("people", schema={"name": str}).push({"name": "Ann"})

@@ -11,7 +11,9 @@ from confluent_kafka.admin import NewTopic
 from jjq.engine.read import batches_of
 from jjq.server.kafka import fetch
 from jjq.server.kafka.codes import Code
+from jjq.server.kafka.configs import SET
 from tests.support.kafka import batch, records_in
+from tests.support.kafka_admin import Admin
 from tests.support.tables import pass_history
 
 
@@ -111,3 +113,11 @@ def test_a_fetch_that_the_base_overtakes_does_not_reset_the_consumer(broker, mon
     wire = broker.wire()
     assert (wire.fetch("t", 0).error_code, topic.offsets()[0].start) == (0, 3)
     assert [(each.offset, each.value) for each in records_in(wire.fetch("t", 0).records)] == [(1, b"2"), (2, b"3")]
+
+
+def test_retention_on_a_keyed_topic_logs_a_warning(broker, caplog):
+    broker.store.create_topic("t", schema={"id": int}, key="id")
+    changes = [("cleanup.policy", SET, "compact,delete"), ("retention.ms", SET, "60000")]
+    assert Admin(broker.wire()).alter("t", *changes) == Code.NONE
+    assert broker.store.topic("t").config.retention_us == 60_000_000
+    assert "`history`" in caplog.text

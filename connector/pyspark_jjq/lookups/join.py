@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from pyspark_jjq.minimum_spark import require_spark_4
 from pyspark_jjq.registration import is_remote
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ def lookup(
     Each task reads the table as it is then, so a retried task can see newer rows. Raises InvalidArgument,
     SchemaMismatch or TopicNotFound before any query starts.
     """
+    require_spark_4()
     from pyspark.sql import DataFrame, functions
 
     from jjq import InvalidArgument

@@ -61,6 +61,7 @@ MODULES = (
     "spark_memory",
     "spark_replay",
     "spark_pruning",
+    "spark_enrich",
     "spark_start",
     "release",
     "kafka",

@@ -50,6 +50,7 @@ nav:
           - guides/exactly-once.md
       - Tables:
           - guides/keyed-topics.md
+          - guides/lookups.md
           - guides/correcting-data.md
           - guides/time-travel.md
           - guides/redaction.md
@@ -83,6 +84,7 @@ nav:
           - reference/spark-behaviour.md
           - reference/spark-recovery.md
           - reference/spark-sql.md
+          - reference/spark-lookup.md
           - reference/job-status.md
           - reference/jobs.md
       - Topics and tables:

@@ -66,6 +66,14 @@ def test_the_driver_compiles_the_adapter(version: str) -> None:
     assert "1 passed" in python("-m", "pytest", *options, "tests/spark/test_first_job.py", path=(pyspark(version),))
 
 
+@pytest.mark.parametrize("version", ["4.0.0", "4.2.0"])
+def test_lookup(version: str) -> None:
+    files = ["tests/spark/test_lookup.py", "tests/spark/test_lookup_programs.py"]
+    output = python("-m", "tests.compat.on_spark", version, "-q", *files)
+    assert f"Spark {version}" in output
+    assert " passed" in output
+
+
 def test_what_the_adapter_adds_to_the_format_on_the_oldest_spark() -> None:
     options = ["-qs", "--all", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
     files = [f"tests/spark/test_format_{name}.py" for name in ("adapter", "programs")]

@@ -47,6 +47,7 @@ GUIDES = (
     "channels",
     "exactly-once",
     "keyed-topics",
+    "lookups",
     "pipes",
     "redaction",
     "delta",

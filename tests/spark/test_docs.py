@@ -33,6 +33,7 @@ needs_feed_option = pytest.mark.skipif(SPARK < (4, 3), reason="a table takes rea
         pytest.param("docs/guides/correcting-data.md", marks=pytest.mark.exhaustive),
         pytest.param("docs/guides/real-time.md", marks=[pytest.mark.exhaustive, needs_real_time]),
         "docs/guides/keyed-topics.md",
+        "docs/guides/lookups.md",
         "docs/guides/kafka-migration.md",
     ],
 )

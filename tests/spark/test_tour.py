@@ -60,6 +60,11 @@ def decoded_stream_without_the_adapter(spark, store, checkpoint):
     assert stored(store, "decoded") == [(1,), (2,)]
 
 
+def lookup_by_key(spark, store, _):
+    enriched = pyspark_jjq.lookup(spark.range(2, 5, numPartitions=1), "users", on="id", path=store.location)
+    assert rows(enriched) == [BOB, CY, (4, None)]
+
+
 def format_in_update_mode(spark, store, checkpoint):
     source = spark.readStream.format("jjq").load(store.location, topic="log", startingOffsets="earliest")
     writer = source.groupBy("id").count().writeStream.format("jjq").outputMode("update")
@@ -164,6 +169,7 @@ STEPS = (
     stream_in_four_python_processes,
     batches_through_a_broker,
     decoded_stream_without_the_adapter,
+    lookup_by_key,
     format_in_update_mode,
     resumed_stream_with_a_dead_letter,
     helpers_for_tests,

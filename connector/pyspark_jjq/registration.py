@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from pyspark_jjq.errors import OLD_JAR
+from pyspark_jjq.minimum_spark import require_spark_4
 
 if TYPE_CHECKING:
     from pyspark import SparkContext
@@ -47,6 +48,7 @@ def register(spark: SparkSession) -> None:
     `PYSPARK_DRIVER_PYTHON`, and runs that program on executors too. `register_catalog` does all this, except on Spark
     Connect.
     """
+    require_spark_4()
     if is_remote(spark):
         _register_source(spark)
         return
@@ -185,6 +187,8 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
     The first call on a machine compiles the adapter, which a Spark Connect server must already have. Registering a
     name again changes its store. Raises InvalidArgument.
     """
+    require_spark_4()
+
     from jjq import InvalidArgument
     from pyspark_jjq.adapter.options import Connection
     from pyspark_jjq.options.parse import local, with_named_address

@@ -70,6 +70,8 @@ class DriverCalls:
                 offsets = stream.end_now(start, request.get("before"))
             case "available_now":
                 stream.stop_at_current_ends()
+            case "finished":
+                stream.report_finished(request["query_id"], request["checkpoint"], request["source_offsets"])
             case "watermark":
                 stream.expect_watermark()
             case "commit":

@@ -161,7 +161,12 @@ def test_second_snapshot_after_a_crash_of_connect_is_reported_and_repaired(tmp_p
         shop.sql("DELETE FROM orders WHERE id IN (1, 5)")
         with running(command, log):
             wait_for(lambda: end_of(store, "shop.public.orders") >= 18)
+            wait_for(lambda: register(rest_port, database, "fresh"))  # the other repair: a snapshot into a new topic
+            wait_for(lambda: end_of(store, "fresh.public.orders") == 8)
         (warning,) = store.run_pipes()[0].warnings
         assert store.delete_rows("orders", warning.split('"')[1]) == 2
         expected = shop.rows()
         assert store.topic("orders").table().select(list(expected[0])).sort_by("id").to_pylist() == expected
+        store.create_pipe("fresh.public.orders", "fresh", format="debezium")
+        assert store.run_pipes(["fresh"])[0].warnings == ()
+        assert store.topic("fresh").table().select(list(expected[0])).sort_by("id").to_pylist() == expected

@@ -57,18 +57,48 @@ def test_new_columns_have_the_types_of_their_json_schema(store, registry, on_err
     assert column(store, "text") == [DAY, "beta"]
 
 
-def test_registry_is_needed_only_for_new_json_columns(store, registry):
+def test_registry_is_asked_only_for_new_json_columns(store, registry):
     headers = {"__value_schema_id": json_prefix(registry, old=TEXT, new=TEXT)}
     source = piped(store, {"old": DAY}, registry=registry.url)
-    registry.status = 503
     push(source, {"old": DAY}, headers=headers)
     assert progress(store) == ("running", 0, 2, 0)
+    assert registry.requests == []
     push(source, {"old": DAY, "new": DAY}, headers=headers)
-    assert progress(store) == ("delayed", 1, 2, 0)
-    registry.status = None
     store.run_pipes()
     assert column(store, "old") == [date(2026, 1, 5)] * 3
     assert column(store, "new") == [None, None, DAY]
+
+
+@pytest.mark.parametrize("status", [403, 503])
+def test_json_pipe_continues_without_its_registry(store, registry, monkeypatch, status, through_broker):
+    monkeypatch.setattr("jjq.decoding.json_schema_finder._RETRY_S", 0)
+    prefix = json_prefix(registry, release=TEXT)
+    registry.status = status
+    piped(store, prefix + encoded({"release": DAY}), registry=registry.url)
+    assert progress(store) == ("running", 0, 1, 0)
+    assert len(store.pipe("table").warnings) == 1
+    assert len(registry.requests) == 1
+    store.rebuild_pipe("table", schema={"release": str})
+    assert column(store, "release") == [DAY]
+
+
+@pytest.mark.slow
+def test_one_failed_request_does_not_cause_inferred_types(store, registry):
+    prefix = json_prefix(registry, release=TEXT)
+    answer = registry.answer
+    registry.answer = lambda *request: (503, {}) if len(registry.requests) == 1 else answer(*request)
+    piped(store, prefix + encoded({"release": DAY}), registry=registry.url)
+    assert column(store, "release") == [DAY]
+
+
+def test_json_key_needs_no_access_to_the_references_of_its_schema(store, registry):
+    prefix = json_prefix(registry, id=NUMBER)
+    answer = registry.answer
+    registry.answer = lambda path, body: (403, {}) if path.startswith("/subjects") else answer(path, body)
+    source = piped(store, {"id": 1}, {"id": 2}, registry=registry.url, key="id")
+    push(source, None, key=prefix + encoded({"id": 1}))
+    store.run_pipes()
+    assert column(store) == [2]
 
 
 def test_unknown_json_schema_gives_inferred_types_and_a_warning(store, registry):
@@ -129,13 +159,26 @@ def test_alias_takes_no_column_from_another_field_or_record(registry):
         assert rows == [{"a": 1, "b": None}, {"a": 2, "b": None}, {"a": None} | row]
 
 
-def test_rebuild_joins_the_two_columns_of_a_renamed_field(store, registry):
-    values = [avro_value(registry, {"a": 1}), avro_value(registry, {"b": 2}), avro_value(registry, {"b": 3}, ["a"])]
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("accept_loss", [False, True])
+@pytest.mark.parametrize("first_aliases", [[], ["a"]], ids=["two columns", "one column"])
+def test_rebuild_keeps_the_columns_of_a_renamed_field(store, registry, is_nested, accept_loss, first_aliases):
+    versions = [({"a": 1}, []), ({"b": 2}, first_aliases), ({"b": 3}, ["a"])]
+    values = [avro_value(registry, row, aliases, is_nested=is_nested) for row, aliases in versions]
     piped(store, *values, format="avro", registry=registry.url)
-    assert column(store, "b") == [None, 2, 3]
+    rows_before = store.topic("table").read().read_all().to_pylist()
+    store.rebuild_pipe("table", accept_loss=accept_loss)
+    assert store.topic("table").read().read_all().to_pylist() == rows_before
+
+
+def test_new_pipe_joins_the_two_columns_of_a_renamed_field(store, registry):
+    values = [avro_value(registry, {"a": 1}), avro_value(registry, {"b": 2}, ["a"])]
+    piped(store, *values, format="avro", registry=registry.url, schema={"a": int, "b": int})
+    assert column(store, "b") == [None, 2]
     assert len(store.pipe("table").warnings) == 1
-    store.rebuild_pipe("table", schema={"b": int}, accept_loss=True)
-    assert column(store, "b") == [1, 2, 3]
+    store.create_pipe("orders", "joined", format="avro", registry=registry.url)
+    store.run_pipes()
+    assert column(store, "a", "joined") == [1, 2]
 
 
 KARAPACE_TEXT = r"""package shop;

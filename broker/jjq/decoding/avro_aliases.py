@@ -22,30 +22,39 @@ class FieldNames:
     """Names the fields of one schema, and collects `warnings` about them.
 
     It adds the schema's aliases to `known_aliases`, which outlasts it. An older version does not know a field's new
-    name, and a later one may omit the alias.
+    name, and a later one may omit the alias. A rebuild keeps the columns of the table `before_rebuild`.
     """
 
-    def __init__(self, known_aliases: set[Alias]) -> None:
+    def __init__(self, known_aliases: set[Alias], before_rebuild: pa.Schema) -> None:
+        self.before_rebuild = before_rebuild
         self._known_aliases = known_aliases
         self.warnings: list[str] = []
 
-    def choose(self, record: dict[str, Any], column: pa.DataType) -> list[str]:
-        """Return the name under which to store each field of a record, for which the table has the type `column`."""
+    def choose(self, record: dict[str, Any], column: pa.DataType, old_column: pa.DataType) -> list[str]:
+        """Return the name under which to store each field of a record.
+
+        The record has the type `column` in the table, and `old_column` in the one that a rebuild will replace.
+        """
+        structs = list(filter(pa.types.is_struct, (column, old_column)))
+
+        def has_column(name: str) -> bool:
+            return any(field_type(struct, name) != NEW for struct in structs)
+
         record_names = [name.rpartition(".")[2] for name in (record["name"], *_aliases_of(record))]
         for field in record["fields"]:
             for alias in _aliases_of(field):
                 self._known_aliases.update(Alias(name, field["name"], alias) for name in record_names)
         field_names = [field["name"] for field in record["fields"]]
         aliases = [alias for alias in self._known_aliases if alias.record in record_names]
-        if not aliases or not pa.types.is_struct(column):
+        if not aliases or not structs:
             return field_names
         taken_names = {name.lower() for name in field_names}
         chosen_names = []
         for name in field_names:
-            other_columns = [other for other in _other_names(name, aliases) if field_type(column, other) != NEW]
+            other_columns = [other for other in _other_names(name, aliases) if has_column(other)]
             free_columns = [other for other in other_columns if other.lower() not in taken_names]
             chosen_name = name
-            if free_columns and field_type(column, name) == NEW:
+            if free_columns and not has_column(name):
                 chosen_name = free_columns[0]
                 taken_names.add(chosen_name.lower())
                 self.warnings.append(f"{record_names[0]}.{name} is a renamed field; its values are in {chosen_name!r}")

@@ -101,11 +101,18 @@ class AvroFormat:
             raise ValueError("invalid Avro: the value does not start with a zero byte and a schema ID")
         return self._registry.schemas(name)
 
-    def _reader(self, name: SchemaName | None, table: pa.Schema, unasked: Unasked = Unasked.TYPED) -> _Reader:
+    def _reader(
+        self,
+        name: SchemaName | None,
+        table: pa.Schema,
+        unasked: Unasked = Unasked.TYPED,
+        before_rebuild: pa.Schema = NO_COLUMNS,
+    ) -> _Reader:
         reader = self._readers.get((name, unasked))
         if reader is None or reader.table != table:
             alias_count = len(self.aliases)
-            reader = _Reader(self._schemas(name), table, self._has_epoch_unit, unasked, FieldNames(self.aliases))
+            names = FieldNames(self.aliases, before_rebuild)
+            reader = _Reader(self._schemas(name), table, self._has_epoch_unit, unasked, names)
             if len(self._readers) >= _MAX_READERS or len(self.aliases) > alias_count:
                 self._readers.clear()
             self._readers[name, unasked] = reader
@@ -138,7 +145,7 @@ class AvroFormat:
         self._registry.expect(by_schema)
         for name, records in by_schema.items():
             try:
-                reader = self._reader(schema_name(*name), rows.schema, self._unasked)
+                reader = self._reader(schema_name(*name), rows.schema, self._unasked, rows.before_rebuild)
             except MissingExtra:
                 raise
             except ValueError as error:
@@ -147,7 +154,8 @@ class AvroFormat:
             else:
                 _read_version(reader, records, rows)
                 if rows.rescues_new_fields and (misfits := rows.take_rejected(records)):
-                    _read_version(self._reader(schema_name(*name), rows.schema, Unasked.PLAIN), misfits, rows)
+                    reader = self._reader(schema_name(*name), rows.schema, Unasked.PLAIN, rows.before_rebuild)
+                    _read_version(reader, misfits, rows)
 
 
 def _read_version(reader: _Reader, records: dict[int, bytes], rows: Rows) -> None:

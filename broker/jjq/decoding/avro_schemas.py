@@ -14,6 +14,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.columns.provisional import innermost
 from jjq.columns.schema import MAX_COLUMNS, MAX_DIGITS, TIME, TIMESTAMP
 from jjq.decoding.avro_aliases import FieldNames
 from jjq.decoding.connect_types import VARIABLE_DECIMAL, named_time, variable_decimal
@@ -72,8 +73,11 @@ def translate(
     last = schemas[-1]
     for each in schemas[:-1]:
         translator.walk(each, "", NEW)
+    if names is not None:
+        translator.old_column = pa.struct(names.before_rebuild)
     if translator.record_fields(last, ""):
         return *translator.walk(last, "", table, is_nested=False), translator.unions
+    translator.old_column = field_type(translator.old_column, "value")
     plain, declared = translator.walk(last, "", field_type(table, "value"))
     return translator.record({"value": plain}), struct_of({"value": declared}), translator.unions
 
@@ -86,6 +90,7 @@ class _Translator:
 
     def __init__(self, has_epoch_unit: bool, unasked: Unasked, names: FieldNames | None) -> None:
         self._names = names
+        self.old_column = NEW  # the type of the current field in the table that a rebuild will replace
         self._unasked = unasked
         self._named: dict[str, tuple[dict[str, Any], str]] = {}  # with the namespace around the definition
         self._open: dict[str, str] = {}  # the plain name of each record that is being translated
@@ -180,18 +185,30 @@ class _Translator:
         if schema["type"] == "fixed":
             return plain | {"size": schema["size"]}, Declared(pa.binary(), AS_IS)
         self._open[name] = plain["name"]
-        if self._names is None:
-            field_names = [field["name"] for field in schema["fields"]]
-        else:
-            field_names = self._names.choose(schema, column)
-        fields = {
-            field_name: self.walk(field["type"], name.rpartition(".")[0], field_type(column, field_name))
-            for field_name, field in zip(field_names, schema["fields"], strict=True)
-        }
+        fields = self._walk_fields(schema, name.rpartition(".")[0], column)
         if len(fields) != len(schema["fields"]):
             raise ValueError(f"the record {name} repeats a field")
         record = self.record({field: each[0] for field, each in fields.items()}, self._open.pop(name))
         return record, struct_of({field: each[1] for field, each in fields.items()})
+
+    def _walk_fields(
+        self, record: dict[str, Any], namespace: str, column: pa.DataType
+    ) -> dict[str, tuple[Any, Declared]]:
+        """Translate a record's fields, under the names that they have in the table."""
+        field_names = [field["name"] for field in record["fields"]]
+        old_column = self.old_column
+        old_struct = innermost(old_column)
+        branch = _branch_name(record)
+        if _has_branch(old_struct, branch) and branch not in field_names:
+            old_struct = old_struct[branch].type
+        if self._names is not None:
+            field_names = self._names.choose(record, column, old_struct)
+        fields = {}
+        for name, field in zip(field_names, record["fields"], strict=True):
+            self.old_column = field_type(old_struct, name)
+            fields[name] = self.walk(field["type"], namespace, field_type(column, name))
+        self.old_column = old_column
+        return fields
 
     def _union(self, schemas: list[Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
         present = {index: each for index, each in enumerate(schemas) if _branch_name(each) != "null"}

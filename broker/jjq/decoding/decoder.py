@@ -22,7 +22,8 @@ from jjq.decoding.extras import MissingExtra, require
 from jjq.decoding.framing import KEY_HEADER, PREFIX_BYTES, VALUE_HEADER, framed, prefix_of, schema_name
 from jjq.decoding.inference import common_schema, width
 from jjq.decoding.json_format import JsonFormat
-from jjq.decoding.json_schemas import Subschema, parse_schema
+from jjq.decoding.json_schema_finder import JsonSchemaFinder
+from jjq.decoding.json_schemas import Subschema
 from jjq.decoding.names import NO_COLUMNS, RESCUED, Rules, column_name
 from jjq.decoding.protobuf_history import FieldHistory
 from jjq.decoding.registry import Registry
@@ -64,6 +65,9 @@ class Decoder:
         self._json = JsonFormat()
         self._is_json = settings.format == "json"
         self._registry = None if settings.registry is None else Registry(settings.registry, wait_s, retry_s)
+        self._schema_finder: JsonSchemaFinder | None = None
+        if self._is_json and settings.registry is not None and settings.max_columns:
+            self._schema_finder = JsonSchemaFinder(settings.registry, wait_s)
         has_epoch_unit = settings.epoch_unit is not None
         self._avro = None if self._registry is None else AvroFormat(self._registry, has_epoch_unit, ignore_new)
         self.avro_aliases: set[Alias] = set() if self._avro is None else self._avro.aliases
@@ -104,7 +108,7 @@ class Decoder:
         size = None if max_bytes is None else SizeLimit(values, max_bytes)
         rows = Rows(schema, rules, self._max_columns, self._converters, self._rescue, size)
         indices = pc.arange(0, len(values))
-        if self._is_json and self._registry is not None and topics is not None:
+        if self._schema_finder is not None and topics is not None:
             rows.find_json_schemas = functools.partial(self._json_schemas, values, headers, topics, rows.warnings)
         topics = pa.nulls(len(values), pa.string()) if topics is None else topics
         headers = headers if self._registry else None
@@ -127,21 +131,11 @@ class Decoder:
         self, values: pa.Array, headers: pa.Array | None, topics: pa.Array, warnings: list[str], indices: list[int]
     ) -> list[Subschema]:
         """Returns the JSON Schemas of the records at some indices, and adds a warning if one is unusable."""
-        assert self._registry is not None
+        assert self._schema_finder is not None
         prefixes = self.prefixes(values.take(indices), None if headers is None else headers.take(indices))
         subjects = _subjects(topics.take(indices), "value", self._subject)
         distinct_prefixes = set(zip(prefixes.to_pylist(), subjects, strict=True))
-        self._registry.expect(distinct_prefixes)
-        schemas = []
-        for prefix, subject in distinct_prefixes:
-            name = schema_name(prefix, subject)
-            if name is None:
-                continue
-            try:
-                schemas.append(parse_schema(self._registry.sources(name, "JSON")))
-            except RECORD_ERRORS as error:
-                warnings.append(f"new columns have inferred types, because their JSON Schema is unusable: {error}")
-        return schemas
+        return self._schema_finder.find(distinct_prefixes, warnings)
 
     def value(self, data: bytes, subject: str) -> Any:
         """One Avro or Protobuf value, for display. Raises ValueError or RegistryUnavailable."""
@@ -151,6 +145,8 @@ class Decoder:
         """Forgets which schemas the registry lacked. Until then, decoding a batch again treats them as still unknown."""
         if self._registry is not None:
             self._registry.forget_missing()
+        if self._schema_finder is not None:
+            self._schema_finder.end_batch()
 
     def infer(self, values: pa.Array, schema: pa.Schema, rules: Rules) -> pa.Schema:
         """Extends a schema under which nothing is stored. A column of times can therefore still become text."""

@@ -71,10 +71,13 @@ class Registry:
     A request that fails for a temporary reason is repeated for up to `retry_s` seconds.
     """
 
-    def __init__(self, url: str, wait_s: float | None = None, retry_s: float = 0) -> None:
+    def __init__(
+        self, url: str, wait_s: float | None = None, retry_s: float = 0, *, with_json_references: bool = False
+    ) -> None:
         self.url = url.rstrip("/")
         self._wait_s = wait_s
         self._retry_s = retry_s
+        self._with_json_references = with_json_references
         self._requests: dict[SchemaName, concurrent.futures.Future[_Fetched]] = {}
         self._first_seen: dict[SchemaName, float] = {}
 
@@ -164,6 +167,8 @@ class Registry:
                 raise ValueError(
                     f"the schema and its references exceed {MAX_FILES} files or {MAX_SCHEMA_BYTES:,} bytes"
                 )
+            if kind == "JSON" and not self._with_json_references:
+                return _Fetched(kind, ((name, reply["schema"]),))
             context = _CONTEXT.match(reply.get("subject") or "")  # a reference is relative to its parent's context
             for each in reply.get("references") or ():
                 prefix = context[0] if context and not _CONTEXT.match(each["subject"]) else ""

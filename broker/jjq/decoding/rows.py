@@ -80,6 +80,7 @@ class Rows:
         self._size = size
         self._key = [name for name in rules.key if name in schema.names]
         self.rejected: dict[int, str] = {}
+        self.before_rebuild = rules.before_rebuild
         self.deletes: list[int] = []
         self.warnings: list[str] = []
         self.set_aside: dict[int, dict[str, Any]] = {}  # by record, the values to rescue that no column could hold

@@ -79,3 +79,8 @@ def test_the_where_tests_pass(packages: Path, scratch: Path) -> None:
     assert " passed" in python(
         "-m", "pytest", "-q", "--tb=short", "tests/connector/test_where.py", path=(parser, packages)
     )
+
+
+def test_delta_commits_work_on_a_disk_and_in_a_bucket(scratch: Path) -> None:
+    delta = install(minimum_versions(EXTRAS["delta"]), scratch / "delta")
+    assert " passed" in python("-m", "pytest", "-q", "--tb=short", "tests/delta/test_optimized.py", path=(delta,))

@@ -179,6 +179,8 @@ class Location:
                 f'updating {self.name} needs the package obstore; in a checkout, run pip install ".[delta]"'
             ) from None
         config: Any = dict(self.options)
+        if self.uri.startswith("s3:"):  # `obstore` reads no profiles
+            config |= aws.profile_credentials()
         client_options: Any = {name: config.pop(name) for name in ("timeout", "connect_timeout") if name in config}
         if config.pop("aws_allow_http", None):
             client_options["allow_http"] = True
@@ -189,7 +191,7 @@ class Location:
             raise FileExistsError(path) from None
         except exceptions.BaseError as error:
             cause = str(error).partition("\n\nDebug source")[0]
-            raise OSError(f"{cause} (this commit takes credentials from variables or a role, not a profile)") from error
+            raise OSError(cause) from error
 
     def delete(self, paths: Sequence[str]) -> None:
         root = self._client.connect()

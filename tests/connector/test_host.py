@@ -197,8 +197,9 @@ def test_the_declared_fields_are_those_that_java_sends_and_python_reads():
     }
     assert found(r'request\.get\("(\w+)"', "*/*.py") | found(r'"(\w+)" (?:not )?in request\b', "*/*.py") <= declared
     assert found(r'(?:arguments|request)\.(?:put\w*|set)\("(\w+)"', "adapter/java/*") <= declared
-    # Java passes on the first three from a reply, and only older jars send the last.
-    assert declared - found(r'"(\w+)"', "adapter/java/*") <= {"read_at", "removed", "redacted_at", "partitioned"}
+    from_replies = {"read_at", "removed", "redacted_at", "partitioned_by"}  # Java passes these on without naming them
+    from_older_jars = {"partitioned"}
+    assert declared - found(r'"(\w+)"', "adapter/java/*") <= from_replies | from_older_jars
 
 
 @pytest.mark.parametrize("method", ["schema", "writer", "streamWriter"])

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 import jjq
+import pyspark_jjq
 from tests.support.spark_format import finish, read, session_of, stored, stream
 
 pytestmark = pytest.mark.spark
@@ -40,3 +41,22 @@ def test_query_is_named_and_its_shown_offsets_start_a_new_checkpoint(spark, tmp_
         source = session.readStream.format("jjq").load(store.location, topic="t", startingOffsets=offsets)
         finish(source, store, tmp_path / "second")
         assert sorted(stored(store)) == [(0,), (1,), (2,)]
+
+
+def test_query_that_skips_empty_frames_has_only_its_unread_records_as_lag(spark, tmp_path):
+    session = session_of(spark, True)
+    with jjq.open(tmp_path / "store") as store:
+        write = pyspark_jjq.write_batches(path=store.location, topic="out")
+
+        def write_if_any(rows, batch):
+            if not rows.isEmpty():
+                write(rows, batch)
+
+        store.create_topic("t", schema={"n": int}).push_many([{"n": 900}, {"n": 1}])
+        reader = session.readStream.format("jjq").options(startingOffsets="earliest", maxOffsetsPerTrigger=1)
+        large = reader.load(store.location, subscribePattern="t.*").where("n > 100")
+        writer = large.writeStream.foreachBatch(write_if_any).trigger(availableNow=True)
+        writer.start(checkpointLocation=str(tmp_path / "checkpoint")).awaitTermination()
+        assert [job["lag"] for job in store.stats()["jobs"]] == [0]
+        store.create_topic("t2", schema={"n": int}).push({"n": 2})
+        assert [job["lag"] for job in store.stats()["jobs"]] == [1]

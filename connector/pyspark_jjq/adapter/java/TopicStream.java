@@ -24,6 +24,7 @@ class TopicStream implements MicroBatchStream, ReportsSourceMetrics, SupportsTri
   final Interpreter interpreter = Interpreter.ofSession();
   final ObjectNode arguments;
   StructType schema; // begins with the columns that Spark expects, which before 4.2 may be more than those of the scan
+  private final FinishedBatches finished = new FinishedBatches();
   private String name;
   private volatile Link link;
   private volatile boolean isStopped;
@@ -191,6 +192,10 @@ class TopicStream implements MicroBatchStream, ReportsSourceMetrics, SupportsTri
     if (!isPolled) {
       isPolled = true;
       prepareFirstPoll();
+    }
+    ObjectNode report = finished.nextReport();
+    if (report != null) {
+      call(report);
     }
     boolean isAlone = !isOrdered || limit instanceof ReadAllAvailable;
     return isAlone ? ownEnd(start, limit) : OrderedStreams.of(this).end(this, start, limit);

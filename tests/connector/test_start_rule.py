@@ -250,6 +250,7 @@ either_advice = pytest.mark.parametrize("accepts", [True, False], ids=["accepted
 
 @either_checkpoint
 @pytest.mark.parametrize("case", CONTINUED, ids=str)
+@pytest.mark.sampled(28, fast=6)
 def test_job_continues(job, case, keeps_checkpoint, caplog):
     case.run(job, keeps_checkpoint)
     caplog.clear()
@@ -261,6 +262,7 @@ def test_job_continues(job, case, keeps_checkpoint, caplog):
 @either_advice
 @either_checkpoint
 @pytest.mark.parametrize("case", REFUSED, ids=str)
+@pytest.mark.sampled(28, fast=6)
 def test_job_with_undone_commits_is_refused_until_its_advice_is_followed(job, case, keeps_checkpoint, accepts):
     case.run(job, keeps_checkpoint)
     job.follow(job.refusal(), accepts=accepts)

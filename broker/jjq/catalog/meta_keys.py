@@ -40,7 +40,7 @@ class Meta(enum.Enum):
     FIRST_TABLE = "first table {}", WRITER, KEEP, KEEP, KEEP
     UNLISTED = "unlisted {}", WRITER, KEEP, KEEP, KEEP
     ACCEPTED = "accepted {}", WRITER, KEEP, DROP, KEEP
-    WRITERS_LOST = "writers lost {}", TABLE, KEEP, KEEP, KEEP
+    WRITERS_LOST = "writers lost {}", STORE, KEEP, KEEP, KEEP  # by origin; a repair cannot tell which tables remain
     RETIRED = "retired {}", TOPIC, KEEP, DROP, DROP  # maintenance retires the surplus again
     DEAD_LETTERS = "dead letters {}", TOPIC, KEEP, KEEP, KEEP
     CHANNEL_LETTERS = "channel letters {}", TOPIC, KEEP, KEEP, KEEP

@@ -29,60 +29,64 @@ _PARQUET_MAGIC = b"PAR1"
 
 
 def columnar_tables(
-    source: Source, known: Collection[str], *, inferring: bool = False
+    source: Source, known_names: Collection[str], *, inferring: bool = False
 ) -> Generator[pa.Table, None, None]:
     """Yield an empty table with the file's columns, and then the rows. An unnamed pandas index is omitted."""
-    for table in _file(source) if source.origin.delta is None else _delta(source, source.origin.delta):
-        names = target_names(source, table.column_names, known)
-        kept = {index: name for index, name in names.items() if name in known or not _PANDAS_INDEX.fullmatch(name)}
-        for index in sorted(names.keys() - kept.keys()):
+    for table in _read_file(source) if source.origin.delta is None else _read_delta(source, source.origin.delta):
+        names = target_names(source, table.column_names, known_names)
+        loaded_names = {
+            index: name for index, name in names.items() if name in known_names or not _PANDAS_INDEX.fullmatch(name)
+        }
+        for index in sorted(names.keys() - loaded_names.keys()):
             if not pa.types.is_integer(table.field(index).type):  # integers are usually row numbers
                 source.note(f"the unnamed pandas index is not loaded; --rename {names[index]}=NAME loads it")
-        last = table.num_columns - 1
-        if not inferring and last in kept and kept[last] not in known and table.field(last).metadata == FROM_INDEX:
-            source.note(f"the pandas index {kept.pop(last)!r} is not loaded, because the topic has no such column")
-        yield table.select(list(kept)).rename_columns(list(kept.values()))
+        last_index = table.num_columns - 1
+        is_unknown = last_index in loaded_names and loaded_names[last_index] not in known_names
+        if not inferring and is_unknown and table.field(last_index).metadata == FROM_INDEX:
+            index_name = loaded_names.pop(last_index)
+            source.note(f"the pandas index {index_name!r} is not loaded, because the topic has no such column")
+        yield table.select(list(loaded_names)).rename_columns(list(loaded_names.values()))
     source.consumed = source.size or 0
 
 
-def _file(source: Source) -> Iterator[pa.Table]:
+def _read_file(source: Source) -> Iterator[pa.Table]:
     with source.seekable() as file:
-        for table in _parquet(source, file) if source.file_format == "parquet" else _arrow(source, file):
+        for table in _read_parquet(source, file) if source.file_format == "parquet" else _read_arrow(source, file):
             source.consumed = min(file.tell(), source.size or 0)
             yield table
 
 
-def _delta(source: Source, delta: DeltaInput) -> Iterator[pa.Table]:
+def _read_delta(source: Source, delta: DeltaInput) -> Iterator[pa.Table]:
     """Yield a Delta table's rows, without the columns that an export added unless they are renamed."""
-    dropped = _dropped(source, delta.schema.names)
-    named = {*source.options.rename, *source.options.drop}
-    added = [name for name in _added_by_export(delta) if name not in named]
-    if added:
-        source.note(f"not loaded: {', '.join(added)}; to load such a column, use --rename {added[-1]}=NAME")
-    rows = 0
-    for table in delta.tables({*added, *dropped}, source.options.batch_bytes, source.note):
-        rows += len(table)
-        source.consumed = delta.size * rows // max(rows, delta.rows, 1)
+    dropped_names = _dropped_columns(source, delta.schema.names)
+    flagged_names = {*source.options.rename, *source.options.drop}
+    added_names = [name for name in _columns_added_by_export(delta) if name not in flagged_names]
+    if added_names:
+        source.note(f"not loaded: {', '.join(added_names)}; to load such a column, use --rename {added_names[-1]}=NAME")
+    rows_read = 0
+    for table in delta.tables({*added_names, *dropped_names}, source.options.batch_bytes, source.note):
+        rows_read += len(table)
+        source.consumed = delta.size * rows_read // max(rows_read, delta.rows, 1)
         yield table
 
 
-def _dropped(source: Source, names: list[str]) -> set[str]:
+def _dropped_columns(source: Source, names: list[str]) -> set[str]:
     """Return the columns that --drop names, in their own spelling."""
-    flagged = match_names(names, {*source.options.rename, *source.options.drop})
-    source.unused_names.difference_update(flagged)
-    return {name for name, flag in zip(names, flagged, strict=True) if flag in source.options.drop}
+    flag_spellings = match_names(names, {*source.options.rename, *source.options.drop})
+    source.unused_names.difference_update(flag_spellings)
+    return {name for name, spelling in zip(names, flag_spellings, strict=True) if spelling in source.options.drop}
 
 
-def _added_by_export(delta: DeltaInput) -> list[str]:
+def _columns_added_by_export(delta: DeltaInput) -> list[str]:
     """Return the columns that were not the topic's. Without a schema, the metadata is part of each record."""
     if not delta.is_export:
         return []
-    days = [column.name for column in delta.schema if DAY_OF in (column.metadata or {})]
-    metadata = [name for name in delta.schema.names if name in METADATA_TYPES]
-    own = [column for column in delta.schema if column.name not in days + metadata]
-    if "_headers" in metadata and pa.schema(own) == RAW:
-        return days
-    return days + metadata
+    day_columns = [column.name for column in delta.schema if DAY_OF in (column.metadata or {})]
+    metadata_columns = [name for name in delta.schema.names if name in METADATA_TYPES]
+    topic_columns = [column for column in delta.schema if column.name not in day_columns + metadata_columns]
+    if "_headers" in metadata_columns and pa.schema(topic_columns) == RAW:
+        return day_columns
+    return day_columns + metadata_columns
 
 
 def _with_range_index(
@@ -106,105 +110,107 @@ def _with_range_index(
         yield table
 
 
-def _parquet(source: Source, file: IO[bytes]) -> Iterator[pa.Table]:
+def _read_parquet(source: Source, file: IO[bytes]) -> Iterator[pa.Table]:
     open_file = functools.partial(open_parquet, file)
     reader = open_file("us")
     groups = [reader.metadata.row_group(index) for index in range(reader.num_row_groups)]
     _require_one_parquet_file(source, file, groups, reader.metadata.serialized_size)
-    count = sum(each.num_rows for each in groups)  # some writers leave the footer's total at zero
+    row_count = sum(group.num_rows for group in groups)  # some writers leave the footer's total at zero
     calendar = _checked_calendar(source, reader)
-    tables = _parquet_rows(source, open_file, calendar) if count else ()
-    yield from _with_range_index(source, reader.schema_arrow, lambda: count, tables)
+    tables = _read_parquet_rows(source, open_file, calendar) if row_count else ()
+    yield from _with_range_index(source, reader.schema_arrow, lambda: row_count, tables)
 
 
 def _checked_calendar(source: Source, reader: Any) -> LegacyCalendar:
     """Return the file's calendar. It converts every old date once, so that a refusal comes before the first row."""
     calendar = LegacyCalendar(reader, source.name)
-    for name in _dropped(source, reader.schema_arrow.names).intersection(calendar.columns):
+    for name in _dropped_columns(source, reader.schema_arrow.names).intersection(calendar.columns):
         calendar.keep(name)
     if calendar.columns and reader.num_row_groups:
-        rows = rows_in_a_batch(reader, source.options.batch_bytes, calendar.columns)
-        for batch in reader.iter_batches(rows, columns=calendar.columns, use_threads=False):
+        batch_rows = rows_in_a_batch(reader, source.options.batch_bytes, calendar.columns)
+        for batch in reader.iter_batches(batch_rows, columns=calendar.columns, use_threads=False):
             calendar.convert(batch)
     if calendar.assumption:
         source.note(calendar.assumption)
     return calendar
 
 
-def _joined_files(source: Source) -> InputError:
+def _joined_files_error(source: Source) -> InputError:
     return InputError(f"{source.name} holds several files joined end to end; load the original files instead")
 
 
 def _require_one_parquet_file(source: Source, file: IO[bytes], groups: list[Any], footer_bytes: int) -> None:
     """Refuse joined files, where the last footer would be applied to the data of the first file."""
-    described = footer_bytes + sum(
+    described_bytes = footer_bytes + sum(
         group.column(index).total_compressed_size for group in groups for index in range(group.num_columns)
     )
     with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         # An earlier file would end within as many bytes as the footer does not describe.
-        end = content.find(_PARQUET_MAGIC, 1, max(0, len(content) - described))
+        end = content.find(_PARQUET_MAGIC, 1, max(0, len(content) - described_bytes))
         if end >= 0 and content[end : end + 8] == _PARQUET_MAGIC * 2:
-            raise _joined_files(source)
+            raise _joined_files_error(source)
 
 
-def _parquet_rows(source: Source, open_file: Callable[[str], Any], calendar: LegacyCalendar) -> Iterator[pa.Table]:
+def _read_parquet_rows(source: Source, open_file: Callable[[str], Any], calendar: LegacyCalendar) -> Iterator[pa.Table]:
     reader = open_file("us")
-    rows = rows_in_a_batch(reader, source.options.batch_bytes)
-    int96 = [each.path for each in reader.schema if each.physical_type == "INT96" and each.path == each.name]
-    if int96 := [name for name in int96 if name not in source.options.drop]:
-        passes = (open_file(unit).iter_batches(rows, columns=int96, use_threads=False) for unit in ("ns", "us"))
+    batch_rows = rows_in_a_batch(reader, source.options.batch_bytes)
+    int96_names = [leaf.path for leaf in reader.schema if leaf.physical_type == "INT96" and leaf.path == leaf.name]
+    if int96_names := [name for name in int96_names if name not in source.options.drop]:
+        passes = (
+            open_file(unit).iter_batches(batch_rows, columns=int96_names, use_threads=False) for unit in ("ns", "us")
+        )
         for nanos, micros in zip(*passes, strict=True):
-            for name in int96:  # the product wraps around in the same way
+            for name in int96_names:  # the product wraps around in the same way
                 if not pc.multiply(micros[name].cast(pa.int64()), 1000).equals(nanos[name].cast(pa.int64())):
                     raise InputError(f"{source.name}: column {name!r} has nanoseconds; round it or use --drop")
-    for batch in reader.iter_batches(rows, use_threads=False):
+    for batch in reader.iter_batches(batch_rows, use_threads=False):
         yield pa.Table.from_batches([calendar.convert(batch)])
 
 
-def _arrow(source: Source, file: IO[bytes]) -> Iterator[pa.Table]:
+def _read_arrow(source: Source, file: IO[bytes]) -> Iterator[pa.Table]:
     magic = file.read(len(_ARROW_MAGIC))
     # With a memory map, a batch larger than memory can be sliced without being read.
     content = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if magic else b""
     buffer = pa.py_buffer(content)
     is_file = magic == _ARROW_MAGIC
     if is_file and _is_joined(content):
-        raise _joined_files(source)
+        raise _joined_files_error(source)
     open_reader = pa.ipc.open_file if is_file else pa.ipc.open_stream
     start = 0
     while True:  # appending to a file of streams leaves one after another
-        with pa.BufferReader(buffer[start:]) as mapped:
-            reader = open_reader(mapped)
+        with pa.BufferReader(buffer[start:]) as stream:
+            reader = open_reader(stream)
             count_rows = functools.partial(_count_rows, open_reader, buffer[start:])
-            yield from _with_range_index(source, reader.schema, count_rows, _arrow_rows(source, reader))
-            start += mapped.tell()
+            yield from _with_range_index(source, reader.schema, count_rows, _read_arrow_rows(source, reader))
+            start += stream.tell()
         if is_file or not _NOT_PADDING.search(content, start):
             return
 
 
 def _is_joined(content: mmap.mmap | bytes) -> bool:
     """Return whether another Arrow file follows the first. The batches are passed over, since values can be files."""
-    with pa.BufferReader(content) as mapped:
-        end = mapped.seek(8)
+    with pa.BufferReader(content) as stream:
+        end = stream.seek(8)
         with contextlib.suppress(EOFError, OSError, pa.ArrowException):
             while True:
-                pa.ipc.read_message(mapped)
-                end = mapped.tell()
+                pa.ipc.read_message(stream)
+                end = stream.tell()
     return content.find(_ARROW_MAGIC * 2, end) >= 0
 
 
 def _count_rows(open_reader: Callable[[pa.Buffer], Any], content: pa.Buffer) -> int:
-    return sum(map(len, _batches(open_reader(content))))
+    return sum(map(len, _iter_batches(open_reader(content))))
 
 
-def _batches(reader: Any) -> Iterable[pa.RecordBatch]:
+def _iter_batches(reader: Any) -> Iterable[pa.RecordBatch]:
     is_file = isinstance(reader, pa.ipc.RecordBatchFileReader)
     return map(reader.get_batch, range(reader.num_record_batches)) if is_file else iter(reader)
 
 
-def _arrow_rows(source: Source, reader: Any) -> Iterator[pa.Table]:
-    for batch in _batches(reader):
+def _read_arrow_rows(source: Source, reader: Any) -> Iterator[pa.Table]:
+    for batch in _iter_batches(reader):
         check_arrays(batch.schema.names, batch.columns)
         table = pa.Table.from_batches([batch])
-        rows = max(1, source.options.batch_bytes * len(table) // max(1, decoded_size(table)))
-        for start in range(0, len(table), rows):
-            yield table.slice(start, rows)
+        batch_rows = max(1, source.options.batch_bytes * len(table) // max(1, decoded_size(table)))
+        for start in range(0, len(table), batch_rows):
+            yield table.slice(start, batch_rows)

@@ -42,7 +42,7 @@ class Finding(NamedTuple):
 
 
 @dataclass
-class _Column:
+class _ColumnEvidence:
     """What a column's values prove, and the choices that ambiguous values have relied on."""
 
     marks: set[str] = field(default_factory=set)
@@ -69,7 +69,7 @@ class Conventions:
         self.scan_files: Scan | None = None  # set by the current pass, which knows the column names
         self.scan_batch: Scan | None = None  # the current batch of a pipe, which cannot be read ahead
         self._files_scanned = False
-        self._columns: dict[ColumnPath, _Column] = defaultdict(_Column)
+        self._columns: dict[ColumnPath, _ColumnEvidence] = defaultdict(_ColumnEvidence)
 
     def findings(self) -> Iterator[Finding]:
         """Yield what is known so far, for other processes that read files of this load."""
@@ -107,7 +107,7 @@ class Conventions:
         column = self._columns[path]
         if column.mark is None:
             if not column.marks:
-                self._scan(path)
+                self._scan_for_evidence(path)
             separator = "." if "." in text else ","
             marks = column.marks or self._unproven_marks(path, separator)
             if len(marks) != 1:
@@ -119,22 +119,24 @@ class Conventions:
         return column.mark
 
     def _unproven_marks(self, path: ColumnPath, separator: str) -> set[str]:
-        nearby = self.fraction_marks(path)
-        if separator == "." and "," not in nearby and (nearby or not self.has_semicolons):
+        other_marks = self.fraction_marks(path)
+        if separator == "." and "," not in other_marks and (other_marks or not self.has_semicolons):
             return {"."}
         # No decimal format writes both 980 and 1,250: it would write 980,000 or 1,25.
         is_grouped = self._columns[path].shapes == {"small integer", "final zero"}
-        return nearby if is_grouped and nearby == {_OTHER_MARK[separator]} else set()
+        return other_marks if is_grouped and other_marks == {_OTHER_MARK[separator]} else set()
 
-    def fraction_marks(self, excluded: ColumnPath) -> set[str]:
+    def fraction_marks(self, excluded_path: ColumnPath) -> set[str]:
         """Return the decimal marks of the other numeric columns."""
-        others = (each for path, each in self._columns.items() if path != excluded and "text" not in each.shapes)
-        return {mark for each in others if "fraction" in each.shapes for mark in each.marks}
+        other_columns = (
+            column for path, column in self._columns.items() if path != excluded_path and "text" not in column.shapes
+        )
+        return {mark for column in other_columns if "fraction" in column.shapes for mark in column.marks}
 
     @property
     def has_semicolons(self) -> bool:
         """Whether a file was found to be separated by semicolons, as spreadsheets with decimal commas write it."""
-        return any(each.delimiter == ";" and each.options.delimiter is None for each in self.sources)
+        return any(source.delimiter == ";" and source.options.delimiter is None for source in self.sources)
 
     def prove_order(self, path: ColumnPath, order: str, separator: str) -> None:
         """Record a date that can only start with the "day", or only with the "month"."""
@@ -151,11 +153,11 @@ class Conventions:
         """Return whether a date such as 03/04/2024 starts with the "day" or the "month". Raises AmbiguousValue."""
         column = self._columns[path]
         if column.order is None and not column.orders:
-            self._scan(path)
+            self._scan_for_evidence(path)
         orders = column.orders if column.order is None else {column.order}
         if separator == "." and "dotted date" not in column.shapes:
             if orders == {"month"}:
-                self._scan(path)
+                self._scan_for_evidence(path)
             if "dotted date" not in column.shapes:  # countries that write points put the day first
                 orders = orders | {"day"}
         if len(orders) != 1:
@@ -169,43 +171,47 @@ class Conventions:
 
     def report(self, path: ColumnPath, notify: Callable[[str], None]) -> None:
         """Report the choices for a column. Call this only if it is not text, where they have no effect."""
-        notes = self._columns[path].unreported
-        while notes:
-            notify(f"column {'.'.join(path)!r}: {notes.pop(0)}")
+        warnings = self._columns[path].unreported
+        while warnings:
+            notify(f"column {'.'.join(path)!r}: {warnings.pop(0)}")
 
-    def _scan(self, path: ColumnPath) -> None:
+    def _scan_for_evidence(self, path: ColumnPath) -> None:
         scans = [self.scan_batch]
         self.scan_batch = None
         if not self._files_scanned:
             self._files_scanned = True
             scans.append(self.scan_files)
         for scan in filter(None, scans):
-            for found, cells in scan():
+            for scanned_path, cells in scan():
                 with contextlib.suppress(pa.ArrowInvalid):  # not UTF-8
-                    _observe(self._columns[found], pc.utf8_trim_whitespace(cells.unique().cast(pa.string())))
+                    column = self._columns[scanned_path]
+                    _record_evidence(column, pc.utf8_trim_whitespace(cells.unique().cast(pa.string())))
         column = self._columns[path]
-        for found, nested in self._columns.items():  # the values of a map were scanned by key
-            if len(found) > len(path) and found[: len(path)] == path:
-                column.marks |= nested.marks
-                column.orders |= nested.orders
+        for scanned_path, nested_column in self._columns.items():  # the values of a map were scanned by key
+            if len(scanned_path) > len(path) and scanned_path[: len(path)] == path:
+                column.marks |= nested_column.marks
+                column.orders |= nested_column.orders
 
 
-def _observe(column: _Column, texts: pa.Array) -> None:
+def _record_evidence(column: _ColumnEvidence, texts: pa.Array) -> None:
     for order, pattern in ORDER_PATTERNS.items():
         if len(dates := texts.filter(pc.match_substring_regex(texts, pattern))):
             column.orders.add(order)
             if any_match(dates, r"^\d+\."):
                 column.shapes.add("dotted date")
     texts = pc.utf8_trim(texts.filter(pc.match_substring_regex(texts, r"\d")), "()-−")
-    point, comma = (pc.match_substring_regex(texts, f"^{PATTERNS[mark]}$") for mark in ".,")
-    column.marks.update(mark for mark, own, other in ((".", point, comma), (",", comma, point)) if _only(own, other))
-    if pc.or_(point, comma).false_count:
+    fits_point, fits_comma = (pc.match_substring_regex(texts, f"^{PATTERNS[mark]}$") for mark in ".,")
+    if _proves_mark(fits_point, fits_comma):
+        column.marks.add(".")
+    if _proves_mark(fits_comma, fits_point):
+        column.marks.add(",")
+    if pc.or_(fits_point, fits_comma).false_count:
         column.shapes.add("text")
     column.shapes.update([name for name in _SHAPES.keys() - column.shapes if any_match(texts, _SHAPES[name])])
 
 
-def _only(own: pa.Array, other: pa.Array) -> bool:
-    return bool(pc.and_not(own, other).true_count)
+def _proves_mark(fits_mark: pa.Array, fits_other: pa.Array) -> bool:
+    return bool(pc.and_not(fits_mark, fits_other).true_count)
 
 
 def _order_advice(separator: str) -> str:

@@ -44,42 +44,42 @@ class Row(NamedTuple):
         return sum(1 for cell in self.cells if NUMBER_OR_DATE.fullmatch(cell))
 
 
-def find_header(rows: list[Row], matches: list[int]) -> tuple[int, bool]:
+def find_header(rows: list[Row], match_counts: list[int]) -> tuple[int, bool]:
     """Return the index of the header, and whether the rows above it could be data.
 
-    `matches` counts the cells of each row that name a known column. Without evidence of a title, the index is 0.
+    `match_counts` counts the cells of each row that name a known column. Without evidence of a title, the index is 0.
     """
     width = Counter(len(row.cells) for row in reversed(rows)).most_common(1)[0][0]
-    if matches[0] == rows[0].filled and (len(rows[0].cells) >= width or matches[0] == max(matches)):
+    if match_counts[0] == rows[0].filled and (len(rows[0].cells) >= width or match_counts[0] == max(match_counts)):
         return 0, False
-    best = matches.index(max(matches))
-    header = rows[best]
-    above = rows[:best]
-    is_named = 2 * matches[best] > header.filled and all(_is_title(row, header) for row in above)
-    if is_named or (matches[best] == width > 1 and not any(matches[:best])):
-        return best, any(_fits_under(row, header, rows[best + 1 :]) for row in above)
+    best_index = match_counts.index(max(match_counts))
+    header = rows[best_index]
+    rows_above = rows[:best_index]
+    is_named = 2 * match_counts[best_index] > header.filled and all(_is_title(row, header) for row in rows_above)
+    if is_named or (match_counts[best_index] == width > 1 and not any(match_counts[:best_index])):
+        return best_index, any(_fits_under(row, header, rows[best_index + 1 :]) for row in rows_above)
     index = _count_titles(rows, width)
     return index, index > 0 and _may_be_table(rows[:index], rows[index], rows[index + 1 :])
 
 
 def _count_titles(rows: list[Row], width: int) -> int:
     """Return the number of title rows above the header of a table with `width` columns."""
-    fullest = max((row for row in rows if len(row.cells) == width), key=lambda row: row.filled)
-    titles = list(itertools.takewhile(lambda row: _is_title(row, fullest), rows[: MAX_TITLE_ROWS - 1]))
+    fullest_row = max((row for row in rows if len(row.cells) == width), key=lambda row: row.filled)
+    titles = list(itertools.takewhile(lambda row: _is_title(row, fullest_row), rows[: MAX_TITLE_ROWS - 1]))
     if not titles or len(titles) + 1 >= len(rows):
         return 0
-    header, *data = rows[len(titles) :]
+    header, *data_rows = rows[len(titles) :]
     if len(header.cells) != width or NUMBER_OR_DATE.fullmatch(header.cells[0]):
         return 0
-    set_apart = _is_set_apart(titles, header)
-    if not set_apart and len(titles[0].cells) == width:
-        sparse_rows = [row for row in data if _is_title(row, header)]
-        if 2 * len(sparse_rows) > len(data):
+    is_set_apart = _is_set_apart(titles, header)
+    if not is_set_apart and len(titles[0].cells) == width:
+        sparse_rows = [row for row in data_rows if _is_title(row, header)]
+        if 2 * len(sparse_rows) > len(data_rows):
             return 0  # most rows are as sparse as the first, so the fuller row merely has a note beside it
     empty_cells = len(titles[-1].cells) - titles[-1].filled
-    looks_like_names = not header.numbers and (empty_cells > 1 or all(row.numbers for row in data[:3]))
+    looks_like_names = not header.numbers and (empty_cells > 1 or all(row.numbers for row in data_rows[:3]))
     header_is_much_fuller = titles[0].filled < header.filled - 1
-    if looks_like_names or (set_apart and header_is_much_fuller):
+    if looks_like_names or (is_set_apart and header_is_much_fuller):
         return len(titles)
     return 0
 
@@ -99,35 +99,35 @@ def _is_set_apart(titles: list[Row], header: Row) -> bool:
 
 def _is_remark(row: Row) -> bool:
     """Return whether a row is a comment, or a label and its value such as `Exported:,2024-03-25`."""
-    first = row.values[0] if row.values else ""
-    return first.startswith("#") or (row.filled <= 2 and (first.endswith(":") or ": " in first))
+    first_value = row.values[0] if row.values else ""
+    return first_value.startswith("#") or (row.filled <= 2 and (first_value.endswith(":") or ": " in first_value))
 
 
-def _fits_under(row: Row, header: Row, data: list[Row]) -> bool:
+def _fits_under(row: Row, header: Row, data_rows: list[Row]) -> bool:
     """Return whether a row above the header could be one of the rows below it."""
     if len(row.cells) != len(header.cells) or _is_remark(row):
         return False
-    return row.filled == row.numbers or not (_is_title(row, header) or _differs_from(row, data))
+    return row.filled == row.numbers or not (_is_title(row, header) or _differs_from(row, data_rows))
 
 
-def _may_be_table(titles: list[Row], header: Row, data: list[Row]) -> bool:
+def _may_be_table(titles: list[Row], header: Row, data_rows: list[Row]) -> bool:
     """Return whether the rows above a presumed header could be a table, or the start of this one."""
-    plain = [row for row in titles if not _is_remark(row)]
-    if not plain:
+    plain_rows = [row for row in titles if not _is_remark(row)]
+    if not plain_rows:
         return False
-    if sum(row.filled > 1 for row in plain) > 1:
+    if sum(row.filled > 1 for row in plain_rows) > 1:
         return True
-    first, *rest = plain
-    is_name = first.filled == 1 and " " not in first.values[0]
-    if rest and is_name and (rest[1:] or " " not in rest[0].values[0]):
+    first_row, *later_rows = plain_rows
+    is_name = first_row.filled == 1 and " " not in first_row.values[0]
+    if later_rows and is_name and (later_rows[1:] or " " not in later_rows[0].values[0]):
         return True  # one column, with its name and values
-    if sum(row.numbers == row.filled for row in plain) > 1:
+    if sum(row.numbers == row.filled for row in plain_rows) > 1:
         return True
-    is_plain_title = not rest and first.filled == 1
-    return not (is_plain_title or _is_set_apart(titles, header) or _differs_from(header, data))
+    is_plain_title = not later_rows and first_row.filled == 1
+    return not (is_plain_title or _is_set_apart(titles, header) or _differs_from(header, data_rows))
 
 
-def _kind(cell: str) -> str | None:
+def _cell_kind(cell: str) -> str | None:
     cell = cell.strip()
     if cell in NULL_WORDS:
         return None
@@ -136,53 +136,53 @@ def _kind(cell: str) -> str | None:
     return "year" if _YEAR.fullmatch(cell) else "date" if _DATE.fullmatch(cell) else "number"
 
 
-def _differs_from(row: Row, data: list[Row]) -> bool:
+def _differs_from(row: Row, data_rows: list[Row]) -> bool:
     """Return whether a row has a word above a column of numbers, or years or dates above several other columns."""
-    unusual: list[str | None] = []
-    for first, *rest in zip(
-        row.cells, *(each.cells for each in data if len(each.cells) == len(row.cells)), strict=True
+    unusual_kinds: list[str | None] = []
+    for cell, *cells_below in zip(
+        row.cells, *(data_row.cells for data_row in data_rows if len(data_row.cells) == len(row.cells)), strict=True
     ):
-        kinds = Counter(filter(None, map(_kind, rest)))
-        if kinds and 2 * kinds[_kind(first) or ""] < kinds.total():
-            unusual.append(_kind(first))
-    return "text" in unusual or unusual.count("year") + unusual.count("date") > 1
+        kinds = Counter(filter(None, map(_cell_kind, cells_below)))
+        if kinds and 2 * kinds[_cell_kind(cell) or ""] < kinds.total():
+            unusual_kinds.append(_cell_kind(cell))
+    return "text" in unusual_kinds or unusual_kinds.count("year") + unusual_kinds.count("date") > 1
 
 
-def could_be_data(header: Row, data: list[Row]) -> bool:
+def could_be_data(header: Row, data_rows: list[Row]) -> bool:
     """Return whether a header that contains numbers is no different from the rows below it."""
     is_pandas_default = header.cells == ["", *map(str, range(len(header.cells) - 1))]
-    if not data:
+    if not data_rows:
         return header.numbers == header.filled
-    return not (is_pandas_default or _differs_from(header, data))
+    return not (is_pandas_default or _differs_from(header, data_rows))
 
 
-def _shape(cell: str) -> str | None:
+def _cell_shape(cell: str) -> str | None:
     match = _SHAPES.fullmatch(cell.strip())
-    return match.lastgroup if match else _kind(cell)
+    return match.lastgroup if match else _cell_kind(cell)
 
 
-def has_values_like(header: Row, data: list[Row]) -> bool:
+def has_values_like(header: Row, data_rows: list[Row]) -> bool:
     """Return whether a header without numbers has a value like those below it, and nothing that must be a name.
 
     Such a value is a boolean, an amount, an address or a UUID above more of the same, or a word for null.
     """
-    found = False
-    for first, *rest in zip(
-        header.cells, *(each.cells for each in data if len(each.cells) == len(header.cells)), strict=True
+    has_similar_value = False
+    for cell, *cells_below in zip(
+        header.cells, *(row.cells for row in data_rows if len(row.cells) == len(header.cells)), strict=True
     ):
-        shapes = Counter(filter(None, map(_shape, rest)))
-        if first.strip() and 2 * shapes["text"] < shapes.total():
-            if (shape := _shape(first)) and (shape == "text" or shape not in shapes):
+        shapes = Counter(filter(None, map(_cell_shape, cells_below)))
+        if cell.strip() and 2 * shapes["text"] < shapes.total():
+            if (shape := _cell_shape(cell)) and (shape == "text" or shape not in shapes):
                 return False
-            found = True
-    return found
+            has_similar_value = True
+    return has_similar_value
 
 
-def header_below_comment(header: Row, data: list[Row]) -> Row | None:
+def header_below_comment(header: Row, data_rows: list[Row]) -> Row | None:
     """Return the row that looks like the real header, if the presumed one starts like a comment."""
     if not is_comment(header):
         return None
-    rows = list(itertools.dropwhile(is_comment, data))
+    rows = list(itertools.dropwhile(is_comment, data_rows))
     return rows[0] if rows and not rows[0].numbers and rows[0].cells and _differs_from(rows[0], rows[1:]) else None
 
 
@@ -191,10 +191,12 @@ def is_comment(row: Row) -> bool:
     return bool(row.cells) and row.cells[0].startswith("#") and row.cells[0].strip() != "#"
 
 
-def repeated_names(header: Row, data: list[Row]) -> list[str]:
+def repeated_names(header: Row, data_rows: list[Row]) -> list[str]:
     """Return the cells of a header that are also values of their columns. Copies of the whole header do not count."""
-    rows = [row.cells for row in data if len(row.cells) == len(header.cells) and row.cells != header.cells]
-    return [first for first, *rest in zip(header.cells, *rows, strict=True) if first.strip() and first in rest]
+    rows = [row.cells for row in data_rows if len(row.cells) == len(header.cells) and row.cells != header.cells]
+    return [
+        cell for cell, *cells_below in zip(header.cells, *rows, strict=True) if cell.strip() and cell in cells_below
+    ]
 
 
 def find_unit(rows: list[Row], nulls: Sequence[str]) -> str | None:
@@ -205,10 +207,10 @@ def find_unit(rows: list[Row], nulls: Sequence[str]) -> str | None:
     if len(rows) < 3 or len(rows[0].cells) < 2 or rows[0].numbers:
         return None
     labels = [
-        first.strip()
-        for first, *rest in zip(*(row.cells for row in rows), strict=True)
-        if first.strip() not in {*NULL_WORDS, *nulls}
-        and not re.search(r"\d", first)
-        and all(map(NUMBER_OR_DATE.fullmatch, rest))
+        cell.strip()
+        for cell, *cells_below in zip(*(row.cells for row in rows), strict=True)
+        if cell.strip() not in {*NULL_WORDS, *nulls}
+        and not re.search(r"\d", cell)
+        and all(map(NUMBER_OR_DATE.fullmatch, cells_below))
     ]
     return labels[0] if labels and (labels[1:] or rows[0].filled == 1 or labels[0][0] in "([") else None

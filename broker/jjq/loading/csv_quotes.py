@@ -20,18 +20,18 @@ class MergedRows(NamedTuple):
 def find_merged_rows(columns: list[pa.Array], delimiter: str) -> MergedRows | None:
     """Return a row with a value whose lines all have the delimiters that rows would have."""
     separator = delimiter.encode()
-    per_row = len(columns) - 1
-    for index, column in enumerate(columns if per_row else ()):
-        rows = pc.indices_nonzero(pc.greater_equal(pc.count_substring(column, delimiter), per_row))
+    row_delimiters = len(columns) - 1
+    for index, column in enumerate(columns if row_delimiters else ()):
+        rows = pc.indices_nonzero(pc.greater_equal(pc.count_substring(column, delimiter), row_delimiters))
         if not len(rows):
             continue
         lines = pc.split_pattern_regex(column.take(rows), r"[\r\n]", max_splits=1)
-        ends_a_row = pc.equal(pc.count_substring(pc.list_element(lines, 0), delimiter), per_row - index)
+        ends_a_row = pc.equal(pc.count_substring(pc.list_element(lines, 0), delimiter), row_delimiters - index)
         rows = rows.filter(pc.and_(ends_a_row, pc.greater(pc.list_value_length(lines), 1)))
         for row, value in zip(rows.to_pylist(), column.take(rows).to_pylist(), strict=True):
-            _, *middle, last = (value + b".").splitlines()  # the last line may be empty
-            if last.count(separator) == index:
-                counts = [line.count(separator) for line in middle if line]
-                if all(count == per_row for count in counts):
+            _, *middle_lines, last_line = (value + b".").splitlines()  # the last line may be empty
+            if last_line.count(separator) == index:
+                counts = [line.count(separator) for line in middle_lines if line]
+                if all(count == row_delimiters for count in counts):
                     return MergedRows(row, len(counts) + 2)
     return None

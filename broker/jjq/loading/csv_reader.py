@@ -44,78 +44,80 @@ class CsvReader:
     """
 
     def __init__(
-        self, source: Source, known: Collection[str], *, binary: bool = False, inferring: bool = False
+        self, source: Source, known_names: Collection[str], *, binary: bool = False, inferring: bool = False
     ) -> None:
         self._source = source
         self._options = source.options
         self._inferring = inferring
-        self._reopen = functools.partial(CsvReader, source, known, binary=binary, inferring=inferring)
+        self._reopen = functools.partial(CsvReader, source, known_names, binary=binary, inferring=inferring)
         self._final_blank_lines = 0
         self._quoting_is_fixed = source.options.quoting is not None
         self._checks_quotes = source.options.quoting is None
-        self._nulls = frozenset(each.encode() for each in (*source.options.null, ""))
-        lines = (self._options.header_line or 1) + 2
+        self._nulls = frozenset(word.encode() for word in (*source.options.null, ""))
+        min_lines = (self._options.header_line or 1) + 2
         head, self._chunks = read_ahead(
-            self._whole_lines(utf8_chunks(source, binary=binary)),
-            lambda data: len(data) >= SAMPLE_BYTES and count_lines(data) >= lines,
+            self._align_to_lines(utf8_chunks(source, binary=binary)),
+            lambda data: len(data) >= SAMPLE_BYTES and count_lines(data) >= min_lines,
         )
-        layout = detect_layout(source, head, known)
+        layout = detect_layout(source, head, known_names)
         self.dialect = layout.dialect
-        self._sample = layout.rows
+        self._sample_rows = layout.rows
         self.names: dict[int, str] = {}
-        self._unnamed: set[int] = set()
-        self._width = self._min_width = self._empty_rows = self._start = 0
+        self._unnamed_indexes: set[int] = set()
+        self._width = self._min_width = self._empty_row_count = self._data_start = 0
         self.header_line = layout.rows[0].line if layout.rows else 1
         if layout.rows and not layout.rows[0].cells and self.dialect.is_too_wide(head, layout.rows[0].start):
             raise source.error(self.header_line, TOO_WIDE)
-        if layout.rows or (self._options.no_header and known):
-            self._read_header(known)
-        self._first_line = 1 + count_lines(head[: self._start])
+        if layout.rows or (self._options.no_header and known_names):
+            self._read_header(known_names)
+        self._first_line = 1 + count_lines(head[: self._data_start])
         if layout.titles:
             title = short_repr(" ".join(layout.titles[0].cells).strip())
-            more = f" and {counted(len(layout.titles) - 1, 'more line')}" if layout.titles[1:] else ""
-            source.note(f"skipped the title {title}{more} above line {self.header_line}; --header-line overrides this")
+            other_lines = f" and {counted(len(layout.titles) - 1, 'more line')}" if layout.titles[1:] else ""
+            source.note(
+                f"skipped the title {title}{other_lines} above line {self.header_line}; --header-line overrides this"
+            )
         # A row of one null field is a blank line. CR CR LF is not: text mode on Windows writes it for CRLF.
         self._blanks_are_rows = self._width == 1 and not self._options.skip_empty_rows
-        if (first := LINE.match(head)) and head.startswith(b"\r\r\n", first.end() - 1):
+        if (first_line := LINE.match(head)) and head.startswith(b"\r\r\n", first_line.end() - 1):
             self._blanks_are_rows = False
 
-    def _read_header(self, known: Collection[str]) -> None:
+    def _read_header(self, known_names: Collection[str]) -> None:
         options = self._options
         source = self._source
-        if options.no_header and known and not self._inferring:
-            names = [name for name in known if name not in source.origin.partitions]
+        if options.no_header and known_names and not self._inferring:
+            names = [name for name in known_names if name not in source.origin.partitions]
             # Inference numbers the columns, so the dropped ones are not among the topic's.
             for number in sorted(int(name[7:]) for name in options.drop if re.fullmatch(r"column_\d+", name)):
                 if f"column_{number}" not in names:
                     names.insert(number - 1, f"column_{number}")
-        elif not self._sample[0].cells:
+        elif not self._sample_rows[0].cells:
             raise source.error(self.header_line, _quote_problem("is not closed at the end of its field"))
         elif options.no_header:
-            names = [f"column_{index + 1}" for index in range(len(self._sample[0].cells))]
+            names = [f"column_{index + 1}" for index in range(len(self._sample_rows[0].cells))]
         else:
-            header, *self._sample = self._sample
-            self._start = header.end
-            self._unnamed = {index for index, cell in enumerate(header.cells) if not cell.strip()}
-            names = self._distinct([cell if cell in known else cell.strip() for cell in header.cells])
-            if self._inferring and not options.header_line and not set(names) <= set(known):
+            header, *self._sample_rows = self._sample_rows
+            self._data_start = header.end
+            self._unnamed_indexes = {index for index, cell in enumerate(header.cells) if not cell.strip()}
+            names = self._name_columns([cell if cell in known_names else cell.strip() for cell in header.cells])
+            if self._inferring and not options.header_line and not set(names) <= set(known_names):
                 self._check_header(header)
         self._width = len(names)
-        self._min_width = max(set(range(len(names))) - self._unnamed, default=0) + 1
-        self.names = target_names(source, names, known)
+        self._min_width = max(set(range(len(names))) - self._unnamed_indexes, default=0) + 1
+        self.names = target_names(source, names, known_names)
 
     def _check_header(self, header: csv_header.Row) -> None:
         source = self._source
         line = header.line
-        if below := csv_header.header_below_comment(header, self._sample):
+        if likely_header := csv_header.header_below_comment(header, self._sample_rows):
             raise source.error(
                 line,
-                f"the line could be a comment or the header; use --header-line {below.line} to omit it, or "
+                f"the line could be a comment or the header; use --header-line {likely_header.line} to omit it, or "
                 f"--header-line {line} if it names the columns",
             )
         is_data = csv_header.could_be_data if header.numbers else csv_header.has_values_like
-        repeated = csv_header.repeated_names(header, self._sample)
-        if is_data(header, self._sample) or len(repeated) == header.filled:
+        repeated_names = csv_header.repeated_names(header, self._sample_rows)
+        if is_data(header, self._sample_rows) or len(repeated_names) == header.filled:
             raise source.error(
                 line, f"the first row looks like data; use --no-header, or --header-line {line} if it names the columns"
             )
@@ -123,15 +125,15 @@ class CsvReader:
             source.note(f"line {line} is used as the header; if it is a comment, give the header's --header-line")
         elif header.numbers:
             source.note(f"the header on line {line} contains numbers; if it is data, use --no-header")
-        elif repeated:
+        elif repeated_names:
             source.note(
-                f"{short_repr(repeated[0])} in the header is also a value of its column; if line {line} is data, "
+                f"{short_repr(repeated_names[0])} in the header is also a value of its column; if line {line} is data, "
                 "use --no-header"
             )
-        elif copy := next((row for row in self._sample if row.cells == header.cells), None):
+        elif copy := next((row for row in self._sample_rows if row.cells == header.cells), None):
             source.note(f"line {copy.line} repeats the header and is loaded as data; if both are data, use --no-header")
 
-    def _distinct(self, cells: list[str]) -> list[str]:
+    def _name_columns(self, cells: list[str]) -> list[str]:
         """Name empty and repeated header cells by position, so that --rename and --drop can refer to them."""
         names: dict[str, str] = {}
         for number, cell in enumerate(cells, 1):
@@ -144,113 +146,114 @@ class CsvReader:
     @property
     def named(self) -> list[str]:
         """The columns that the header names. The others appear only in blocks where they have values."""
-        return [name for index, name in self.names.items() if index not in self._unnamed]
+        return [name for index, name in self.names.items() if index not in self._unnamed_indexes]
 
     def blocks(self) -> Iterator[Block]:
         """Yield the rows. Raises InputError for a row of units or totals that no flag has decided on."""
         options = self._options
         if self._inferring and options.skip_rows is None:
-            rows = [row for row in self._sample if len(row.cells) == self._width]
+            rows = [row for row in self._sample_rows if len(row.cells) == self._width]
             if unit := csv_header.find_unit(rows, options.null):
-                count = rows[0].line - self._first_line + 1  # blank lines count as rows
+                rows_to_skip = rows[0].line - self._first_line + 1  # blank lines count as rows
                 raise self._source.error(
                     rows[0].line,
-                    f"{short_repr(unit)} looks like a unit or a second header; use --skip-rows {count} to omit the row "
+                    f"{short_repr(unit)} looks like a unit or a second header; use --skip-rows {rows_to_skip} to omit the row "
                     "or --skip-rows 0 to keep it",
                 )
-        held = None  # a block that ends with a possible total, until it is known to be the last
+        pending_block = None  # a block that ends with a possible total, until it is known to be the last
         for block in self.all_blocks():
-            if held:
-                yield held
-            held = None
+            if pending_block:
+                yield pending_block
+            pending_block = None
             if options.skip_footer is None and options.malformed == "fail" and block.is_total(block.rows - 1):
-                held = block
+                pending_block = block
             else:
                 yield block
-        if held:
-            self._check_total(held)
-            yield held
-        self._empty_rows += self._final_blank_lines if self._blanks_are_rows else 0
-        if self._empty_rows:
-            self._source.note(f"skipped {counted(self._empty_rows, 'empty row')}; --keep-empty-rows loads them")
+        if pending_block:
+            self._check_total(pending_block)
+            yield pending_block
+        self._empty_row_count += self._final_blank_lines if self._blanks_are_rows else 0
+        if self._empty_row_count:
+            self._source.note(f"skipped {counted(self._empty_row_count, 'empty row')}; --keep-empty-rows loads them")
 
-    def _check_total(self, last: Block) -> None:
-        blocks = [last] if self._source.size is None else self._reopen().all_blocks()
-        line = last.line_of(last.rows - 1)
-        if csv_totals.ends_with_sum(each.columns for each in blocks):
+    def _check_total(self, last_block: Block) -> None:
+        blocks = [last_block] if self._source.size is None else self._reopen().all_blocks()
+        line = last_block.line_of(last_block.rows - 1)
+        if csv_totals.ends_with_sum(block.columns for block in blocks):
             raise self._source.error(line, _TOTAL_ADVICE)
         self._source.note(f"line {line} is loaded as data; if it is a total, --skip-footer 1 omits it")
 
     def all_blocks(self) -> Iterator[Block]:
         """Yield the rows without judging whether they are data."""
-        for line, data, dialect in self._runs() if self._width else ():
+        for line, data, dialect in self._read_row_runs() if self._width else ():
             if dialect.quoting == "backslash" and self._options.quoting is None:
                 self._source.note("backslashes are read as escapes inside quotes; --quoting overrides this")
-            fast = self._parse_fast(data, dialect)
-            first = 0
-            for columns in [fast] if fast else self._parse_rows(data, dialect, line):
-                named = {
+            fast_columns = self._parse_fast(data, dialect)
+            first_row = 0
+            for columns in [fast_columns] if fast_columns else self._parse_rows(data, dialect, line):
+                columns_by_name = {
                     name: columns[index]
                     for index, name in self.names.items()
-                    if index not in self._unnamed or pc.max(pc.binary_length(columns[index])).as_py()
+                    if index not in self._unnamed_indexes or pc.max(pc.binary_length(columns[index])).as_py()
                 }
-                if count := len(columns[0]):
-                    block = Block(named, count, functools.partial(self._line_of, data, dialect, line, first))
-                    if self._checks_quotes and b'"' in data and count_lines(data) > count:
+                if row_count := len(columns[0]):
+                    line_of = functools.partial(self._line_of, data, dialect, line, first_row)
+                    block = Block(columns_by_name, row_count, line_of)
+                    if self._checks_quotes and b'"' in data and count_lines(data) > row_count:
                         self._check_quotes(columns, block)
                     yield block
-                first += count
+                first_row += row_count
 
     def _check_quotes(self, columns: list[pa.Array], block: Block) -> None:
         """Report a quoted value whose lines would be rows of the table if its quotes were ordinary characters."""
-        if (found := csv_quotes.find_merged_rows(columns, self.dialect.delimiter)) is None:
+        if (merged_rows := csv_quotes.find_merged_rows(columns, self.dialect.delimiter)) is None:
             return
-        line = block.line_of(found.row)
+        line = block.line_of(merged_rows.row)
         advice = "use --quoting none if they are rows, or --quoting double if not"
-        problem = f"quotes join {found.lines} lines that look like rows into one"
-        if self._inferring and found.lines > 2 and self._options.malformed == "fail":
+        problem = f"quotes join {merged_rows.lines} lines that look like rows into one"
+        if self._inferring and merged_rows.lines > 2 and self._options.malformed == "fail":
             raise self._source.error(line, f"{problem}; {advice}")
         self._source.note(f"line {line}: {problem}; {advice}")
         self._checks_quotes = False
 
-    def _whole_lines(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+    def _align_to_lines(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         """Regroup the content to end at line breaks, and withhold final blank lines and those of --skip-footer."""
-        pending = b""
+        buffer = b""
         line = 1
         for chunk in itertools.chain(chunks, [None]):
             if chunk is None:
-                pending += b"" if pending[-1:] in b"\r\n" else b"\n"
-                end = len(pending)
+                buffer += b"" if buffer[-1:] in b"\r\n" else b"\n"
+                end = len(buffer)
             else:
-                pending += chunk
-                end = max(pending.rfind(b"\n"), pending.rfind(b"\r", 0, -1)) + 1  # a final CR may be half of a CRLF
+                buffer += chunk
+                end = max(buffer.rfind(b"\n"), buffer.rfind(b"\r", 0, -1)) + 1  # a final CR may be half of a CRLF
             for _ in range(min(self._options.skip_footer or 0, end)):
-                kept = pending[:end].rstrip(b"\r\n\t ,;|")
-                end = max(kept.rfind(b"\n"), kept.rfind(b"\r")) + 1
+                trimmed_text = buffer[:end].rstrip(b"\r\n\t ,;|")
+                end = max(trimmed_text.rfind(b"\n"), trimmed_text.rfind(b"\r")) + 1
             if end and not self._options.keep_empty_rows:
-                content = len(pending[:end].rstrip(b"\r\n "))
-                end = last.end() if content and (last := LINE.match(pending, content)) else 0
+                content_end = len(buffer[:end].rstrip(b"\r\n "))
+                end = last_line.end() if content_end and (last_line := LINE.match(buffer, content_end)) else 0
             if end:
-                data = pending[:end]
-                pending = pending[end:]
+                data = buffer[:end]
+                buffer = buffer[end:]
                 line += count_lines(data)
                 yield data
-            if len(pending) > self._options.max_record_bytes + SAMPLE_BYTES:
+            if len(buffer) > self._options.max_record_bytes + SAMPLE_BYTES:
                 raise self._source.error(line, f"the line is longer than {self._options.max_record_bytes:,} bytes")
-        self._final_blank_lines = 0 if self._options.skip_footer else count_lines(pending)
+        self._final_blank_lines = 0 if self._options.skip_footer else count_lines(buffer)
 
-    def _runs(self) -> Iterator[tuple[int, bytes, Dialect]]:
+    def _read_row_runs(self) -> Iterator[tuple[int, bytes, Dialect]]:
         """Yield runs of well-formed data rows, each with its first line number."""
         options = self._options
         data = b""
         line = self._first_line
-        skip_bytes = self._start
+        skip_bytes = self._data_start
         skip_rows = options.skip_rows or 0
         # Looking ahead keeps an unterminated last line in the same batch as the lines before it.
-        for chunk, following in itertools.pairwise(itertools.chain(self._chunks, [b""])):
+        for chunk, next_chunk in itertools.pairwise(itertools.chain(self._chunks, [b""])):
             data = data + chunk[skip_bytes:]
             skip_bytes = max(0, skip_bytes - len(chunk))
-            if following and len(data) + len(following) <= options.batch_bytes:
+            if next_chunk and len(data) + len(next_chunk) <= options.batch_bytes:
                 continue
             while skip_rows and (row := self.dialect.row.match(data)):
                 data = data[row.end() :]
@@ -258,42 +261,42 @@ class CsvReader:
                 skip_rows = skip_rows - 1
             while data:
                 end = self.dialect.valid_end(data)
-                stop_line = line + count_lines(data[:end]) if following or end < len(data) else line
-                unclosed = end < len(data) and self.dialect.is_unclosed(data, end)
-                waiting = unclosed and following and len(data) - end <= options.max_record_bytes + SAMPLE_BYTES
-                malformed = None if waiting else LINE.match(data, end)
-                if malformed and self._switch_to_backslashes(data, end, stop_line):
+                stop_line = line + count_lines(data[:end]) if next_chunk or end < len(data) else line
+                is_unclosed = end < len(data) and self.dialect.is_unclosed(data, end)
+                may_close = is_unclosed and next_chunk and len(data) - end <= options.max_record_bytes + SAMPLE_BYTES
+                malformed_line = None if may_close else LINE.match(data, end)
+                if malformed_line and self._switch_to_backslashes(data, end, stop_line):
                     continue
-                if malformed and self.dialect.is_too_wide(data, end):
+                if malformed_line and self.dialect.is_too_wide(data, end):
                     raise self._source.error(stop_line, TOO_WIDE)
-                if malformed:
-                    problem = "is not closed" if unclosed else "is closed in the middle of a field"
+                if malformed_line:
+                    problem = "is not closed" if is_unclosed else "is closed in the middle of a field"
                     self._source.reject(stop_line, _quote_problem(problem))
                 self._quoting_is_fixed = self._quoting_is_fixed or self.dialect.depends_on_quoting(data[:end])
                 if end:
                     yield line, data[:end], self.dialect
                 data = data[end:]
                 line = stop_line
-                if not malformed:
+                if not malformed_line:
                     break
                 if options.malformed == "null":
-                    yield line, malformed[0], Dialect(self.dialect.delimiter, "none")
-                data = data[len(malformed[0]) :]
+                    yield line, malformed_line[0], Dialect(self.dialect.delimiter, "none")
+                data = data[len(malformed_line[0]) :]
                 line = line + 1
 
     def _switch_to_backslashes(self, data: bytes, end: int, line: int) -> bool:
         """Adopt backslash escapes that first appear after the sample, provided that no earlier row would change."""
         if self._options.quoting is not None or self.dialect.quoting != "double" or data.find(b'\\"', end) < 0:
             return False
-        other = Dialect(self.dialect.delimiter, "backslash", padded=self.dialect.padded)
-        if other.valid_end(data) <= end:
+        backslash_dialect = Dialect(self.dialect.delimiter, "backslash", padded=self.dialect.padded)
+        if backslash_dialect.valid_end(data) <= end:
             return False
         if self._quoting_is_fixed:
             self._source.reject(
                 line, "a backslash escapes a quote, but earlier rows were read without escapes; use --quoting backslash"
             )
             return False
-        self.dialect = other
+        self.dialect = backslash_dialect
         return True
 
     def _parse_fast(self, data: bytes, dialect: Dialect) -> list[pa.Array] | None:
@@ -322,28 +325,30 @@ class CsvReader:
                     quoted_strings_can_be_null=False,
                 ),
             )
-            columns = [each.chunk(0) if each.num_chunks == 1 else each.combine_chunks() for each in table.columns]
+            columns = [
+                column.chunk(0) if column.num_chunks == 1 else column.combine_chunks() for column in table.columns
+            ]
             if self._blanks_are_rows:
                 if columns[0].null_count > 1 and re.search(rb"(?:^|\n)\r?\n|\r\r", data):
-                    self._note_blank_rows()
+                    self._report_blank_rows()
                 return [columns[0].slice(1)]
             if not _has_empty_row(columns):
                 return columns
         return None
 
-    def _note_blank_rows(self) -> None:
+    def _report_blank_rows(self) -> None:
         if not self._options.keep_empty_rows:
             self._source.note("blank lines are loaded as empty values of the only column; --skip-empty-rows omits them")
 
     def _parse_rows(self, data: bytes, dialect: Dialect, line: int) -> Iterator[list[pa.Array]]:
-        remaining = self._rows(data, dialect, line)
-        while found := [fields for _, fields in itertools.islice(remaining, max(1, _MAX_CELLS // self._width))]:
-            rows = [fields for fields in found if fields]
-            self._empty_rows += len(found) - len(rows)
+        remaining_rows = self._split_rows(data, dialect, line)
+        while batch := [fields for _, fields in itertools.islice(remaining_rows, max(1, _MAX_CELLS // self._width))]:
+            rows = [fields for fields in batch if fields]
+            self._empty_row_count += len(batch) - len(rows)
             columns = [pa.array(cells, pa.binary()) for cells in itertools.zip_longest(*rows)][: self._width]
             yield columns + [pa.nulls(len(rows), pa.binary())] * (self._width - len(columns))
 
-    def _rows(self, data: bytes, dialect: Dialect, first_line: int) -> Iterator[tuple[int, Fields]]:
+    def _split_rows(self, data: bytes, dialect: Dialect, first_line: int) -> Iterator[tuple[int, Fields]]:
         """Yield the fields of each row. A skipped row of bare separators has none."""
         for line, text in dialect.rows(data, first_line):
             if len(text) >= MAX_FIELDS and dialect.is_too_wide(text):
@@ -351,7 +356,7 @@ class CsvReader:
             fields = dialect.split(text, self._nulls)
             if self._blanks_are_rows and len(fields) == 1:
                 if not text.strip():
-                    self._note_blank_rows()
+                    self._report_blank_rows()
                 yield line, fields
                 continue
             if not text.replace(dialect.delimiter.encode(), b"").strip():
@@ -374,19 +379,19 @@ class CsvReader:
             yield line, fields
 
     def _line_of(self, data: bytes, dialect: Dialect, first_line: int, first_row: int, index: int) -> int:
-        lines = (line for line, fields in self._rows(data, dialect, first_line) if fields)
+        lines = (line for line, fields in self._split_rows(data, dialect, first_line) if fields)
         return next(itertools.islice(lines, first_row + index, None))
 
 
 def _has_empty_row(columns: list[pa.Array]) -> bool:
-    rows = None
+    empty_rows = None
     for column in columns:
-        cells = column if rows is None else column.take(rows)
+        cells = column if empty_rows is None else column.take(empty_rows)
         # Only a value that sorts before "!" can start with white space.
-        found = pc.indices_nonzero(pc.less(cells, b"!").fill_null(True))
-        found = found.filter(pc.match_substring_regex(cells.take(found), r"^\s*$").fill_null(True))
-        rows = found if rows is None else rows.take(found)
-        if not len(rows):
+        blanks = pc.indices_nonzero(pc.less(cells, b"!").fill_null(True))
+        blanks = blanks.filter(pc.match_substring_regex(cells.take(blanks), r"^\s*$").fill_null(True))
+        empty_rows = blanks if empty_rows is None else empty_rows.take(blanks)
+        if not len(empty_rows):
             return False
     return True
 

@@ -30,39 +30,40 @@ class Dialect:
         self.padded = padded
         self.single_byte = len(delimiter.encode()) == 1
         separator = re.escape(delimiter.encode())
-        before = b" *+" if padded else b""
-        after = b"" if delimiter.startswith(" ") else b" *+"
-        plain = rb"[^\r\n%b]*+" % separator if self.single_byte else rb"(?:(?!%b)[^\r\n])*+" % separator
-        plain = plain if quoting == "none" else b'(?!")' + plain
-        quoted = _QUOTED_TEXT[quoting]
-        field = b'%b(?:"%b"%b|%b)' % (before, quoted, after, plain)
+        left_pad = b" *+" if padded else b""
+        right_pad = b"" if delimiter.startswith(" ") else b" *+"
+        plain_text = rb"[^\r\n%b]*+" % separator if self.single_byte else rb"(?:(?!%b)[^\r\n])*+" % separator
+        plain_text = plain_text if quoting == "none" else b'(?!")' + plain_text
+        quoted_text = _QUOTED_TEXT[quoting]
+        field = b'%b(?:"%b"%b|%b)' % (left_pad, quoted_text, right_pad, plain_text)
         row = b"%b(?:%b%b){0,%d}%b" % (field, separator, field, MAX_FIELDS - 1, _EOL)
         self.row = re.compile(row, re.DOTALL)
-        self._rows = re.compile(b"(?:%b){1,100}" % row, re.DOTALL)
-        self._unclosed = re.compile(
-            rb'(?:%b%b){0,%d}%b"%b\Z' % (field, separator, MAX_FIELDS - 1, before, quoted), re.DOTALL
+        self._row_run = re.compile(b"(?:%b){1,100}" % row, re.DOTALL)
+        self._unclosed_row = re.compile(
+            rb'(?:%b%b){0,%d}%b"%b\Z' % (field, separator, MAX_FIELDS - 1, left_pad, quoted_text), re.DOTALL
         )
-        self._too_wide = re.compile(b"(?:%b%b){%d}" % (field, separator, MAX_FIELDS), re.DOTALL)
+        self._too_wide_row = re.compile(b"(?:%b%b){%d}" % (field, separator, MAX_FIELDS), re.DOTALL)
         self._doubled_quote = re.compile(rb'""(?:(?<=[^%b\r\n]"")|(?![%b\r\n]))' % (separator, separator))
         self._field = re.compile(
-            b'%b(?:(")(%b)"(%b)|(%b))(?:%b|%b)' % (before, quoted, after, plain, separator, _EOL), re.DOTALL
+            b'%b(?:(")(%b)"(%b)|(%b))(?:%b|%b)' % (left_pad, quoted_text, right_pad, plain_text, separator, _EOL),
+            re.DOTALL,
         )
 
     def valid_end(self, data: bytes, start: int = 0) -> int:
         """Return where the well-formed rows end. `data` ends with a line break."""
         if data.find(b'"', start) < 0:
             return len(data)
-        while match := self._rows.match(data, start):
+        while match := self._row_run.match(data, start):
             start = match.end()
         return start
 
     def is_unclosed(self, data: bytes, start: int) -> bool:
         """Return whether the row at `start` is inside quotes at the end of `data`."""
-        return self._unclosed.match(data, start) is not None
+        return self._unclosed_row.match(data, start) is not None
 
     def is_too_wide(self, data: bytes, start: int = 0) -> bool:
         """Return whether the row at `start` has more than MAX_FIELDS fields, which makes it malformed."""
-        return self._too_wide.match(data, start) is not None
+        return self._too_wide_row.match(data, start) is not None
 
     def depends_on_quoting(self, data: bytes) -> bool:
         """Return whether rows that double their quotes might be read differently with backslash escapes."""
@@ -79,8 +80,8 @@ class Dialect:
     def split(self, row: bytes, nulls: frozenset[bytes] = frozenset()) -> Fields:
         """Split a well-formed row. Unquoted fields in `nulls` become None."""
         return [
-            self._unescape(text) + spaces if quote else None if plain in nulls else plain
-            for quote, text, spaces, plain in self._field.findall(row)
+            self._unescape(text) + spaces if quote else None if plain_text in nulls else plain_text
+            for quote, text, spaces, plain_text in self._field.findall(row)
         ]
 
     def _unescape(self, text: bytes) -> bytes:

@@ -21,31 +21,31 @@ _ROUNDING = 1e-3  # a spreadsheet adds the values before it rounds them for disp
 def is_labelled(row: Sequence[bytes | None]) -> bool:
     """Return whether a row consists of a word such as Total, followed by numbers."""
     cells = [(cell or b"").decode(errors="replace").strip() for cell in row]
-    label, *rest = list(filter(None, cells)) or [""]
-    return bool(rest and _LABEL.fullmatch(label) and all(map(NUMBER_OR_DATE.fullmatch, rest)))
+    label, *other_cells = list(filter(None, cells)) or [""]
+    return bool(other_cells and _LABEL.fullmatch(label) and all(map(NUMBER_OR_DATE.fullmatch, other_cells)))
 
 
 def ends_with_sum(blocks: Iterable[Mapping[str, pa.Array]]) -> bool:
     """Return whether the last value of some column is the sum of the others, with either decimal mark."""
     sums: dict[tuple[str, str], float] = defaultdict(float)
-    last: dict[str, bytes | None] = {}
+    last_row: dict[str, bytes | None] = {}
     for block in blocks:
-        last = {name: cells[-1].as_py() for name, cells in block.items()}
+        last_row = {name: cells[-1].as_py() for name, cells in block.items()}
         for name, cells in block.items():
             counts = pc.value_counts(
                 cells.filter(pc.match_substring_regex(cells, r"^[^a-zA-Z]*\d([eE].*)?[^a-zA-Z]*$"))
             )
-            for cell, count in zip(*(each.to_pylist() for each in counts.flatten()), strict=True):
-                for mark, value in _values(cell).items():
+            for cell, count in zip(*(array.to_pylist() for array in counts.flatten()), strict=True):
+                for mark, value in _values_by_decimal_mark(cell).items():
                     sums[name, mark] += value * count
     return any(
         value and math.isclose(sums[name, mark] - value, value, rel_tol=_ROUNDING)
-        for name, cell in last.items()
-        for mark, value in _values(cell).items()
+        for name, cell in last_row.items()
+        for mark, value in _values_by_decimal_mark(cell).items()
     )
 
 
-def _values(cell: bytes | None) -> dict[str, float]:
+def _values_by_decimal_mark(cell: bytes | None) -> dict[str, float]:
     with contextlib.suppress(ValueError):
         return {mark: float(text) for mark, text in readings((cell or b"").decode().strip(), ".,").items()}
     return {}

@@ -41,35 +41,39 @@ class DeltaInput:
         deltalake = require_deltalake()
         self._folder = folder
         self.name = folder.name
-        self._checked: pa.Schema | None = None
-        with self._errors():
+        self._checked_schema: pa.Schema | None = None
+        with self._translate_errors():
             self._table = deltalake.DeltaTable(folder.uri, storage_options=folder.options or None)
-            if unknown := set(self._table.protocol().reader_features or ()) - _FEATURES:
-                raise self._unreadable(f"it uses the feature {min(unknown)}; write its rows to Parquet and load that")
+            if unknown_features := set(self._table.protocol().reader_features or ()) - _FEATURES:
+                raise self._read_error(
+                    f"it uses the feature {min(unknown_features)}; write its rows to Parquet and load that"
+                )
             self.schema = pa.schema(self._table.schema().to_arrow())
             self.order = WriteOrder(folder, self._table.version(), list_files(self._table))
-            self._kept_rows = self._read_deletion_vectors()
+            self._live_row_masks = self._read_deletion_vectors()
         properties = self._table.metadata().configuration
-        self._mapping = properties.get(MAPPING_PROPERTY, "none").lower()
+        self._mapping_mode = properties.get(MAPPING_PROPERTY, "none").lower()
         self.is_export = GRACE_PROPERTY in properties
         self.size = sum(file.size for file in self.order.files)
         self.rows = sum(file.rows or 0 for file in self.order.files)
 
-    def tables(self, omitted: Collection[str], batch_bytes: int, note: Callable[[str], None]) -> Iterator[pa.Table]:
+    def tables(
+        self, omitted_names: Collection[str], batch_bytes: int, notify: Callable[[str], None]
+    ) -> Iterator[pa.Table]:
         """Check every file, yield an empty table with the columns, and then yield the rows as they were written."""
-        schema = pa.schema([column for column in self.schema if column.name not in omitted])
+        schema = pa.schema([column for column in self.schema if column.name not in omitted_names])
 
         def open_file(file: DataFile) -> FileReader:
-            return FileReader(self._folder, file, schema, self._mapping)
+            return FileReader(self._folder, file, schema, self._mapping_mode)
 
-        with self._errors():
-            if self._checked != schema:
+        with self._translate_errors():
+            if self._checked_schema != schema:
                 for reader in read_ahead(open_file, self.order.files):
                     with contextlib.closing(reader):
                         reader.check(batch_bytes)
                     if reader.calendar.assumption:
-                        note(reader.calendar.assumption)
-                self._checked = schema
+                        notify(reader.calendar.assumption)
+                self._checked_schema = schema
             yield plain_schema(schema).empty_table()
             for file, reader in zip(self.order.files, read_ahead(open_file, self.order.files), strict=True):
                 self.current_file = file
@@ -77,13 +81,13 @@ class DeltaInput:
                     yield from self._without_deleted_rows(file, reader.batches(batch_bytes))
 
     def _without_deleted_rows(self, file: DataFile, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.Table]:
-        is_kept = self._kept_rows.get(file.path)
+        live_mask = self._live_row_masks.get(file.path)
         start = 0
         for batch in batches:
             rows = pa.Table.from_batches([batch])
-            if is_kept is not None:
-                covered = is_kept[start : start + len(batch)]  # a vector may end at its last deleted row
-                rows = rows.filter(pa.concat_arrays([covered, pa.repeat(True, len(batch) - len(covered))]))
+            if live_mask is not None:
+                batch_mask = live_mask[start : start + len(batch)]  # a vector may end at its last deleted row
+                rows = rows.filter(pa.concat_arrays([batch_mask, pa.repeat(True, len(batch) - len(batch_mask))]))
             start += len(batch)
             yield rows
 
@@ -94,25 +98,25 @@ class DeltaInput:
             return {}
         root = unquote(self._table.table_uri).rstrip("/") + "/"
 
-        def relative(url: str) -> str:
+        def relative_path(url: str) -> str:
             return _with_single_slash(url).removeprefix(_with_single_slash(root))
 
         masks = {}
         for batch in pa.RecordBatchReader.from_stream(self._table.deletion_vectors()):
             for url, mask in zip(batch["filepath"].to_pylist(), batch["selection_vector"], strict=True):
-                masks[relative(unquote(url))] = mask.values
-        return {path: masks[relative(path)] for path in paths}
+                masks[relative_path(unquote(url))] = mask.values
+        return {path: masks[relative_path(path)] for path in paths}
 
     @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except JjqError:
             raise
         except Exception as error:  # the package raises plain exceptions too
-            raise self._unreadable(self._folder.describe(error)) from error
+            raise self._read_error(self._folder.describe(error)) from error
 
-    def _unreadable(self, cause: str) -> InputError:
+    def _read_error(self, cause: str) -> InputError:
         return InputError(f"cannot read the Delta table {self.name}: {cause}")
 
 

@@ -57,16 +57,16 @@ def list_files(table: Any) -> list[DataFile]:
             size=action["size_bytes"].as_py(),
             modified_ms=action["modification_time"].as_py(),
             rows=action["num_records"].as_py(),
-            partition=_struct(action, "partition"),
-            minimum=_struct(action, "min"),
-            maximum=_struct(action, "max"),
-            deletion_vector=_struct(action, "deletion_vector"),
+            partition=_struct_or_empty(action, "partition"),
+            minimum=_struct_or_empty(action, "min"),
+            maximum=_struct_or_empty(action, "max"),
+            deletion_vector=_struct_or_empty(action, "deletion_vector"),
         )
         for action in pa.table(actions).to_struct_array()
     ]
 
 
-def _struct(action: pa.StructScalar, name: str) -> Any:
+def _struct_or_empty(action: pa.StructScalar, name: str) -> Any:
     if action.type.get_field_index(name) < 0 or not action[name].is_valid:
         return {}
     return action[name]
@@ -83,21 +83,23 @@ class FileReader:
         self._name = f"{folder.name}/{file.path}"
         self._partition = dict(file.partition)
         self._schema = schema
-        self._mapping = mapping
+        self._mapping_mode = mapping
         self._parquet = open_parquet(folder.open(file.path))
         self.calendar = LegacyCalendar(self._parquet, self._name)
         self._may_reject_values = bool(self.calendar.columns)
-        stored = list(self._parquet.schema_arrow)
-        wanted = [column for column in schema if column.name not in self._partition]
-        self._stored_names = {name: stored[index].name for name, index in self._match(wanted, stored).items()}
+        stored_fields = list(self._parquet.schema_arrow)
+        table_fields = [column for column in schema if column.name not in self._partition]
+        self._stored_names = {
+            name: stored_fields[index].name for name, index in self._match_fields(table_fields, stored_fields).items()
+        }
 
     def close(self) -> None:
         self._parquet.close(force=True)
 
     def check(self, batch_bytes: int) -> None:
         """Raise now if a column cannot be converted. It reads the rows only if that depends on their values."""
-        stored = self._parquet.schema_arrow
-        self._convert(pa.record_batch([pa.nulls(0, kind) for kind in stored.types], schema=stored))
+        stored_schema = self._parquet.schema_arrow
+        self._convert_batch(pa.record_batch([pa.nulls(0, kind) for kind in stored_schema.types], schema=stored_schema))
         if self._may_reject_values:
             for _ in self.batches(batch_bytes):
                 pass
@@ -107,12 +109,12 @@ class FileReader:
         if not self._parquet.num_row_groups:
             return
         columns = list(self._stored_names.values())
-        rows = rows_in_a_batch(self._parquet, batch_bytes, columns)
-        for batch in self._parquet.iter_batches(rows, columns=columns, use_threads=False):
-            yield self._convert(batch)
+        batch_rows = rows_in_a_batch(self._parquet, batch_bytes, columns)
+        for batch in self._parquet.iter_batches(batch_rows, columns=columns, use_threads=False):
+            yield self._convert_batch(batch)
 
-    def _convert(self, batch: pa.RecordBatch) -> pa.RecordBatch:
-        stored = batch.schema  # with the IDs of nested fields
+    def _convert_batch(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        stored_schema = batch.schema  # with the IDs of nested fields
         batch = self.calendar.convert(batch)
         columns = []
         for column in self._schema:
@@ -120,70 +122,75 @@ class FileReader:
                 columns.append(pa.repeat(self._partition[column.name], len(batch)).cast(column.type))
             elif column.name in self._stored_names:
                 name = self._stored_names[column.name]
-                columns.append(self._conform(batch[name], stored.field(name).type, column.type, column.name))
+                columns.append(
+                    self._conform_array(batch[name], stored_schema.field(name).type, column.type, column.name)
+                )
             else:
                 columns.append(pa.nulls(len(batch), plain_type(column.type)))
         return pa.record_batch(columns, self._schema.names)
 
-    def _conform(self, values: pa.Array, stored: pa.DataType, wanted: pa.DataType, path: str) -> pa.Array:
-        if pa.types.is_null(stored):
-            return pa.nulls(len(values), plain_type(wanted))
-        if _family(stored) != _family(wanted):
+    def _conform_array(
+        self, values: pa.Array, stored_type: pa.DataType, table_type: pa.DataType, path: str
+    ) -> pa.Array:
+        if pa.types.is_null(stored_type):
+            return pa.nulls(len(values), plain_type(table_type))
+        if _type_family(stored_type) != _type_family(table_type):
             raise InputError(
-                f"{self._name}: {path!r} is {stored} in this file, but {wanted} in the table; --drop omits a column"
+                f"{self._name}: {path!r} is {stored_type} in this file, but {table_type} in the table; --drop omits a column"
             )
-        wanted_fields = child_fields(wanted)
-        if not wanted_fields:
-            only_zones_differ = pa.types.is_timestamp(stored) and stored.unit == getattr(wanted, "unit", None)
-            if stored != wanted and not only_zones_differ:
+        table_fields = child_fields(table_type)
+        if not table_fields:
+            table_unit = getattr(table_type, "unit", None)
+            only_zones_differ = pa.types.is_timestamp(stored_type) and stored_type.unit == table_unit
+            if stored_type != table_type and not only_zones_differ:
                 self._may_reject_values = True
-            return values.cast(wanted)
-        stored_fields = child_fields(stored)
-        if pa.types.is_struct(wanted):
-            indexes = self._match(wanted_fields, stored_fields)
+            return values.cast(table_type)
+        stored_fields = child_fields(stored_type)
+        if pa.types.is_struct(table_type):
+            indexes = self._match_fields(table_fields, stored_fields)
         else:
-            indexes = {child.name: index for index, child in enumerate(wanted_fields)}
+            indexes = {child.name: index for index, child in enumerate(table_fields)}
         arrays = child_arrays(values)
         children = []
-        for child in wanted_fields:
+        for child in table_fields:
             index = indexes.get(child.name)
             if index is None:
                 children.append(pa.nulls(len(values), plain_type(child.type)))
             else:
                 child_path = f"{path}.{child.name}"
-                children.append(self._conform(arrays[index], stored_fields[index].type, child.type, child_path))
-        return with_children(values, wanted_fields, children)
+                children.append(self._conform_array(arrays[index], stored_fields[index].type, child.type, child_path))
+        return with_children(values, table_fields, children)
 
-    def _match(self, wanted: Sequence[pa.Field], stored: Sequence[pa.Field]) -> dict[str, int]:
-        """Return the index in `stored` of each wanted field that the file has."""
-        uses_ids = self._mapping == "id" and any(_metadata(child, _STORED_ID) for child in stored)
-        indexes: dict[str, list[int]] = {}
-        for index, child in enumerate(stored):
-            label = _metadata(child, _STORED_ID) if uses_ids else child.name
-            indexes.setdefault(label.lower(), []).append(index)
-        found = {}
-        for child in wanted:
+    def _match_fields(self, table_fields: Sequence[pa.Field], stored_fields: Sequence[pa.Field]) -> dict[str, int]:
+        """Return the index in `stored_fields` of each of the table's fields that the file has."""
+        uses_ids = self._mapping_mode == "id" and any(_metadata_text(child, _STORED_ID) for child in stored_fields)
+        indexes_by_label: dict[str, list[int]] = {}
+        for index, child in enumerate(stored_fields):
+            label = _metadata_text(child, _STORED_ID) if uses_ids else child.name
+            indexes_by_label.setdefault(label.lower(), []).append(index)
+        index_by_name = {}
+        for child in table_fields:
             label = child.name
-            if self._mapping != "none":
-                label = _metadata(child, _MAPPED_ID if uses_ids else PHYSICAL_NAME) or label
-            candidates = indexes.get(label.lower(), [])
+            if self._mapping_mode != "none":
+                label = _metadata_text(child, _MAPPED_ID if uses_ids else PHYSICAL_NAME) or label
+            candidates = indexes_by_label.get(label.lower(), [])
             if len(candidates) > 1:
-                candidates = [index for index in candidates if stored[index].name == label]
+                candidates = [index for index in candidates if stored_fields[index].name == label]
                 if len(candidates) != 1:
                     raise InputError(f"{self._name} has several fields that could be {child.name!r}")
             if candidates:
-                found[child.name] = candidates[0]
-        return found
+                index_by_name[child.name] = candidates[0]
+        return index_by_name
 
 
-def _metadata(child: pa.Field, key: bytes) -> str:
+def _metadata_text(child: pa.Field, key: bytes) -> str:
     return bytes((child.metadata or {}).get(key, b"")).decode()
 
 
-def _family(kind: pa.DataType) -> str:
+def _type_family(kind: pa.DataType) -> str:
     """Name the group of types between which a checked cast keeps a value's meaning."""
     if pa.types.is_dictionary(kind):
-        return _family(kind.value_type)
+        return _type_family(kind.value_type)
     if pa.types.is_struct(kind):
         return "struct"
     if pa.types.is_map(kind):

@@ -16,7 +16,7 @@ import pyarrow as pa
 from jjq.errors import InvalidArgument
 
 LOG = "_delta_log"
-_REQUESTS = 8  # at the same time
+_MAX_CONCURRENT_READS = 8  # at the same time
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
@@ -58,8 +58,8 @@ class LocalFolder:
 
 def check_path(path: str) -> None:
     """Refuse a path that `deltalake` would parse as a URL again, and so take for another folder."""
-    if found := re.search(r"%[0-9a-fA-F]{2}|[#?\\]", path):
-        raise InvalidArgument(f"the path of a Delta table cannot contain {found[0]!r}, as {path} does; rename it")
+    if match := re.search(r"%[0-9a-fA-F]{2}|[#?\\]", path):
+        raise InvalidArgument(f"the path of a Delta table cannot contain {match[0]!r}, as {path} does; rename it")
 
 
 def commit_versions(log_entries: Iterable[str]) -> list[int]:
@@ -85,13 +85,13 @@ def read_actions(folder: TableFolder, version: int) -> dict[str, list[Any]]:
 
 def read_ahead(read: Callable[[_Item], _Result], items: Iterable[_Item]) -> Generator[_Result, None, None]:
     """Like `map`, with overlapping calls. Their number grows, so a caller that stops early wastes few."""
-    running: deque[Future[_Result]] = deque()
-    width = 1
-    with ThreadPoolExecutor(_REQUESTS) as pool:
+    pending_reads: deque[Future[_Result]] = deque()
+    concurrency = 1
+    with ThreadPoolExecutor(_MAX_CONCURRENT_READS) as pool:
         for item in items:
-            running.append(pool.submit(read, item))
-            if len(running) >= width:
-                yield running.popleft().result()
-                width = min(width + 1, _REQUESTS)
-        while running:
-            yield running.popleft().result()
+            pending_reads.append(pool.submit(read, item))
+            if len(pending_reads) >= concurrency:
+                yield pending_reads.popleft().result()
+                concurrency = min(concurrency + 1, _MAX_CONCURRENT_READS)
+        while pending_reads:
+            yield pending_reads.popleft().result()

@@ -37,55 +37,59 @@ class WriteOrder:
     """`files` has the files of a version, oldest rows first."""
 
     def __init__(self, folder: TableFolder, version: int, files: Sequence[DataFile]) -> None:
-        self._written: dict[str, Written] = {}
-        versions = [kept for kept in commit_versions(folder.log_entries()) if kept <= version]
+        self._writes_by_path: dict[str, Written] = {}
+        versions = [number for number in commit_versions(folder.log_entries()) if number <= version]
         commits = read_ahead(functools.partial(read_actions, folder), versions)
-        for number, actions in zip(versions, commits, strict=True):
-            self._apply(number, actions)
-        self.files = sorted(files, key=self._rank)
+        for commit_version, actions in zip(versions, commits, strict=True):
+            self._apply_commit(commit_version, actions)
+        self.files = sorted(files, key=self._sort_key)
 
-    def is_certain(self, earlier: DataFile, later: DataFile) -> bool:
+    def is_certain(self, earlier_file: DataFile, later_file: DataFile) -> bool:
         """Return whether two rows of these files, which may be the same file, are loaded as they were written."""
-        before = self._of(earlier.path)
-        after = self._of(later.path)
-        if before.last < after.first:
+        earlier_write = self._write_of(earlier_file.path)
+        later_write = self._write_of(later_file.path)
+        if earlier_write.last < later_write.first:
             return True
-        return not before.is_mixed and not after.is_mixed and earlier.partition == later.partition
+        return (
+            not earlier_write.is_mixed and not later_write.is_mixed and earlier_file.partition == later_file.partition
+        )
 
     def is_complete(self) -> bool:
         """Return whether the order of all rows is known."""
-        if any(self._of(file.path).is_mixed for file in self.files):
+        if any(self._write_of(file.path).is_mixed for file in self.files):
             return False
         return all(map(self.is_certain, self.files, self.files[1:]))
 
-    def _of(self, path: str) -> Written:
-        return self._written.get(path, _BEFORE_THE_LOG)
+    def _write_of(self, path: str) -> Written:
+        return self._writes_by_path.get(path, _BEFORE_THE_LOG)
 
-    def _rank(self, file: DataFile) -> tuple[int, int, int, str]:
-        written = self._of(file.path)
-        return written.last, written.number, file.modified_ms, file.path
+    def _sort_key(self, file: DataFile) -> tuple[int, int, int, str]:
+        write = self._write_of(file.path)
+        return write.last, write.number, file.modified_ms, file.path
 
-    def _apply(self, version: int, actions: dict[str, list[Any]]) -> None:
-        description = actions.get("commitInfo", [{}])[0]
-        operation = description.get("operation", "")
+    def _apply_commit(self, version: int, actions: dict[str, list[Any]]) -> None:
+        commit_info = actions.get("commitInfo", [{}])[0]
+        operation = commit_info.get("operation", "")
         if operation in ("RESTORE", "COMPUTE STATS", "CLONE", "CONVERT"):  # their files existed before
             return
-        removed = {unquote(action["path"]) for action in actions.get("remove", ())}
-        inputs = [] if _replaces_all_rows(description) else [self._of(path) for path in removed]
-        first = min((written.first for written in inputs), default=version)
-        last_input = max((written.last for written in inputs), default=version)
+        removed_paths = {unquote(action["path"]) for action in actions.get("remove", ())}
+        input_writes = [] if _replaces_all_rows(commit_info) else [self._write_of(path) for path in removed_paths]
+        first_version = min((write.first for write in input_writes), default=version)
+        last_input_version = max((write.last for write in input_writes), default=version)
         for action in actions.get("add", ()):
             path = unquote(action["path"])
-            if path in removed or path in self._written:  # it has a new deletion vector or new statistics
+            if path in removed_paths or path in self._writes_by_path:  # it has a new deletion vector or new statistics
                 continue
             has_new_rows = action.get("dataChange") and operation not in ("DELETE", "UPDATE")
-            last = version if has_new_rows else last_input
-            self._written[path] = Written(first, last, len(self._written), is_mixed=bool(inputs))
+            last_version = version if has_new_rows else last_input_version
+            self._writes_by_path[path] = Written(
+                first_version, last_version, len(self._writes_by_path), is_mixed=bool(input_writes)
+            )
 
 
-def _replaces_all_rows(description: dict[str, Any]) -> bool:
-    parameters = description.get("operationParameters") or {}
-    is_overwrite = parameters.get("mode") == "Overwrite" or "REPLACE TABLE" in description.get("operation", "")
+def _replaces_all_rows(commit_info: dict[str, Any]) -> bool:
+    parameters = commit_info.get("operationParameters") or {}
+    is_overwrite = parameters.get("mode") == "Overwrite" or "REPLACE TABLE" in commit_info.get("operation", "")
     return is_overwrite and not parameters.get("predicate")
 
 
@@ -96,22 +100,24 @@ class RepeatedKeys:
         self._order = order
         self._is_needed = not order.is_complete()
         self._file_numbers = {file.path: number for number, file in enumerate(order.files)}
-        self._seen: list[pa.RecordBatch] = []
-        self._rows = 0
+        self._key_batches: list[pa.RecordBatch] = []
+        self._row_count = 0
 
     def add(self, keys: pa.Table, file: DataFile) -> None:
         if not self._is_needed:
             return
-        self._rows += len(keys)
-        if self._rows > _MAX_COMPARED_ROWS:
-            self._seen.clear()
+        self._row_count += len(keys)
+        if self._row_count > _MAX_COMPARED_ROWS:
+            self._key_batches.clear()
             return
-        number = pa.scalar(self._file_numbers[file.path], pa.int32())
+        file_number = pa.scalar(self._file_numbers[file.path], pa.int32())
         for batch in keys.to_batches():
-            self._seen.append(pa.record_batch({"key": row_hashes(batch), "file": pa.repeat(number, len(batch))}))
+            self._key_batches.append(
+                pa.record_batch({"key": row_hashes(batch), "file": pa.repeat(file_number, len(batch))})
+            )
 
     def warning(self) -> str | None:
-        if self._rows > _MAX_COMPARED_ROWS:
+        if self._row_count > _MAX_COMPARED_ROWS:
             subject = "any key that repeats"
         elif self._has_uncertain_key():
             subject = "some keys repeat, and such a key"
@@ -123,18 +129,18 @@ class RepeatedKeys:
         )
 
     def _has_uncertain_key(self) -> bool:
-        if self._rows < 2:
+        if self._row_count < 2:
             return False
-        rows = pa.Table.from_batches(self._seen).sort_by("key")  # a stable sort
+        rows = pa.Table.from_batches(self._key_batches).sort_by("key")  # a stable sort
         keys = rows["key"].combine_chunks()
         repeats = pc.equal(keys[:-1], keys[1:])
         repeats_again = pa.concat_arrays([repeats[1:], pa.array([False])])
         pairs = pa.table({"earlier": rows["file"][:-1], "later": rows["file"][1:]})
         last_pairs = pairs.filter(pc.and_not(repeats, repeats_again))
-        distinct = last_pairs.group_by(["earlier", "later"], use_threads=False).aggregate([])
+        distinct_pairs = last_pairs.group_by(["earlier", "later"], use_threads=False).aggregate([])
         files = self._order.files
         return any(
             not self._order.is_certain(files[pair["earlier"]], files[pair["later"]])
-            for batch in distinct.to_batches(1 << 16)
+            for batch in distinct_pairs.to_batches(1 << 16)
             for pair in batch.to_pylist()
         )

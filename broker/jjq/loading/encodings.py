@@ -28,8 +28,8 @@ _QUOTES = "«»".encode("cp1252")  # common in Western text, but letters in othe
 _SAMPLE_BYTES = 1 << 16
 
 
-def non_ascii_words(data: bytes, word: bytes = rb"[A-Za-z\x80-\xff]+") -> bytes:
-    return b" ".join(each for each in dict.fromkeys(re.findall(word, data)) if not each.isascii())
+def non_ascii_words(data: bytes, pattern: bytes = rb"[A-Za-z\x80-\xff]+") -> bytes:
+    return b" ".join(word for word in dict.fromkeys(re.findall(pattern, data)) if not word.isascii())
 
 
 def other_than_western(data: bytes) -> str | None:
@@ -42,7 +42,7 @@ def other_than_western(data: bytes) -> str | None:
         return None
     is_mostly_ascii = sum(byte >= 0x80 and byte not in _QUOTES for byte in sample) < len(sample) / 3
     # The second byte of a Chinese or Japanese character can be ASCII punctuation.
-    guesses = _guesses(sample if is_mostly_ascii else non_ascii_words(data, rb"[\x40-\xff]+")[:_SAMPLE_BYTES])
+    guesses = _score_encodings(sample if is_mostly_ascii else non_ascii_words(data, rb"[\x40-\xff]+")[:_SAMPLE_BYTES])
     if is_mostly_ascii and not is_odd:
         guesses = {name: score for name, score in guesses.items() if _is_latin(accents, name)} or guesses
 
@@ -50,36 +50,36 @@ def other_than_western(data: bytes) -> str | None:
         text = accents.decode(encoding, "replace")
         return max((score for name, score in guesses.items() if accents.decode(name, "replace") == text), default=0)
 
-    best = next(iter(guesses), "cp1252")
-    if is_odd or score_of("cp1252") < _MIN_RELATIVE_SCORE * score_of(best):
-        return best
-    latin = _by_alphabet(sample, len(accents))
-    pairs = zip(accents.decode("cp1252"), accents.decode(latin, "replace"), strict=True)
-    disputed = [western.lower() for western, other in pairs if western != other]
+    best_encoding = next(iter(guesses), "cp1252")
+    if is_odd or score_of("cp1252") < _MIN_RELATIVE_SCORE * score_of(best_encoding):
+        return best_encoding
+    latin_encoding = _choose_by_alphabet(sample, len(accents))
+    pairs = zip(accents.decode("cp1252"), accents.decode(latin_encoding, "replace"), strict=True)
+    disputed_letters = [letter.lower() for letter, latin_letter in pairs if letter != latin_letter]
     # Names from several Western countries can fit one other alphabet by chance.
-    is_mixture = set(disputed) <= set("ãåæèêëìïñòøù") and len(disputed) < len(accents) / 2
-    return None if is_mixture or score_of(latin) < score_of("cp1252") else latin
+    is_mixture = set(disputed_letters) <= set("ãåæèêëìïñòøù") and len(disputed_letters) < len(accents) / 2
+    return None if is_mixture or score_of(latin_encoding) < score_of("cp1252") else latin_encoding
 
 
-def _by_alphabet(sample: bytes, accents: int) -> str:
+def _choose_by_alphabet(sample: bytes, accent_count: int) -> str:
     """The encoding in which nearly all accented letters belong to one language, or else Windows-1252."""
     counts = Counter(sample.translate(None, _QUOTES))
-    matches = {encoding: _best_match(counts, encoding) for encoding in _ALPHABETS}
-    best = max(matches, key=matches.__getitem__)
-    return best if matches[best] >= _MIN_SHARE * accents else "cp1252"
+    matches = {encoding: _count_alphabet_letters(counts, encoding) for encoding in _ALPHABETS}
+    best_encoding = max(matches, key=matches.__getitem__)
+    return best_encoding if matches[best_encoding] >= _MIN_SHARE * accent_count else "cp1252"
 
 
-def _best_match(counts: Counter[int], encoding: str) -> int:
+def _count_alphabet_letters(counts: Counter[int], encoding: str) -> int:
     """Count the bytes that are letters of the encoding's best fitting alphabet."""
-    alphabets = ((each + each.upper()).encode(encoding) for each in _ALPHABETS[encoding].split())
-    return max(sum(counts[byte] for byte in set(each)) for each in alphabets)
+    alphabets = ((alphabet + alphabet.upper()).encode(encoding) for alphabet in _ALPHABETS[encoding].split())
+    return max(sum(counts[byte] for byte in set(alphabet)) for alphabet in alphabets)
 
 
 def _is_latin(accents: bytes, encoding: str) -> bool:
-    return any(unicodedata.name(each, "").startswith("LATIN") for each in set(accents.decode(encoding, "replace")))
+    return any(unicodedata.name(char, "").startswith("LATIN") for char in set(accents.decode(encoding, "replace")))
 
 
-def _guesses(sample: bytes) -> dict[str, float]:
+def _score_encodings(sample: bytes) -> dict[str, float]:
     """The scores of the encodings that can decode the sample, best first."""
     import chardet
 

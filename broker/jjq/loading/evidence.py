@@ -24,46 +24,46 @@ _NUMBER_OR_DATE_START = re.compile(r"\s*[-+−(]?[.,]?\d")
 
 def in_files(sources: Sequence[Source], names: Collection[str], schema: pa.Schema | None = None) -> Evidence:
     """Yield the text values of every input that can be read again. Without a `schema`, it is being inferred."""
-    known = dict.fromkeys(names)
-    text = {field.name for field in schema or () if field.type in (pa.string(), pa.binary())}
+    known_names = dict.fromkeys(names)
+    text_columns = {field.name for field in schema or () if field.type in (pa.string(), pa.binary())}
     for source in sources:
         if schema is None:
             source.make_repeatable()
         if source.size is not None:
             with contextlib.suppress(JjqError):  # the main pass reports it on reaching that line
-                for path, values in _in_file(source, list(known), schema):
+                for path, values in _scan_file(source, list(known_names), schema):
                     if schema is None:
-                        known[path[0]] = None
-                    if path[0] not in text:
+                        known_names[path[0]] = None
+                    if path[0] not in text_columns:
                         yield path, values
 
 
-def _in_file(source: Source, known: Collection[str], schema: pa.Schema | None) -> Evidence:
+def _scan_file(source: Source, known_names: Collection[str], schema: pa.Schema | None) -> Evidence:
     texts = list(source.origin.partitions.values())
-    for index, name in target_names(source, list(source.origin.partitions), known).items():
+    for index, name in target_names(source, list(source.origin.partitions), known_names).items():
         yield (name,), pa.array([texts[index]], pa.binary())
     if source.detect_format() == "csv":
-        binary = schema is not None and pa.binary() in schema.types
-        yield from in_blocks(CsvReader(source, known, binary=binary, inferring=schema is None).all_blocks())
+        has_binary = schema is not None and pa.binary() in schema.types
+        yield from in_blocks(CsvReader(source, known_names, binary=has_binary, inferring=schema is None).all_blocks())
     elif source.file_format == "json":
-        yield from in_documents(source, json_reader.document_batches(source), set(known))
+        yield from in_documents(source, json_reader.document_batches(source), set(known_names))
 
 
 def in_blocks(blocks: Iterable[Block]) -> Evidence:
     return (((name,), cells) for block in blocks for name, cells in block.columns.items())
 
 
-def in_documents(source: Source, batches: Iterable[json_reader.Documents], known: Collection[str]) -> Evidence:
+def in_documents(source: Source, batches: Iterable[json_reader.Documents], known_names: Collection[str]) -> Evidence:
     for batch in batches:
         strings = defaultdict(list)
-        for _, row in json_reader.objects(source, batch, known):
-            pending: list[tuple[ColumnPath, Any]] = [((name,), value) for name, value in row.items()]
-            while pending:
-                path, value = pending.pop()
+        for _, row in json_reader.objects(source, batch, known_names):
+            pending_values: list[tuple[ColumnPath, Any]] = [((name,), value) for name, value in row.items()]
+            while pending_values:
+                path, value = pending_values.pop()
                 if isinstance(value, str) and _NUMBER_OR_DATE_START.match(value):
                     strings[path].append(value.encode(errors="replace"))
                 elif isinstance(value, list):
-                    pending += [(path, each) for each in value if isinstance(each, (str, list, dict))]
+                    pending_values += [(path, child) for child in value if isinstance(child, (str, list, dict))]
                 elif isinstance(value, dict):
-                    pending += [((*path, name.lower()), each) for name, each in value.items()]
+                    pending_values += [((*path, name.lower()), child) for name, child in value.items()]
         yield from ((path, pa.array(values)) for path, values in strings.items())

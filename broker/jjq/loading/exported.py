@@ -14,7 +14,7 @@ from jjq.loading.sources import Source
 
 COLUMNS = pa.schema([*RAW, *METADATA_TYPES.items()])
 BASE64_CELL = r'^\{"base64": "[A-Za-z0-9+/]+=*"\}$'
-_NAMES = {"value": "value", "_key": "key", "_headers": "headers", "_timestamp": "timestamp"}
+_PUSH_NAMES = {"value": "value", "_key": "key", "_headers": "headers", "_timestamp": "timestamp"}
 
 
 def has_export_columns(names: Collection[str]) -> bool:
@@ -34,21 +34,21 @@ def note_if_export(source: Source, line: bytes) -> None:
 def check_cells(source: Source, block: Block, name: str) -> None:
     """Report the keys or values that the CSV export may have changed. The file does not say whether it did."""
     cells = block.columns[name]
-    if len(found := pc.indices_nonzero(pc.match_substring_regex(cells, BASE64_CELL))):
+    if len(base64_rows := pc.indices_nonzero(pc.match_substring_regex(cells, BASE64_CELL))):
         raise source.error(
-            block.line_of(found[0].as_py()),
+            block.line_of(base64_rows[0].as_py()),
             f"column {name!r} holds bytes as base64, which CSV cannot tell from text; export to Parquet or JSON",
         )
-    quoted = cells.filter(pc.starts_with(cells, "'")).cast(pa.string(), safe=False)
-    if pc.match_substring_regex(quoted, f"^'{FORMULA_START}").true_count:
+    quoted_cells = cells.filter(pc.starts_with(cells, "'")).cast(pa.string(), safe=False)
+    if pc.match_substring_regex(quoted_cells, f"^'{FORMULA_START}").true_count:
         source.note(f"column {name!r} is loaded with the ' that an export puts before formulas; export with --raw")
 
 
 def as_records(source: Source, table: pa.Table, *, timestamps: bool) -> pa.Table:
     """Keep the columns that a push can set, under the names that it takes."""
-    names = [name for name in _NAMES if name in table.column_names]
+    names = [name for name in _PUSH_NAMES if name in table.column_names]
     names = [name for name in names if name == "value" or table[name].null_count < len(table)]
     if "_timestamp" in names and not timestamps:
         names.remove("_timestamp")
         source.note("the records get new timestamps; a topic with producer timestamps keeps the exported ones")
-    return table.select(names).rename_columns([_NAMES[name] for name in names])
+    return table.select(names).rename_columns([_PUSH_NAMES[name] for name in names])

@@ -53,19 +53,19 @@ def document_batches(source: Source, *, verbatim: bool = False) -> Iterator[Docu
         utf8_chunks(source),
         lambda data: b"\n" in data.lstrip() or len(data) > (limit if verbatim else 1 << 16),
     )
-    first, newline, _ = head.lstrip().partition(b"\n")
+    first_line, newline, _ = head.lstrip().partition(b"\n")
     if (
-        (first[:1] == b"[" and not verbatim)
-        or b"\r" in first.rstrip()
-        or (newline and _CONTINUED_LINE.fullmatch(first))
+        (first_line[:1] == b"[" and not verbatim)
+        or b"\r" in first_line.rstrip()
+        or (newline and _CONTINUED_LINE.fullmatch(first_line))
     ):
-        yield from _scan(source, chunks, limit)
+        yield from _scan_documents(source, chunks, limit)
     else:
-        for number, lines in line_blocks(source, chunks, limit):
-            yield Documents(range(number, number + len(lines)), lines)
+        for line_number, lines in line_blocks(source, chunks, limit):
+            yield Documents(range(line_number, line_number + len(lines)), lines)
 
 
-def _scan(source: Source, chunks: Iterator[bytes], limit: int) -> Iterator[Documents]:
+def _scan_documents(source: Source, chunks: Iterator[bytes], limit: int) -> Iterator[Documents]:
     """Yield consecutive values, and the elements of top-level arrays, without reading a whole array."""
     decoder = json.JSONDecoder(parse_int=len, parse_float=len)  # only finds where a document ends
     text = ""
@@ -139,13 +139,13 @@ def parse(source: Source, batch: Documents) -> Iterator[tuple[int, bytes, Any]]:
                 yield line, text, None
 
 
-def objects(source: Source, batch: Documents, known: Collection[str]) -> Iterator[tuple[int, dict[str, Any]]]:
+def objects(source: Source, batch: Documents, known_names: Collection[str]) -> Iterator[tuple[int, dict[str, Any]]]:
     """Yield the line number and fields of each document, under their names in the topic."""
-    targets = functools.lru_cache(1024)(lambda names: target_names(source, names, known))
+    targets_for = functools.lru_cache(1024)(lambda names: target_names(source, names, known_names))
     for line, text, value in parse(source, batch):
         if isinstance(value, dict):
             values = list(value.values())
-            yield line, {name: values[index] for index, name in targets(tuple(value)).items()}
+            yield line, {name: values[index] for index, name in targets_for(tuple(value)).items()}
         else:
             source.reject(line, f"expected a JSON object of columns, not {short_repr(text.decode().strip())}")
             if source.options.malformed == "null":
@@ -168,38 +168,38 @@ def parse_fast(source: Source, batch: Documents, schema: pa.Schema, *, exact: bo
     # pyarrow turns a `null` line into a row of nulls, and crashes if all lines are `null`.
     if data.isspace() or _NULL_LINE.search(data):
         return None
-    leaves = [kind for field in schema for kind in _leaf_types(field.type)]
-    scales = [kind.scale for kind in leaves if pa.types.is_decimal(kind)]
+    leaf_types = [kind for field in schema for kind in _leaf_types(field.type)]
+    scales = [kind.scale for kind in leaf_types if pa.types.is_decimal(kind)]
     if scales and (_QUOTED_POINT_OR_THOUSANDS.search(data) or _may_overflow(data, max(scales))):
         return None
     with contextlib.suppress(pa.ArrowException):
-        readable = pa.schema([(field.name, _readable(field.type, options.spark_rules)) for field in schema])
+        read_schema = pa.schema([(field.name, _readable_type(field.type, options.spark_rules)) for field in schema])
         table = arrow_json.read_json(
             pa.BufferReader(data),
             arrow_json.ReadOptions(use_threads=False, block_size=len(data) + 1),
-            arrow_json.ParseOptions(explicit_schema=readable, unexpected_field_behavior="error"),
+            arrow_json.ParseOptions(explicit_schema=read_schema, unexpected_field_behavior="error"),
         )
         if scales:
             table.validate(full=True)  # pyarrow does not check the precision after rescaling
-        if TIMESTAMP in leaves and any(
+        if TIMESTAMP in leaf_types and any(
             _has_ranges(chunk, field.type) for field in schema for chunk in table[field.name].chunks
         ):
             return None
-        table = table if readable == schema else table.cast(schema)
+        table = table if read_schema == schema else table.cast(schema)
         if len(table) == len(batch.texts) - batch.texts.count(b"") and not any(map(needs_checking, table.columns)):
-            return None if exact and pa.float64() in leaves and not _fractions_fit_double(data) else table
+            return None if exact and pa.float64() in leaf_types and not _fractions_fit_double(data) else table
     return None
 
 
 def _may_overflow(data: bytes, scale: int) -> bool:
     """Whether a number may need over 38 digits at this scale. pyarrow would wrap it around, or turn it into zero."""
-    whole = MAX_DIGITS - scale
+    integer_digits = MAX_DIGITS - scale
     forms = [
-        rf"\d{{{whole + 1}}}",
+        rf"\d{{{integer_digits + 1}}}",
         r"[\d.]{39}",
         r"\d*\.\d{29}",
         r"[\d.]+[eE][-+]?0*[1-9]\d+[\s\",\]}]",  # the other forms allow for an exponent of one digit
-        rf"\d{{{max(0, whole - 8)}}}[\d.]*[eE]",
+        rf"\d{{{max(0, integer_digits - 8)}}}[\d.]*[eE]",
     ]
     return bool(pc.match_substring_regex(pa.array([data]), rf'[:,\[]\s*"?[-+]?(?:{"|".join(forms)})')[0].as_py())
 
@@ -212,23 +212,23 @@ def _has_ranges(values: pa.Array, kind: pa.DataType) -> bool:
     if pa.types.is_list(kind):
         return _has_ranges(values.flatten(), kind.value_type)
     if pa.types.is_struct(kind):
-        return any(_has_ranges(each, field.type) for each, field in zip(values.flatten(), kind, strict=True))
+        return any(_has_ranges(child, field.type) for child, field in zip(values.flatten(), kind, strict=True))
     return kind == TIMESTAMP and may_have_ranges(values)
 
 
 def _fractions_fit_double(data: bytes) -> bool:
     """Check every long or tiny fraction in JSON text. One inside a string can only make the answer False."""
     shape = data.translate(_NUMBER_SHAPE)
-    tiny = b"0e-000" in shape
-    if not tiny and b"0" * (SAFE_DIGITS + 1) not in shape:
+    has_tiny_number = b"0e-000" in shape
+    if not has_tiny_number and b"0" * (SAFE_DIGITS + 1) not in shape:
         return True
     words = pc.ascii_split_whitespace(pa.array([data.translate(_PUNCTUATION_TO_SPACE)]).view(pa.string())).flatten()
-    if not tiny:
+    if not has_tiny_number:
         words = words.filter(pc.greater(pc.binary_length(words), SAFE_DIGITS))
     return all_fit_double(words.filter(pc.match_substring_regex(words, r"^-?\d+(\.\d+|(\.\d+)?[eE][-+]?\d{1,9})$")))
 
 
-def _readable(kind: pa.DataType, base64: bool) -> pa.DataType:
+def _readable_type(kind: pa.DataType, base64: bool) -> pa.DataType:
     """Return a type in which pyarrow reads JSON losslessly. The result is cast afterwards."""
     if pa.types.is_map(kind) or (base64 and pa.types.is_binary(kind)):
         raise pa.ArrowNotImplementedError(str(kind))
@@ -237,7 +237,7 @@ def _readable(kind: pa.DataType, base64: bool) -> pa.DataType:
     if pa.types.is_temporal(kind):  # pyarrow's JSON reader ignores the zone
         return pa.string()
     if pa.types.is_list(kind):
-        return pa.list_(_readable(kind.value_type, base64))
+        return pa.list_(_readable_type(kind.value_type, base64))
     if pa.types.is_struct(kind):
-        return pa.struct([(field.name, _readable(field.type, base64)) for field in kind])
+        return pa.struct([(field.name, _readable_type(field.type, base64)) for field in kind])
     return kind

@@ -33,55 +33,57 @@ class Ledger:
     def __init__(self, checkpoint: Path | None, sources: Sequence[Source]) -> None:
         self._directory = checkpoint / _DIRECTORY if checkpoint is not None and checkpoint.is_dir() else None
         self._conventions = Conventions(sources)
-        self._recorded = self._load()
-        for finding in self._recorded:
-            if all(_is_open(finding, source) for source in sources[:1]):
+        self._recorded_findings = self._load_findings()
+        for finding in self._recorded_findings:
+            if all(_depends_on_data(finding, source) for source in sources[:1]):
                 self._conventions.adopt(finding)
 
     def read_tables(self, source: Source, schema: pa.Schema) -> Iterator[pa.Table]:
         """Yield a file's rows. Raises InputError before yielding any that conflict with another file."""
         for table in read_tables(source, schema, conventions=self._conventions):
-            if new := {each for each in self._conventions.findings() if _is_open(each, source)} - self._recorded:
-                self._record(source, new)
+            findings = {finding for finding in self._conventions.findings() if _depends_on_data(finding, source)}
+            if new_findings := findings - self._recorded_findings:
+                self._record_findings(source, new_findings)
             yield table
 
-    def _record(self, source: Source, findings: set[Finding]) -> None:
+    def _record_findings(self, source: Source, findings: set[Finding]) -> None:
         if self._directory is None:
             return
-        entries = [_write(self._directory, finding) for finding in findings]
-        others = self._load() - findings - self._recorded
-        if conflict := next((own for own in findings for other in others if own.conflicts_with(other)), None):
-            for entry in entries:  # otherwise a retry would adopt them, and not see the conflict
-                entry.unlink(missing_ok=True)
+        written_files = [_write_finding(self._directory, finding) for finding in findings]
+        other_findings = self._load_findings() - findings - self._recorded_findings
+        conflicts = (finding for finding in findings for other in other_findings if finding.conflicts_with(other))
+        if conflict := next(conflicts, None):
+            for file in written_files:  # otherwise a retry would adopt them, and not see the conflict
+                file.unlink(missing_ok=True)
             raise InputError(
                 f"{source.name}: column {'.'.join(conflict.path)!r} has ambiguous values, and another file of this "
                 f"load has a different {_SUBJECTS[conflict.subject]}; use {_FLAGS[conflict.subject]}"
             )
-        self._recorded |= findings
+        self._recorded_findings |= findings
 
-    def _load(self) -> set[Finding]:
-        found = set()
-        for entry in self._directory.glob("*.json") if self._directory else ():
+    def _load_findings(self) -> set[Finding]:
+        findings = set()
+        for file in self._directory.glob("*.json") if self._directory else ():
             try:
-                path, *rest = json.loads(entry.read_text())
+                path, *other_fields = json.loads(file.read_text())
             except FileNotFoundError:  # withdrawn after a conflict
                 continue
-            found.add(Finding(tuple(path), *rest))
-        return found
+            findings.add(Finding(tuple(path), *other_fields))
+        return findings
 
 
-def _is_open(finding: Finding, source: Source) -> bool:
+def _depends_on_data(finding: Finding, source: Source) -> bool:
     """Return whether the options leave this subject to the data."""
     return not (source.options.decimal if finding.subject == "mark" else source.options.date_format)
 
 
-def _write(directory: Path, finding: Finding) -> Path:
+def _write_finding(directory: Path, finding: Finding) -> Path:
     text = json.dumps(finding)
-    entry = directory / f"{hashlib.sha256(text.encode()).hexdigest()[:32]}.json"
-    draft = directory / uuid.uuid4().hex
+    final_path = directory / f"{hashlib.sha256(text.encode()).hexdigest()[:32]}.json"
+    draft_path = directory / uuid.uuid4().hex
     try:
         directory.mkdir(exist_ok=True)
-        draft.write_text(text)
-        return draft.replace(entry)
+        draft_path.write_text(text)
+        return draft_path.replace(final_path)
     except OSError as error:
         raise InputError(f"cannot write to {directory}: {error.strerror}; use {_FLAGS[finding.subject]}") from error

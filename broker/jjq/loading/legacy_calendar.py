@@ -29,17 +29,17 @@ class LegacyCalendar:
     def __init__(self, file: Any, name: str) -> None:
         self._name = name
         self.assumption: str | None = None  # set once a conversion has depended on an unknown time zone
-        marks = file.metadata.metadata or {}
-        self._zone = marks.get(b"org.apache.spark.timeZone", b"").decode(errors="replace")
-        self._legacy_leaves = _legacy_leaves(file, marks)
+        metadata = file.metadata.metadata or {}
+        self._zone = metadata.get(b"org.apache.spark.timeZone", b"").decode(errors="replace")
+        self._legacy_leaves = _legacy_leaves(file, metadata)
         self.columns = list(self._legacy_leaves)
 
     def convert(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         """Return the rows as Spark reads them. Raises InputError if that depends on Java's history of a time zone."""
         for index, name in enumerate(batch.schema.names):
             if name in self._legacy_leaves:
-                converted = self._convert(batch.column(index), name, iter(self._legacy_leaves[name]))
-                batch = batch.set_column(index, name, converted)
+                column = self._convert_array(batch.column(index), name, iter(self._legacy_leaves[name]))
+                batch = batch.set_column(index, name, column)
         return batch
 
     def keep(self, column: str) -> None:
@@ -47,9 +47,9 @@ class LegacyCalendar:
         self._legacy_leaves.pop(column)
         self.columns.remove(column)
 
-    def _convert(self, values: pa.Array, column: str, is_legacy: Iterator[bool]) -> pa.Array:
+    def _convert_array(self, values: pa.Array, column: str, is_legacy: Iterator[bool]) -> pa.Array:
         if fields := child_fields(values.type):
-            children = [self._convert(child, column, is_legacy) for child in child_arrays(values)]
+            children = [self._convert_array(child, column, is_legacy) for child in child_arrays(values)]
             return with_children(values, fields, children)
         if not next(is_legacy):
             return values
@@ -73,28 +73,28 @@ class LegacyCalendar:
             )
 
 
-def _legacy_leaves(file: Any, marks: dict[bytes, bytes]) -> dict[str, list[bool]]:
+def _legacy_leaves(file: Any, metadata: dict[bytes, bytes]) -> dict[str, list[bool]]:
     """Return whether each leaf is in the legacy calendar, for the columns that have such a leaf."""
-    version = marks.get(b"org.apache.spark.version")
+    version = metadata.get(b"org.apache.spark.version")
     if version is None:
         return {}
-    has_legacy_dates = version < b"3.0.0" or b"org.apache.spark.legacyDateTime" in marks
-    has_legacy_int96 = version < b"3.1.0" or b"org.apache.spark.legacyINT96" in marks
+    has_legacy_dates = version < b"3.0.0" or b"org.apache.spark.legacyDateTime" in metadata
+    has_legacy_int96 = version < b"3.1.0" or b"org.apache.spark.legacyINT96" in metadata
     if not (has_legacy_dates or has_legacy_int96):
         return {}
-    stored = iter(file.schema)
-    found = {}
+    stored_leaves = iter(file.schema)
+    flags_by_column = {}
     for field in file.schema_arrow:
-        leaves = []
+        legacy_flags = []
         for kind in _leaf_types(field.type):
-            if next(stored).physical_type == "INT96":
-                leaves.append(has_legacy_int96)
+            if next(stored_leaves).physical_type == "INT96":
+                legacy_flags.append(has_legacy_int96)
             else:
                 is_instant = pa.types.is_timestamp(kind) and kind.tz is not None and kind.unit != "ns"
-                leaves.append(has_legacy_dates and (is_instant or pa.types.is_date32(kind)))
-        if any(leaves):
-            found[field.name] = leaves
-    return found
+                legacy_flags.append(has_legacy_dates and (is_instant or pa.types.is_date32(kind)))
+        if any(legacy_flags):
+            flags_by_column[field.name] = legacy_flags
+    return flags_by_column
 
 
 def _leaf_types(kind: pa.DataType) -> list[pa.DataType]:
@@ -103,14 +103,16 @@ def _leaf_types(kind: pa.DataType) -> list[pa.DataType]:
 
 def _to_gregorian(numbers: pa.Array, units_in_a_day: int) -> pa.Array:
     """Move days or times since 1970, so that their Gregorian date is what their Julian date was."""
-    old = numbers.filter(pc.less(numbers, _FIRST_GREGORIAN_DAY * units_in_a_day)).unique()
-    if not len(old):
+    julian_values = numbers.filter(pc.less(numbers, _FIRST_GREGORIAN_DAY * units_in_a_day)).unique()
+    if not len(julian_values):
         return numbers
-    moved = [number + _shift(number // units_in_a_day) * units_in_a_day for number in old.to_pylist()]
-    return pc.coalesce(pa.array(moved, numbers.type).take(pc.index_in(numbers, old)), numbers)
+    shifted_values = [
+        number + _shift_in_days(number // units_in_a_day) * units_in_a_day for number in julian_values.to_pylist()
+    ]
+    return pc.coalesce(pa.array(shifted_values, numbers.type).take(pc.index_in(numbers, julian_values)), numbers)
 
 
-def _shift(day: int) -> int:
+def _shift_in_days(day: int) -> int:
     """Return the days to add. The calendars drift apart by a leap day in three of every four centuries."""
     century = (day - _JULIAN_MARCH_OF_YEAR_0) // _DAYS_IN_JULIAN_CENTURY
     return 2 - century + century // 4

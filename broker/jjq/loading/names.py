@@ -19,36 +19,38 @@ def normalize(name: str) -> str:
 
     A leading underscore is significant, and so is a separator between digits: q1_1 is not q11.
     """
-    return _SEPARATOR.sub(lambda match: "_" if match[1] else "", _fold(name))
+    return _SEPARATOR.sub(lambda match: "_" if match[1] else "", _fold_name(name))
 
 
-def _fold(name: str) -> str:
+def _fold_name(name: str) -> str:
     return unicodedata.normalize("NFC", name).strip().casefold()
 
 
-def match_names(names: Sequence[str], known: Collection[str]) -> list[str]:
+def match_names(names: Sequence[str], known_names: Collection[str]) -> list[str]:
     """Replace each name with the known name that it spells differently, if there is exactly one."""
     candidates: dict[str, list[str]] = {}
-    for name in set(known).difference(names):
+    for name in set(known_names).difference(names):
         candidates.setdefault(normalize(name), []).append(name)
-    matches = ([] if name in known else candidates.pop(normalize(name), []) for name in names)
-    return [found[0] if len(found) == 1 else name for name, found in zip(names, matches, strict=True)]
+    matches = ([] if name in known_names else candidates.pop(normalize(name), []) for name in names)
+    return [spellings[0] if len(spellings) == 1 else name for name, spellings in zip(names, matches, strict=True)]
 
 
-def target_names(source: Source, names: Sequence[str], known: Collection[str]) -> dict[int, str]:
+def target_names(source: Source, names: Sequence[str], known_names: Collection[str]) -> dict[int, str]:
     """Map the position of each column that is not dropped to its name in the topic."""
     options = source.options
-    flagged = match_names(names, {*options.rename, *options.drop})
-    source.unused_names.difference_update(flagged)
-    kept = {index: options.rename.get(name, name) for index, name in enumerate(flagged) if name not in options.drop}
-    targets = match_names(list(kept.values()), known)
+    flag_spellings = match_names(names, {*options.rename, *options.drop})
+    source.unused_names.difference_update(flag_spellings)
+    loaded_names = {
+        index: options.rename.get(name, name) for index, name in enumerate(flag_spellings) if name not in options.drop
+    }
+    targets = match_names(list(loaded_names.values()), known_names)
     if len(set(targets)) < len(targets):
-        repeated = next(name for name in targets if targets.count(name) > 1)
-        raise SchemaMismatch(f"{source.name}: two columns have the name {repeated!r}; use --rename or --drop")
-    pairs = zip(kept.values(), targets, strict=True)
-    if matched := [f"{name!r} as {target!r}" for name, target in pairs if _fold(name) != _fold(target)]:
-        source.note(f"loading {', '.join(matched)}; --rename overrides this")
-    return dict(zip(kept, targets, strict=True))
+        repeated_name = next(name for name in targets if targets.count(name) > 1)
+        raise SchemaMismatch(f"{source.name}: two columns have the name {repeated_name!r}; use --rename or --drop")
+    pairs = zip(loaded_names.values(), targets, strict=True)
+    if respellings := [f"{name!r} as {target!r}" for name, target in pairs if _fold_name(name) != _fold_name(target)]:
+        source.note(f"loading {', '.join(respellings)}; --rename overrides this")
+    return dict(zip(loaded_names, targets, strict=True))
 
 
 def describe_unknown(unknown: Sequence[str], known: Sequence[str]) -> str:

@@ -31,8 +31,8 @@ def with_children(values: pa.Array, fields: Sequence[pa.Field], children: Sequen
     if pa.types.is_struct(values.type):
         return pa.StructArray.from_arrays(children, [field.name for field in fields], mask=is_null)
     if pa.types.is_map(values.type):
-        return pa.MapArray.from_arrays(_offsets(values), *children, mask=is_null)
-    return pa.ListArray.from_arrays(_offsets(_as_list(values)), *children, mask=is_null)
+        return pa.MapArray.from_arrays(_copy_offsets(values), *children, mask=is_null)
+    return pa.ListArray.from_arrays(_copy_offsets(_as_list(values)), *children, mask=is_null)
 
 
 def plain_type(kind: pa.DataType) -> pa.DataType:
@@ -51,6 +51,6 @@ def _as_list(values: pa.Array) -> pa.Array:
     return values.cast(pa.list_(values.type.value_field))
 
 
-def _offsets(values: pa.Array) -> pa.Array:
+def _copy_offsets(values: pa.Array) -> pa.Array:
     """Copy the offsets, because pyarrow cannot combine a slice of them with a mask."""
     return pc.add(values.offsets, pa.scalar(0, pa.int32()))

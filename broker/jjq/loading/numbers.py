@@ -25,18 +25,18 @@ PLAIN = r"^-?(0|[1-9][0-9]*)(\.[0-9]+([eE][-+]?[0-9]{1,2})?|[eE][-+][0-9]{1,2})?
 POINT_OR_THOUSANDS = r"^[-+]?[1-9][0-9]{0,2}\.[0-9]{3}$"
 
 
-def readings(text: str, marks: str) -> dict[str, str]:
+def readings(text: str, decimal_marks: str) -> dict[str, str]:
     """Rewrite a number in Python's syntax, for each decimal mark that it could have. Raises ValueError."""
     if not text.isascii():
         text = text.translate(_PLAIN_DIGITS)
-    if text.endswith((")", "-")) and (negative := _ACCOUNTING_NEGATIVE.fullmatch(text)):
-        text = f"-{negative[1] or negative[2]}"
-    found = {mark: text.translate(_TO_PLAIN[mark]) for mark in marks if _COMPILED[mark].fullmatch(text)}
-    if len(found) > 1 and "e" in text.lower():  # scientific notation has no thousands separator
-        found = {mark: each for mark, each in found.items() if mark in text} or found
-    if not found:
+    if text.endswith((")", "-")) and (match := _ACCOUNTING_NEGATIVE.fullmatch(text)):
+        text = f"-{match[1] or match[2]}"
+    text_by_mark = {mark: text.translate(_TO_PLAIN[mark]) for mark in decimal_marks if _COMPILED[mark].fullmatch(text)}
+    if len(text_by_mark) > 1 and "e" in text.lower():  # scientific notation has no thousands separator
+        text_by_mark = {mark: reading for mark, reading in text_by_mark.items() if mark in text} or text_by_mark
+    if not text_by_mark:
         raise ValueError("is not a number")
-    return found
+    return text_by_mark
 
 
 def fits_double(text: str) -> bool:
@@ -52,8 +52,8 @@ def fits_double(text: str) -> bool:
 
 def all_fit_double(texts: pa.Array) -> bool:
     """`fits_double` for an array of plain numbers."""
-    others = texts.filter(pc.not_equal(texts.cast(pa.float64()).cast(pa.string()), texts))
-    return all(map(fits_double, others.to_pylist()))
+    reprinted_texts = texts.filter(pc.not_equal(texts.cast(pa.float64()).cast(pa.string()), texts))
+    return all(map(fits_double, reprinted_texts.to_pylist()))
 
 
 def any_match(texts: pa.Array, pattern: str) -> bool:
@@ -63,4 +63,4 @@ def any_match(texts: pa.Array, pattern: str) -> bool:
 def contains(texts: pa.Array, *characters: bytes) -> bool:
     """Search the bytes of all values at once. A slice may also report those of its neighbours."""
     data = bytes(texts.buffers()[2] or b"")
-    return any(each in data for each in characters)
+    return any(character in data for character in characters)

@@ -93,16 +93,16 @@ def parse_timezone(text: str) -> dt.tzinfo:
 def parse_date_format(text: str) -> str:
     day = dt.datetime(2001, 2, 3, tzinfo=dt.UTC)
     try:
-        valid = dt.datetime.strptime(day.strftime(text), text).date() == day.date()  # noqa: DTZ007
+        is_valid = dt.datetime.strptime(day.strftime(text), text).date() == day.date()  # noqa: DTZ007
     except (ValueError, re.error):
-        valid = False
-    if not valid or "%Z" in text:  # strptime accepts a zone name and then ignores it
+        is_valid = False
+    if not is_valid or "%Z" in text:  # strptime accepts a zone name and then ignores it
         raise OptionError(f"invalid date format {text!r}; give year, month and day, as in %d/%m/%Y, and %z for a zone")
     return text
 
 
 def parse_rename(text: str) -> tuple[str, str]:
-    old, _, new = text.rpartition("=")
-    if not old or not new:
+    old_name, _, new_name = text.rpartition("=")
+    if not old_name or not new_name:
         raise OptionError(f"invalid rename {text!r}; use OLD=NEW")
-    return old, new
+    return old_name, new_name

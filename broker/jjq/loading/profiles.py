@@ -33,8 +33,8 @@ _GROUP_SEPARATOR = re.compile(r"[^\d()−-]")
 _PAIR = re.compile(r"\d+,(0|[1-9]\d*)")  # a fraction with a decimal comma, or a list of two numbers
 _VERSIONS = {"1.1": r"^\d\d?\.[1-9]$", "1.10": r"^\d\d?\.[1-9]0$"}
 _TIME_TYPES = {"date": pa.date32(), "local": pa.timestamp("us"), "zoned": TIMESTAMP}
-_NUMBERS = {"integer", "fraction", "exponent", "non-finite", "digits"}
-_STRINGS = {"text", *_TIME_TYPES}
+_NUMBER_KINDS = {"integer", "fraction", "exponent", "non-finite", "digits"}
+_STRING_KINDS = {"text", *_TIME_TYPES}
 
 
 def _is_compact(date_format: str, digits: int) -> bool:
@@ -42,13 +42,13 @@ def _is_compact(date_format: str, digits: int) -> bool:
     return example.isdigit() and len(example) == digits
 
 
-def _distinct(cells: pa.Array) -> pa.Array:
+def _drop_repeats(cells: pa.Array) -> pa.Array:
     """Remove repeated values if a sample shows that this saves work."""
     sample = cells.slice(0, _SAMPLE_VALUES)
     return cells.unique() if len(sample.unique()) < 0.9 * len(sample) else cells
 
 
-def _in_slices(texts: pa.Array) -> Iterator[str]:
+def _iter_texts(texts: pa.Array) -> Iterator[str]:
     """Convert values lazily, since the first one often shows that a column is text."""
     for start in range(0, len(texts), _SAMPLE_VALUES):
         yield from texts.slice(start, _SAMPLE_VALUES).to_pylist()
@@ -60,9 +60,9 @@ def _split_printed_doubles(texts: pa.Array) -> tuple[pa.Array, pa.Array]:
     if any_match(sample, r"\.\d{13}"):
         with contextlib.suppress(pa.ArrowInvalid):
             sample.cast(pa.float64())
-            same = pc.equal(texts.cast(pa.float64()).cast(pa.string()), texts)
-            same = pc.and_(same, pc.greater(pc.binary_length(texts), SAFE_DIGITS))
-            return texts.filter(same), texts.filter(pc.invert(same))
+            is_shortest = pc.equal(texts.cast(pa.float64()).cast(pa.string()), texts)
+            is_shortest = pc.and_(is_shortest, pc.greater(pc.binary_length(texts), SAFE_DIGITS))
+            return texts.filter(is_shortest), texts.filter(pc.invert(is_shortest))
     return pa.array([], pa.string()), texts
 
 
@@ -75,10 +75,10 @@ class Profile:
         self._parser: ColumnParser | None = None
         self._examples: dict[str, str] = {}  # the first value of each spelling that is worth a note
         self._group_counts: set[int] = set()  # of the thousands separators in each integer
-        self._marks: set[str] = set()  # the decimal marks of fractions that cannot be lists
-        self._pair: tuple[str, ColumnParser, int] | None = None  # the first fraction that can, and its line
+        self._decimal_marks: set[str] = set()  # the decimal marks of fractions that cannot be lists
+        self._possible_list: tuple[str, ColumnParser, int] | None = None  # the first fraction that can, and its line
         self._fields: dict[str, Profile] = {}
-        self._items: Profile | None = None
+        self._item_profile: Profile | None = None
         self._digits = self._scale = 0  # before and after the decimal mark
         self._fits_double = self._fits_int64 = self._knows_scale = True
         self._has_large_integer = False  # beyond the range in which a double has every integer
@@ -87,12 +87,12 @@ class Profile:
         if "text" in self.kinds:
             return
         self._parser = parser
-        texts = parser.without_null_words(_distinct(cells).cast(pa.string())).drop_null()
+        texts = parser.without_null_words(_drop_repeats(cells).cast(pa.string())).drop_null()
         if not parser.options.date_format:
             texts = self._add_numbers(self._add_iso_times(texts, parser), parser)
-        for text in _in_slices(texts.unique()):
+        for text in _iter_texts(texts.unique()):
             try:
-                kind = self._classify(text.strip(), parser)
+                kind = self._classify_cell(text.strip(), parser)
             except AmbiguousValue as error:
                 if self.ambiguity is None:
                     self._set_ambiguous(text, error, parser, line_of(cells.index(text.encode()).as_py()))
@@ -100,9 +100,9 @@ class Profile:
             if kind is not None:
                 self.kinds.add(kind)
             if kind == "fraction" and not _PAIR.fullmatch(text.strip()):
-                self._marks.update(re.findall(r"[.,]", text)[-1:])
-            elif kind == "fraction" and self._pair is None:
-                self._pair = text, parser, line_of(cells.index(text.encode()).as_py())
+                self._decimal_marks.update(re.findall(r"[.,]", text)[-1:])
+            elif kind == "fraction" and self._possible_list is None:
+                self._possible_list = text, parser, line_of(cells.index(text.encode()).as_py())
             if kind == "text":
                 self._examples["text"] = text
                 return
@@ -119,15 +119,15 @@ class Profile:
 
     def _add_numbers(self, texts: pa.Array, parser: ColumnParser) -> pa.Array:
         """Record the plain numbers, and return the remaining values."""
-        printed, others = _split_printed_doubles(texts)
-        is_plain = pc.match_substring_regex(others, PLAIN)
-        plain = others.filter(is_plain)
-        is_fraction = pc.match_substring(plain, ".")
-        if contains(plain, b"e", b"E"):
-            is_fraction = pc.or_(is_fraction, pc.match_substring(plain, "e", ignore_case=True))
-        integers = plain.filter(pc.invert(is_fraction))
-        fractions = plain.filter(is_fraction)
-        if not (parser.points_are_decimal(printed) and parser.points_are_decimal(fractions)):
+        printed_doubles, other_texts = _split_printed_doubles(texts)
+        is_plain = pc.match_substring_regex(other_texts, PLAIN)
+        plain_numbers = other_texts.filter(is_plain)
+        is_fraction = pc.match_substring(plain_numbers, ".")
+        if contains(plain_numbers, b"e", b"E"):
+            is_fraction = pc.or_(is_fraction, pc.match_substring(plain_numbers, "e", ignore_case=True))
+        integers = plain_numbers.filter(pc.invert(is_fraction))
+        fractions = plain_numbers.filter(is_fraction)
+        if not (parser.points_are_decimal(printed_doubles) and parser.points_are_decimal(fractions)):
             return texts
         if len(integers):
             try:
@@ -136,11 +136,11 @@ class Profile:
                 return texts
         lengths = pc.binary_length(fractions)
         self._fits_double = self._fits_double and all_fit_double(fractions.filter(pc.greater(lengths, SAFE_DIGITS)))
-        short = fractions.filter(pc.less_equal(lengths, len("10.10")))
-        self._examples |= {each: each for each in _VERSIONS if any_match(short, _VERSIONS[each])}
-        for each in filter(len, (printed, fractions)):
-            self._add_fractions(each)
-        return others.filter(pc.invert(is_plain))
+        short_texts = fractions.filter(pc.less_equal(lengths, len("10.10")))
+        self._examples |= {version: version for version in _VERSIONS if any_match(short_texts, _VERSIONS[version])}
+        for fraction_texts in filter(len, (printed_doubles, fractions)):
+            self._add_fractions(fraction_texts)
+        return other_texts.filter(pc.invert(is_plain))
 
     def _add_integers(self, integers: pa.Array) -> None:
         self.kinds.add("integer")
@@ -152,12 +152,12 @@ class Profile:
 
     def _add_fractions(self, texts: pa.Array) -> None:
         self.kinds.add("fraction")
-        self._marks.add(".")
+        self._decimal_marks.add(".")
         if contains(texts, b"e", b"E"):
             is_scientific = pc.match_substring(pc.ascii_lower(texts), "e")
-            parts = pc.split_pattern(pc.ascii_lower(texts.filter(is_scientific)), "e")
+            pairs = pc.split_pattern(pc.ascii_lower(texts.filter(is_scientific)), "e")
             texts = texts.filter(pc.invert(is_scientific))
-            self._add_digits(pc.list_element(parts, 0), pc.utf8_ltrim(pc.list_element(parts, 1), "+").cast(pa.int32()))
+            self._add_digits(pc.list_element(pairs, 0), pc.utf8_ltrim(pc.list_element(pairs, 1), "+").cast(pa.int32()))
         self._add_digits(texts, 0)
 
     def _add_digits(self, mantissas: pa.Array, exponents: pa.Array | int) -> None:
@@ -169,7 +169,7 @@ class Profile:
             self._digits = max(self._digits, pc.max(pc.add(digits, exponents)).as_py())
             self._scale = max(self._scale, pc.max(pc.subtract(scales, exponents)).as_py())
 
-    def _classify(self, text: str, parser: ColumnParser) -> str | None:
+    def _classify_cell(self, text: str, parser: ColumnParser) -> str | None:
         """Return the kind of a CSV cell, or None if there is nothing more to record."""
         if text in parser.null_words:
             return None
@@ -183,28 +183,28 @@ class Profile:
             return None
         if _IDENTIFIER.fullmatch(text) is None:
             try:
-                plain = parser.number(text)
+                plain_text = parser.number(text)
             except AmbiguousValue:
                 self.kinds.add("fraction")
                 raise
             except ValueError:
                 return None if self._try_time(text, parser) else "text"
-            if plain != text and parser.options.decimal is None:
-                self._examples.setdefault("number", f"{short_repr(text)} is read as {plain[:50]}")
-            if plain.lstrip("-").isdigit():
-                self._measure(Decimal(plain), whole=True)
+            if plain_text != text and parser.options.decimal is None:
+                self._examples.setdefault("number", f"{short_repr(text)} is read as {plain_text[:50]}")
+            if plain_text.lstrip("-").isdigit():
+                self._measure(Decimal(plain_text), whole=True)
                 separators = _GROUP_SEPARATOR.findall(text)
                 self._group_counts.add(len(separators))
                 if len(separators) > 1 and parser.options.decimal is None:
                     self._examples.setdefault("groups", text)
                 return "integer" if self._fits_int64 else "digits"
-            self._measure(Decimal(plain), whole=False)
+            self._measure(Decimal(plain_text), whole=False)
             return "exponent" if _BARE_EXPONENT.fullmatch(text) else "fraction"
         return None if self._try_time(text, parser) else "text"
 
     def _try_time(self, text: str, parser: ColumnParser) -> bool:
         # Bare digits are a date only if a format such as %Y%m%d has exactly their length.
-        if text.isdigit() and not any(_is_compact(each, len(text)) for each in parser.options.date_format):
+        if text.isdigit() and not any(_is_compact(pattern, len(text)) for pattern in parser.options.date_format):
             return False
         try:
             value = parser.time(text)
@@ -229,9 +229,9 @@ class Profile:
 
     def _measure(self, number: Decimal, *, whole: bool) -> None:
         _, digits, exponent = number.as_tuple()
-        before = number.adjusted() + 1
-        self._digits, self._scale = max(self._digits, before), max(self._scale, -int(exponent))
-        if len(digits) <= SAFE_DIGITS and abs(before) < 300:
+        integer_digits = number.adjusted() + 1
+        self._digits, self._scale = max(self._digits, integer_digits), max(self._scale, -int(exponent))
+        if len(digits) <= SAFE_DIGITS and abs(integer_digits) < 300:
             return
         if whole:
             self._fits_int64 &= -(1 << 63) <= number < 1 << 63
@@ -260,15 +260,15 @@ class Profile:
                     self._set_ambiguous(value, error, parser, line)
         elif isinstance(value, dict):
             self.kinds.add("object")
-            for name, each in itertools.islice(value.items(), MAX_COLUMNS + 1):
+            for name, child in itertools.islice(value.items(), MAX_COLUMNS + 1):
                 if name not in self._fields:
                     self._fields[name] = Profile()
-                self._fields[name].add_json(each, parser.field(name), line, depth + 1)
+                self._fields[name].add_json(child, parser.field(name), line, depth + 1)
         elif isinstance(value, list):
             self.kinds.add("list")
-            self._items = self._items or Profile()
-            for each in value:
-                self._items.add_json(each, parser, line, depth + 1)
+            self._item_profile = self._item_profile or Profile()
+            for child in value:
+                self._item_profile.add_json(child, parser, line, depth + 1)
         elif isinstance(value, (bool, float)):
             self.kinds.add("boolean" if isinstance(value, bool) else "non-finite")
         else:
@@ -277,12 +277,12 @@ class Profile:
 
     def json_type(self) -> pa.DataType:
         """Return a type in which pyarrow reads JSON values like those seen so far, and refuses other kinds."""
-        if self.kinds & _STRINGS:
+        if self.kinds & _STRING_KINDS:
             return pa.string()
         if "object" in self.kinds:
-            return pa.struct([(name, each.json_type()) for name, each in self._fields.items()])
-        if self._items:
-            return pa.list_(self._items.json_type())
+            return pa.struct([(name, profile.json_type()) for name, profile in self._fields.items()])
+        if self._item_profile:
+            return pa.list_(self._item_profile.json_type())
         if "fraction" in self.kinds:
             return pa.float64()
         return pa.bool_() if "boolean" in self.kinds else pa.int64() if "integer" in self.kinds else pa.null()
@@ -290,19 +290,19 @@ class Profile:
     def add_parsed(self, values: pa.Array, parser: ColumnParser) -> bool:
         """Record JSON values that pyarrow read as `json_type`. Return False if they have to pass through `add_json`."""
         is_ = pa.types
-        kind = values.type
+        arrow_type = values.type
         if "text" in self.kinds or values.null_count == len(values):
             return True
-        if is_.is_struct(kind):
-            pairs = zip(kind.names, values.flatten(), strict=True)
-            return all(self._fields[name].add_parsed(each, parser.field(name)) for name, each in pairs)
-        if is_.is_list(kind) and self._items:
-            return self._items.add_parsed(values.flatten(), parser)
-        if is_.is_string(kind):
+        if is_.is_struct(arrow_type):
+            pairs = zip(arrow_type.names, values.flatten(), strict=True)
+            return all(self._fields[name].add_parsed(child, parser.field(name)) for name, child in pairs)
+        if is_.is_list(arrow_type) and self._item_profile:
+            return self._item_profile.add_parsed(values.flatten(), parser)
+        if is_.is_string(arrow_type):
             return not len(self._add_iso_times(values.drop_null(), parser))
-        if is_.is_integer(kind):
+        if is_.is_integer(arrow_type):
             self._add_integers(values)
-        elif is_.is_floating(kind):
+        elif is_.is_floating(arrow_type):
             self._knows_scale = False
             if not pc.all(pc.is_finite(values)).as_py():
                 self.kinds.add("non-finite")
@@ -316,28 +316,28 @@ class Profile:
     @property
     def lacks_digits(self) -> bool:
         """Whether this or a nested field needs a decimal type, after `add_parsed` discarded the digits of fractions."""
-        nested = [*self._fields.values(), *filter(None, [self._items])]
-        return not (self._prefers_double or self._knows_scale) or any(each.lacks_digits for each in nested)
+        children = [*self._fields.values(), *filter(None, [self._item_profile])]
+        return not (self._prefers_double or self._knows_scale) or any(child.lacks_digits for child in children)
 
     def report(self, notify: Notify) -> None:
         """Report the guesses behind the type of this column and its nested fields."""
         if self._parser is None:
             return
-        kind = self._choose()
+        arrow_type = self._choose_type()
         examples = self._examples
         column = f"column {self._parser.name!r}"
-        keep = f"--column {shlex.quote(self._parser.name)}:string keeps it as text"
-        if pa.types.is_nested(kind):
-            for each in [*self._fields.values(), *filter(None, [self._items])]:
-                each.report(notify)
-        elif kind != pa.string():
+        hint = f"--column {shlex.quote(self._parser.name)}:string keeps it as text"
+        if pa.types.is_nested(arrow_type):
+            for child in [*self._fields.values(), *filter(None, [self._item_profile])]:
+                child.report(notify)
+        elif arrow_type != pa.string():
             self._parser.conventions.report(self._parser.path, notify)
             if "number" in examples and self._parser.conventions.mark_of(self._parser.path) is None:
-                notify(f"{column}: {examples['number']}; {keep}")
+                notify(f"{column}: {examples['number']}; {hint}")
             if examples.keys() >= _VERSIONS.keys():
-                notify(f"{column} is numeric, so 1.10 equals 1.1; if it holds versions, {keep}")
+                notify(f"{column} is numeric, so 1.10 equals 1.1; if it holds versions, {hint}")
             if "offset" in examples:
-                notify(f"{column}: {examples['offset']!r} is read with a UTC offset; if it is a range of times, {keep}")
+                notify(f"{column}: {examples['offset']!r} is read with a UTC offset; if it is a range of times, {hint}")
         elif "range" in examples:
             notify(f"{column} is text, because {short_repr(examples['range'])} could be a range of times")
         elif self.kinds == {"integer"} and self._may_be_codes():
@@ -351,13 +351,13 @@ class Profile:
 
     @property
     def has_decimal_points(self) -> bool:
-        return "." in self._marks and self._choose() != pa.string()
+        return "." in self._decimal_marks and self._choose_type() != pa.string()
 
     def refuse_possible_lists(self) -> None:
         """Raise InputError if nothing shows that values such as 2,4 are fractions. Other columns have points."""
-        if self._pair is None or self._marks or self.ambiguity or self._choose() == pa.string():
+        if self._possible_list is None or self._decimal_marks or self.ambiguity or self._choose_type() == pa.string():
             return
-        text, parser, line = self._pair
+        text, parser, line = self._possible_list
         if parser.options.decimal is None and not parser.conventions.has_semicolons:
             name = shlex.quote(parser.name)
             raise parser.source.error(
@@ -375,24 +375,24 @@ class Profile:
 
     def arrow_type(self) -> pa.DataType:
         """Return the column's type. Raises InputError if it depends on an ambiguous value."""
-        kind = self._choose()
-        if self.ambiguity is not None and kind != pa.string():
+        arrow_type = self._choose_type()
+        if self.ambiguity is not None and arrow_type != pa.string():
             raise self.ambiguity
-        return kind
+        return arrow_type
 
-    def _choose(self) -> pa.DataType:
+    def _choose_type(self) -> pa.DataType:
         kinds = self.kinds
         if kinds == {"object"} and self._fields:
-            return pa.struct([(name, each.arrow_type()) for name, each in self._fields.items()])
-        if kinds == {"list"} and self._items:
-            return pa.list_(self._items.arrow_type())
+            return pa.struct([(name, profile.arrow_type()) for name, profile in self._fields.items()])
+        if kinds == {"list"} and self._item_profile:
+            return pa.list_(self._item_profile.arrow_type())
         if kinds <= {"boolean", "t", "f"} and ("boolean" in kinds or len(kinds) == 2):
             return pa.bool_()
         if kinds in ({"date"}, {"local"}, {"date", "local"}, {"zoned"}):
             return _TIME_TYPES["local" if "local" in kinds else next(iter(kinds))]
         if kinds == {"integer"} and self._fits_int64:
             return pa.string() if self._may_be_codes() else pa.int64()
-        if kinds <= _NUMBERS and ("fraction" in kinds or kinds - {"non-finite"} == {"integer"}):
+        if kinds <= _NUMBER_KINDS and ("fraction" in kinds or kinds - {"non-finite"} == {"integer"}):
             if self._prefers_double:
                 return pa.float64()
             if "non-finite" not in kinds and self._digits + self._scale <= _MAX_DECIMAL_DIGITS:

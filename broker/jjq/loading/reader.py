@@ -52,36 +52,36 @@ def read_tables(
             raise OptionError(f"the topic has a schema, so {source.name} needs --format json, csv, parquet or arrow")
         if key is not None and schema is None:
             raise OptionError("lines have no columns to take a key from; use --format json")
-        tables = _lines(source, (schema or _PLAIN_COLUMNS).field(0))
+        tables = _read_lines(source, (schema or _PLAIN_COLUMNS).field(0))
     elif source.file_format == "json" and from_export:
-        tables = _json_rows(source, exported.COLUMNS, conventions)
+        tables = _read_json_rows(source, exported.COLUMNS, conventions)
     elif source.file_format == "json":
-        tables = _json_values(source, key) if schema is None else _json_rows(source, schema, conventions)
+        tables = _read_json_values(source, key) if schema is None else _read_json_rows(source, schema, conventions)
     elif source.file_format == "csv":
-        plain = pa.schema([_PLAIN_COLUMNS.field(0)]) if source.options.no_header else _PLAIN_COLUMNS
-        tables = _csv(source, schema or plain, conventions, plain=schema is None)
+        plain_schema = pa.schema([_PLAIN_COLUMNS.field(0)]) if source.options.no_header else _PLAIN_COLUMNS
+        tables = _read_csv(source, schema or plain_schema, conventions, plain=schema is None)
     else:
-        tables = _columnar(source, schema)
-    constants = {} if schema is None else _partition_values(source, schema, conventions)
+        tables = _read_columnar(source, schema)
+    partition_values = {} if schema is None else _partition_values(source, schema, conventions)
     stores_lines = schema is None and source.file_format in ("lines", "json") and not from_export
     for table in filter(len, tables):
         if stores_lines and source.options.file_format != "lines":
             exported.note_if_export(source, table["value"][0].as_py())
-        for name, value in constants.items():
+        for name, value in partition_values.items():
             if name in table.column_names:
                 if not pa.types.is_nested(value.type) and pc.any(pc.not_equal(table[name], value)).as_py():
                     source.note(f"column {name!r} differs from the directory's name; the file's values are loaded")
                 table = table.set_column(table.column_names.index(name), name, table[name].fill_null(value))
             else:
                 table = table.append_column(name, pa.repeat(value, len(table)))
-        rows = _MAX_CELLS // len(schema or _PLAIN_COLUMNS)
-        yield from (table.slice(start, rows) for start in range(0, len(table), rows))
+        batch_rows = _MAX_CELLS // len(schema or _PLAIN_COLUMNS)
+        yield from (table.slice(start, batch_rows) for start in range(0, len(table), batch_rows))
 
 
 def _partition_values(source: Source, schema: pa.Schema, conventions: Conventions) -> dict[str, pa.Scalar]:
     texts = list(source.origin.partitions.values())
     names = target_names(source, list(source.origin.partitions), schema.names)
-    _require_known(source.name, names.values(), schema)
+    _require_known_columns(source.name, names.values(), schema)
     rejections = _Rejections(source, lambda _: 1)
     values = {}
     for index, name in names.items():
@@ -93,9 +93,9 @@ def _partition_values(source: Source, schema: pa.Schema, conventions: Convention
     return values
 
 
-def _require_known(where: str, names: Iterable[str], schema: pa.Schema) -> None:
-    if unknown := [name for name in names if schema.get_field_index(name) < 0]:
-        raise SchemaMismatch(f"{where}: {describe_unknown(unknown, schema.names)}")
+def _require_known_columns(location: str, names: Iterable[str], schema: pa.Schema) -> None:
+    if unknown_names := [name for name in names if schema.get_field_index(name) < 0]:
+        raise SchemaMismatch(f"{location}: {describe_unknown(unknown_names, schema.names)}")
 
 
 class _Rejections:
@@ -105,13 +105,13 @@ class _Rejections:
         self._source = source
         self._line_of = line_of
         self._block = block
-        self._rows: set[int] = set()
+        self._rejected_rows: set[int] = set()
 
     def of(self, field: pa.Field) -> Callable[[int, Exception], None]:
-        return functools.partial(self._reject, field)
+        return functools.partial(self._reject_row, field)
 
-    def _reject(self, field: pa.Field, row: int, error: Exception) -> None:
-        self._rows.add(row)
+    def _reject_row(self, field: pa.Field, row: int, error: Exception) -> None:
+        self._rejected_rows.add(row)
         if self._source.options.malformed != "fail" and not isinstance(error, AmbiguousValue):
             return
         if isinstance(error, SchemaMismatch):
@@ -126,18 +126,18 @@ class _Rejections:
         raise self._source.error(self._line_of(row), problem) from error
 
     def apply(self, table: pa.Table) -> pa.Table:
-        if self._rows and self._source.options.malformed == "drop":
-            return table.filter([row not in self._rows for row in range(len(table))])
+        if self._rejected_rows and self._source.options.malformed == "drop":
+            return table.filter([row not in self._rejected_rows for row in range(len(table))])
         return table
 
 
-def _lines(source: Source, field: pa.Field) -> Iterator[pa.Table]:
+def _read_lines(source: Source, field: pa.Field) -> Iterator[pa.Table]:
     chunks = utf8_chunks(source) if source.options.encoding or field.type == pa.string() else source.chunks()
     for _, lines in line_blocks(source, chunks, source.options.max_record_bytes):
         yield pa.table({field.name: pa.array(lines, field.type)})
 
 
-def _csv(source: Source, schema: pa.Schema, conventions: Conventions, *, plain: bool) -> Iterator[pa.Table]:
+def _read_csv(source: Source, schema: pa.Schema, conventions: Conventions, *, plain: bool) -> Iterator[pa.Table]:
     reader = CsvReader(source, schema.names, binary=pa.binary() in schema.types)
     if not reader.names:
         raise EmptyInput(f"{source.name} is empty: it has no CSV columns to load")
@@ -149,12 +149,12 @@ def _csv(source: Source, schema: pa.Schema, conventions: Conventions, *, plain: 
             f"{source.name}: a topic without a schema takes the columns `value` and optionally `key`, not "
             f"{', '.join(reader.named)}; push to a new topic with --create, or use --format lines"
         )
-    where = f"{source.name}, line {reader.header_line}"
+    location = f"{source.name}, line {reader.header_line}"
     if set(reader.named).isdisjoint(schema.names):
-        where += " (use --no-header or --header-line if this is not the header)"
-    _require_known(where, reader.named, schema)
+        location += " (use --no-header or --header-line if this is not the header)"
+    _require_known_columns(location, reader.named, schema)
     for block in reader.blocks():
-        _require_known(where, block.columns, schema)
+        _require_known_columns(location, block.columns, schema)
         if source.size is None:
             conventions.scan_batch = functools.partial(evidence.in_blocks, [block])
         rejections = _Rejections(source, block.line_of, block)
@@ -171,7 +171,7 @@ def _csv(source: Source, schema: pa.Schema, conventions: Conventions, *, plain: 
         yield rejections.apply(pa.table(columns))
 
 
-def _json_values(source: Source, key: str | None) -> Iterator[pa.Table]:
+def _read_json_values(source: Source, key: str | None) -> Iterator[pa.Table]:
     for batch in json_reader.document_batches(source, verbatim=True):
         values = []
         keys = []
@@ -194,22 +194,24 @@ def _json_key(source: Source, line: int, document: Any, key: str) -> bytes | Non
     return (value if isinstance(value, str) else json.dumps(value, default=float)).encode(errors="surrogatepass")
 
 
-def _json_rows(source: Source, schema: pa.Schema, conventions: Conventions) -> Iterator[pa.Table]:
-    known = set(schema.names)
+def _read_json_rows(source: Source, schema: pa.Schema, conventions: Conventions) -> Iterator[pa.Table]:
+    known_names = set(schema.names)
     for batch in (
-        each for whole in json_reader.document_batches(source) for each in whole.pieces(_MAX_CELLS // len(schema))
+        smaller_batch
+        for documents in json_reader.document_batches(source)
+        for smaller_batch in documents.pieces(_MAX_CELLS // len(schema))
     ):
         if (table := json_reader.parse_fast(source, batch, schema)) is not None:
             yield table
             continue
         if source.size is None:
-            conventions.scan_batch = functools.partial(evidence.in_documents, source, [batch], known)
-        rows = list(json_reader.objects(source, batch, known))
+            conventions.scan_batch = functools.partial(evidence.in_documents, source, [batch], known_names)
+        rows = list(json_reader.objects(source, batch, known_names))
         for line, row in rows:
-            if unknown := sorted(row.keys() - known):
+            if unknown_names := sorted(row.keys() - known_names):
                 if not source.options.spark_rules:
-                    raise source.error(line, describe_unknown(unknown, schema.names))
-                source.note(f"fields that the topic lacks are not loaded, such as {unknown[0]!r}")
+                    raise source.error(line, describe_unknown(unknown_names, schema.names))
+                source.note(f"fields that the topic lacks are not loaded, such as {unknown_names[0]!r}")
         rejections = _Rejections(source, [line for line, _ in rows].__getitem__)
         columns = []
         for field in schema:
@@ -228,22 +230,22 @@ def _json_rows(source: Source, schema: pa.Schema, conventions: Conventions) -> I
         yield rejections.apply(pa.Table.from_arrays(columns, schema=schema))
 
 
-def _columnar(source: Source, schema: pa.Schema | None) -> Iterator[pa.Table]:
+def _read_columnar(source: Source, schema: pa.Schema | None) -> Iterator[pa.Table]:
     for table in columnar_tables(source, () if schema is None else schema.names):
         if schema is not None:
-            if source.options.spark_rules and (extra := sorted(set(table.column_names) - set(schema.names))):
-                source.note(f"columns that the topic lacks are not loaded, such as {extra[0]!r}")
-                table = table.drop_columns(extra)
-            _require_known(source.name, table.column_names, schema)
-            present = pa.schema([schema.field(name) for name in table.column_names])
+            if source.options.spark_rules and (extra_names := sorted(set(table.column_names) - set(schema.names))):
+                source.note(f"columns that the topic lacks are not loaded, such as {extra_names[0]!r}")
+                table = table.drop_columns(extra_names)
+            _require_known_columns(source.name, table.column_names, schema)
+            loaded_schema = pa.schema([schema.field(name) for name in table.column_names])
             try:
-                table = conform(_with_zones(source, table, present), present) if len(table) else table
+                table = conform(_apply_timezone(source, table, loaded_schema), loaded_schema) if len(table) else table
             except SchemaMismatch as error:
                 raise SchemaMismatch(f"{source.name}: {error.message}", **error.details) from error
         yield table
 
 
-def _with_zones(source: Source, table: pa.Table, schema: pa.Schema) -> pa.Table:
+def _apply_timezone(source: Source, table: pa.Table, schema: pa.Schema) -> pa.Table:
     """Apply --timezone to local times that are bound for a column with a zone."""
     zone = source.options.timezone
     for index, (field, column) in enumerate(zip(schema, table.columns, strict=True)):
@@ -252,10 +254,10 @@ def _with_zones(source: Source, table: pa.Table, schema: pa.Schema) -> pa.Table:
                 raise SchemaMismatch(f"column {field.name!r} has no time zone; use --timezone, as in --timezone UTC")
             try:
                 if (offset := zone.utcoffset(None)) is None:
-                    zoned = pc.assume_timezone(column, str(zone))
+                    zoned_column = pc.assume_timezone(column, str(zone))
                 else:
-                    zoned = pc.subtract(column, offset).cast(TIMESTAMP)
+                    zoned_column = pc.subtract(column, offset).cast(TIMESTAMP)
             except pa.ArrowInvalid as error:
                 raise InputError(f"{source.name}: column {field.name!r}: {str(error).splitlines()[0]}") from error
-            table = table.set_column(index, field.name, zoned)
+            table = table.set_column(index, field.name, zoned_column)
     return table

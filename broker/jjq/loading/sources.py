@@ -36,7 +36,7 @@ _COMPRESSION = re.compile(
     rb"|(?P<xz>\xfd7zXZ\0)|(?P<archive>PK\x03\x04|\xd0\xcf\x11\xe0)"
 )
 # Such directories keep deleted and rewritten rows in their files.
-_MANAGED = {"jjq.json": "a jjq store", "_delta_log": "a Delta table", ".hoodie": "a Hudi table"}
+_MANAGED_DIRECTORY_MARKERS = {"jjq.json": "a jjq store", "_delta_log": "a Delta table", ".hoodie": "a Hudi table"}
 _ICEBERG_METADATA = re.compile(r"(v\d+|\d+-[0-9a-f-]{36})(\.gz)?\.metadata\.json(\.gz)?")
 
 
@@ -50,7 +50,7 @@ class Input:
 
     @classmethod
     def below(cls, directory: Path, path: Path) -> Input:
-        pairs = (part.split("=", 1) for part in path.parent.relative_to(directory).parts if "=" in part)
+        pairs = (folder.split("=", 1) for folder in path.parent.relative_to(directory).parts if "=" in folder)
         return cls(
             path,
             {unquote(name): None if value == "__HIVE_DEFAULT_PARTITION__" else unquote(value) for name, value in pairs},
@@ -69,13 +69,13 @@ def find_inputs(paths: Sequence[Path | TableFolder], file_format: str | None, no
     for path in paths or [Path("-")]:
         try:
             if not isinstance(path, Path):
-                inputs.append(_delta_table(path, file_format))
+                inputs.append(_open_delta_table(path, file_format))
             elif str(path) == "-":
                 inputs.append(Input(None))
             elif (path / "_delta_log").is_dir():
-                inputs.append(_delta_table(LocalFolder(path), file_format))
+                inputs.append(_open_delta_table(LocalFolder(path), file_format))
             elif stat.S_ISDIR(path.stat().st_mode):
-                inputs += _data_files(path, file_format, notify)
+                inputs += _find_data_files(path, file_format, notify)
             else:
                 inputs.append(Input(path))
         except OSError as error:
@@ -83,44 +83,47 @@ def find_inputs(paths: Sequence[Path | TableFolder], file_format: str | None, no
     return inputs
 
 
-def _delta_table(folder: TableFolder, file_format: str | None) -> Input:
+def _open_delta_table(folder: TableFolder, file_format: str | None) -> Input:
     if file_format not in (None, "parquet"):
         raise InputError(f"{folder.name} is a Delta table; omit --format")
     return Input(Path(folder.name), delta=DeltaInput(folder))
 
 
-def _data_files(directory: Path, file_format: str | None, notify: Notify) -> list[Input]:
+def _find_data_files(directory: Path, file_format: str | None, notify: Notify) -> list[Input]:
     """Choose a directory's files by their extensions. If none has that of `file_format`, all are chosen."""
-    files = [Input.below(directory, path) for path in _walk(directory)]
-    wanted = {file_format} if file_format else set(FORMAT_BY_SUFFIX.values())
-    chosen = [file for file in files if FORMAT_BY_SUFFIX.get(file.suffix) in wanted]
-    if not chosen and file_format:
-        chosen = files
-    if not chosen:
+    files = [Input.below(directory, path) for path in _walk_files(directory)]
+    formats = {file_format} if file_format else set(FORMAT_BY_SUFFIX.values())
+    data_files = [file for file in files if FORMAT_BY_SUFFIX.get(file.suffix) in formats]
+    if not data_files and file_format:
+        data_files = files
+    if not data_files:
         raise InputError(
             f"directory {directory} has no CSV, JSON, Parquet or Arrow files; use --format for other files"
         )
-    skipped = {str(file.path) for file in files} - {str(file.path) for file in chosen}
-    if skipped:
-        notify(f"{directory}: skipped {len(skipped):,} of its files because of the extension, such as {min(skipped)}")
-    return chosen
+    skipped_paths = {str(file.path) for file in files} - {str(file.path) for file in data_files}
+    if skipped_paths:
+        notify(
+            f"{directory}: skipped {len(skipped_paths):,} of its files because of the extension, "
+            f"such as {min(skipped_paths)}"
+        )
+    return data_files
 
 
-def _walk(directory: Path) -> Iterator[Path]:
+def _walk_files(directory: Path) -> Iterator[Path]:
     """Yield visible files in natural order, so that day2 precedes day10."""
     names = sorted(os.listdir(directory), key=lambda name: re.sub(r"\d+", lambda digits: digits[0].zfill(20), name))
-    if markers := _MANAGED.keys() & names:
-        raise InputError(f"{directory} is {_MANAGED[min(markers)]}, not a directory of data files")
+    if markers := _MANAGED_DIRECTORY_MARKERS.keys() & names:
+        raise InputError(f"{directory} is {_MANAGED_DIRECTORY_MARKERS[min(markers)]}, not a directory of data files")
     # A table's data directory has the same obsolete files as the table.
     table = directory.resolve().parent if directory.resolve().name == "data" else directory
-    if any(_ICEBERG_METADATA.fullmatch(each.name) for each in table.glob("metadata/*.metadata.json*")):
+    if any(_ICEBERG_METADATA.fullmatch(file.name) for file in table.glob("metadata/*.metadata.json*")):
         raise InputError(
             f"{table} is an Iceberg table, whose files keep deleted rows; export its current rows to Parquet and load that"
         )
     for name in names:
         if not name.startswith(".") and ("=" in name or not name.startswith("_")):
             path = directory / name
-            yield from _walk(path) if path.is_dir() else [path]
+            yield from _walk_files(path) if path.is_dir() else [path]
 
 
 class Source:
@@ -137,10 +140,10 @@ class Source:
         self.delimiter: str | None = None
         self.header_line: int | None = None
         self._notify = notify
-        self._notes: set[str] = set()
+        self._reported_messages: set[str] = set()
         self._spool: IO[bytes] | None = None
-        self._pending: Iterator[bytes] | None = None
-        self._first = b""
+        self._pending_chunks: Iterator[bytes] | None = None
+        self._first_chunk = b""
         self.size: int | None
         if origin.delta is not None:
             self.name = origin.delta.name
@@ -148,9 +151,9 @@ class Source:
             self.size = origin.delta.size
             return
         with self._translate_errors():
-            info = os.stat(origin.path or sys.stdin.fileno())
-        self.size = info.st_size if stat.S_ISREG(info.st_mode) else None
-        self._start = os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) if origin.path is None and self.size else 0
+            file_status = os.stat(origin.path or sys.stdin.fileno())
+        self.size = file_status.st_size if stat.S_ISREG(file_status.st_mode) else None
+        self._start_byte = os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) if origin.path is None and self.size else 0
 
     def close(self) -> None:
         if self._spool is not None:
@@ -158,8 +161,8 @@ class Source:
 
     def note(self, message: str) -> None:
         """Tell the user, once, about something that was assumed or skipped."""
-        if message not in self._notes:
-            self._notes.add(message)
+        if message not in self._reported_messages:
+            self._reported_messages.add(message)
             self._notify(f"{self.name}: {message}")
 
     def error(self, line: int, message: object) -> InputError:
@@ -176,8 +179,8 @@ class Source:
             chunks = self.chunks()
             head = next(chunks, b"")
             if self.size is None:
-                self._first = head
-                self._pending = chunks
+                self._first_chunk = head
+                self._pending_chunks = chunks
             text = head[:4096].lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").replace(b"\0", b"")
             if head.startswith(b"PAR1"):
                 self.file_format = "parquet"
@@ -192,53 +195,53 @@ class Source:
     def make_repeatable(self) -> None:
         """Copy a pipe to a temporary file."""
         if self.size is None:
-            self._spool = self._copy()
+            self._spool = self._copy_to_temporary_file()
             self.size = self._spool.tell()
 
     @contextlib.contextmanager
     def seekable(self) -> Iterator[IO[bytes]]:
         """Open the decompressed content for random access."""
         self.make_repeatable()
-        with self._translate_errors(), self._open() as file:
+        with self._translate_errors(), self._open_file() as file:
             file.seek(0)
-            direct = not self._start and not _COMPRESSION.match(file.read(16))
-            with file if direct else self._copy() as content:
+            is_usable_in_place = not self._start_byte and not _COMPRESSION.match(file.read(16))
+            with file if is_usable_in_place else self._copy_to_temporary_file() as content:
                 content.seek(0)
                 yield content
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the decompressed content. Data from a pipe is yielded as it arrives."""
-        if self._pending is not None:
-            pending = self._pending
-            self._pending = None
-            yield self._first
-            yield from pending
+        if self._pending_chunks is not None:
+            pending_chunks = self._pending_chunks
+            self._pending_chunks = None
+            yield self._first_chunk
+            yield from pending_chunks
             return
-        with self._translate_errors(), self._open() as file:
-            raw = _RawReader(file.fileno(), None if self.size is None else self._start)
-            stream = self._decompress(raw)
+        with self._translate_errors(), self._open_file() as file:
+            raw_reader = _RawReader(file.fileno(), None if self.size is None else self._start_byte)
+            stream = self._decompress(raw_reader)
             while data := stream.read(self.options.batch_bytes):
-                self.consumed = raw.consumed
+                self.consumed = raw_reader.consumed
                 yield data
 
-    def _decompress(self, raw: _RawReader) -> Any:
-        match = _COMPRESSION.match(raw.head)
+    def _decompress(self, raw_reader: _RawReader) -> Any:
+        match = _COMPRESSION.match(raw_reader.head)
         if match is None or (self.origin.path is None and self.file_format == "lines"):
-            return raw
+            return raw_reader
         if match.lastgroup == "archive":
             raise InputError(f"{self.name} is a ZIP archive or a spreadsheet; unzip it, or save the sheet as CSV")
         if match.lastgroup == "xz":
             import lzma
 
-            return lzma.LZMAFile(io.BufferedReader(raw))
-        return pa.CompressedInputStream(raw, match.lastgroup)
+            return lzma.LZMAFile(io.BufferedReader(raw_reader))
+        return pa.CompressedInputStream(raw_reader, match.lastgroup)
 
-    def _open(self) -> IO[bytes]:
+    def _open_file(self) -> IO[bytes]:
         if self._spool is None and self.origin.path is not None:
             return self.origin.path.open("rb")
         return open((self._spool or sys.stdin).fileno(), "rb", closefd=False)
 
-    def _copy(self) -> IO[bytes]:
+    def _copy_to_temporary_file(self) -> IO[bytes]:
         with contextlib.ExitStack() as cleanup:
             copy = cleanup.enter_context(tempfile.TemporaryFile())
             copy.writelines(self.chunks())
@@ -260,8 +263,8 @@ class Source:
 
 def unused_names(sources: Sequence[Source]) -> str | None:
     """Describe a name in --rename or --drop that none of the files had."""
-    unused = set.intersection(*(each.unused_names for each in sources))
-    return f"--rename or --drop names {min(unused)!r}, which is not in the input" if unused else None
+    names = set.intersection(*(source.unused_names for source in sources))
+    return f"--rename or --drop names {min(names)!r}, which is not in the input" if names else None
 
 
 class _RawReader(io.RawIOBase):
@@ -269,10 +272,10 @@ class _RawReader(io.RawIOBase):
 
     def __init__(self, fd: int, start: int | None) -> None:
         self._fd = fd
-        self._start = start
+        self._start_byte = start
         self.consumed = 0
-        self._ended = False
-        self.head = self._read(1 << 16)
+        self._has_ended = False
+        self.head = self._read_descriptor(1 << 16)
 
     def readable(self) -> bool:
         return True
@@ -285,10 +288,10 @@ class _RawReader(io.RawIOBase):
     def read(self, size: int = -1) -> bytes:
         data = bytearray(self.head[:size])
         self.head = self.head[size:]
-        while len(data) < size and not self._ended:
-            if data and self._start is None and not self._has_data():
+        while len(data) < size and not self._has_ended:
+            if data and self._start_byte is None and not self._has_data():
                 break
-            data += self._read(min(size - len(data), 1 << 20))
+            data += self._read_descriptor(min(size - len(data), 1 << 20))
         return bytes(data)
 
     def _has_data(self) -> bool:
@@ -296,10 +299,10 @@ class _RawReader(io.RawIOBase):
             return False
         return bool(select.select([self._fd], [], [], 0)[0])
 
-    def _read(self, size: int) -> bytes:
-        if self._start is not None:
-            os.lseek(self._fd, self._start + self.consumed, os.SEEK_SET)
+    def _read_descriptor(self, size: int) -> bytes:
+        if self._start_byte is not None:
+            os.lseek(self._fd, self._start_byte + self.consumed, os.SEEK_SET)
         data = os.read(self._fd, size)
         self.consumed += len(data)
-        self._ended = not data
+        self._has_ended = not data
         return data

@@ -20,16 +20,16 @@ _SIGNATURES = (
 )
 
 
-def read_ahead(chunks: Iterator[bytes], enough: Callable[[bytes], object]) -> tuple[bytes, Iterator[bytes]]:
+def read_ahead(chunks: Iterator[bytes], is_enough: Callable[[bytes], object]) -> tuple[bytes, Iterator[bytes]]:
     """Return the start of the content, and an iterator that still yields all of it."""
-    parts = []
+    head_chunks = []
     head = b""
     for chunk in chunks:
-        parts.append(chunk)
+        head_chunks.append(chunk)
         head += chunk
-        if enough(head):
+        if is_enough(head):
             break
-    return head, itertools.chain(parts, chunks)
+    return head, itertools.chain(head_chunks, chunks)
 
 
 def count_lines(data: bytes) -> int:
@@ -39,25 +39,25 @@ def count_lines(data: bytes) -> int:
 def utf8_chunks(source: Source, *, binary: bool = False) -> Iterator[bytes]:
     """Yield the content as UTF-8. With `binary`, content without a declared encoding passes unchanged."""
     head, chunks = read_ahead(source.chunks(), lambda data: len(data) >= 4 or b"\n" in data)
-    encoding = source.options.encoding or next((name for mark, name in _SIGNATURES if re.match(mark, head)), None)
+    encoding = source.options.encoding or next((name for regex, name in _SIGNATURES if re.match(regex, head)), None)
     if binary and encoding is None:
         yield from chunks
         return
     decoder = codecs.getincrementaldecoder(encoding or "utf-8")()
     line = 1
-    started = False
+    has_started = False
     for chunk in itertools.chain(filter(None, chunks), [b""]):
         if chunk and encoding in (None, "utf-8") and chunk.isascii() and not decoder.getstate()[0]:
             line = line + chunk.count(b"\n")
-            started = True
+            has_started = True
             yield chunk
             continue
         try:
             text = decoder.decode(chunk, not chunk)
         except UnicodeDecodeError as error:
-            valid = error.object[: error.start]
-            bad_line = line + valid.decode(encoding or "utf-8", "replace").count("\n")
-            if encoding is not None or not valid.isascii() or (not chunk and error.end - error.start > 1):
+            valid_prefix = error.object[: error.start]
+            bad_line = line + valid_prefix.decode(encoding or "utf-8", "replace").count("\n")
+            if encoding is not None or not valid_prefix.isascii() or (not chunk and error.end - error.start > 1):
                 problem = f"byte {error.object[error.start]:#04x} is not valid {encoding or 'utf-8'}"
                 raise source.error(bad_line, f"{problem}; repair the file or set --encoding") from error
             _require_western(source, bad_line, error.object)
@@ -69,16 +69,16 @@ def utf8_chunks(source: Source, *, binary: bool = False) -> Iterator[bytes]:
         if encoding is None and not text.isascii():
             encoding = "utf-8"
         if text:
-            data = (text if started else text.removeprefix("\ufeff")).encode()
+            data = (text if has_started else text.removeprefix("\ufeff")).encode()
             line = line + data.count(b"\n")
-            started = True
+            has_started = True
             yield data
 
 
 def _require_western(source: Source, line: int, data: bytes) -> None:
     """Accept Windows-1252. Other legacy encodings are too similar to each other to choose without confirmation."""
-    if best := other_than_western(data):
-        raise source.error(line, f"the text is not UTF-8; name its encoding, which may be --encoding {best}")
+    if encoding := other_than_western(data):
+        raise source.error(line, f"the text is not UTF-8; name its encoding, which may be --encoding {encoding}")
     example = non_ascii_words(data)[:30].decode("cp1252")
     source.note(
         f"line {line} is not UTF-8, so the file is read as Windows-1252 ({example!r}); --encoding overrides this"
@@ -87,17 +87,17 @@ def _require_western(source: Source, line: int, data: bytes) -> None:
 
 def line_blocks(source: Source, chunks: Iterator[bytes], limit: int) -> Iterator[tuple[int, list[bytes]]]:
     """Yield (first line number, lines) as input arrives. Raises RecordTooLarge for a line over `limit`."""
-    number = 1
-    rest = bytearray()
+    line_number = 1
+    partial_line = bytearray()
     for data in chunks:
         end = data.rfind(b"\n")
         if end >= 0:
-            lines = (bytes(rest) + data[:end]).split(b"\n")
-            yield number, lines
-            number += len(lines)
-            rest.clear()
-        rest += data[end + 1 :]
-        if len(rest) > limit:
-            raise RecordTooLarge(f"{source.name}, line {number}: the line is longer than {limit:,} bytes")
-    if rest:
-        yield number, [bytes(rest)]
+            lines = (bytes(partial_line) + data[:end]).split(b"\n")
+            yield line_number, lines
+            line_number += len(lines)
+            partial_line.clear()
+        partial_line += data[end + 1 :]
+        if len(partial_line) > limit:
+            raise RecordTooLarge(f"{source.name}, line {line_number}: the line is longer than {limit:,} bytes")
+    if partial_line:
+        yield line_number, [bytes(partial_line)]

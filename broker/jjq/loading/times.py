@@ -50,14 +50,14 @@ class DateOrder(Protocol):
 
 def parse_time(text: str, formats: Sequence[str], column: DateOrder) -> dt.date:
     """Return a date, or a datetime if the text has a time of day. Raises ValueError."""
-    if formats and (declared := _parse_declared(text, formats, column)):
-        return declared
-    match = next(filter(None, (each.fullmatch(text) for each in _SPELLINGS)), None)
+    if formats and (declared_time := _parse_with_formats(text, formats, column)):
+        return declared_time
+    match = next(filter(None, (spelling.fullmatch(text) for spelling in _SPELLINGS)), None)
     if match is None:
         raise ValueError("is not a recognised date; describe it with --date-format, as in %d/%m/%y")
     day = int(match["day"])
     month = int(match["month"]) if match["month"].isdigit() else _MONTHS.get(match["month"].lower(), 0)
-    if "separator" in match.re.groupindex and _order(match, formats, column) == "month":
+    if "separator" in match.re.groupindex and _choose_order(match, formats, column) == "month":
         day, month = month, day
     if match["zone"] and may_be_range(text):
         raise TimeRange(
@@ -67,7 +67,7 @@ def parse_time(text: str, formats: Sequence[str], column: DateOrder) -> dt.date:
         raise ValueError("has nanoseconds, which a timestamp cannot hold; use a string column")
     try:
         date = dt.date(int(match["year"]), month, day)
-        value = date if match["hour"] is None else parse_iso(f"{date}T{_time_of_day(match)}")
+        value = date if match["hour"] is None else parse_iso(f"{date}T{_iso_time_of_day(match)}")
     except ValueError as error:
         raise ValueError(f"is not a valid date or time ({error})") from None
     if value is None:  # digits outside ASCII
@@ -75,43 +75,43 @@ def parse_time(text: str, formats: Sequence[str], column: DateOrder) -> dt.date:
     return value
 
 
-def _parse_declared(text: str, formats: Sequence[str], column: DateOrder) -> dt.date | None:
+def _parse_with_formats(text: str, formats: Sequence[str], column: DateOrder) -> dt.date | None:
     """Apply --date-format. Where two formats disagree on the day and the month, the column's other dates decide."""
-    found: dict[str, dt.date] = {}
-    for each in formats:
+    time_by_order: dict[str, dt.date] = {}
+    for pattern in formats:
         with contextlib.suppress(ValueError):
-            parsed = dt.datetime.strptime(text, each)  # noqa: DTZ007 - the caller applies the zone
-            found.setdefault(_format_order(each), parsed if re.search("%[HIXc]", each) else parsed.date())
-    if found.keys() >= {"day", "month"} and found["day"] != found["month"]:
-        return found[column.choose_order(text, "/")]
-    if len(found) == 1 and "" not in found and {"day", "month"} <= set(map(_format_order, formats)):
-        column.prove_order(next(iter(found)), "/")
-    return next(iter(found.values()), None)
+            time = dt.datetime.strptime(text, pattern)  # noqa: DTZ007 - the caller applies the zone
+            time_by_order.setdefault(_format_order(pattern), time if re.search("%[HIXc]", pattern) else time.date())
+    if time_by_order.keys() >= {"day", "month"} and time_by_order["day"] != time_by_order["month"]:
+        return time_by_order[column.choose_order(text, "/")]
+    if len(time_by_order) == 1 and "" not in time_by_order and {"day", "month"} <= set(map(_format_order, formats)):
+        column.prove_order(next(iter(time_by_order)), "/")
+    return next(iter(time_by_order.values()), None)
 
 
 def _format_order(date_format: str) -> str:
     return {"%d": "day", "%m": "month"}.get(date_format[:2], "")
 
 
-def _order(match: re.Match[str], formats: Sequence[str], column: DateOrder) -> str:
-    first = int(match["day"])
-    second = int(match["month"])
+def _choose_order(match: re.Match[str], formats: Sequence[str], column: DateOrder) -> str:
+    first_number = int(match["day"])
+    second_number = int(match["month"])
     separator = match["separator"]
     # A format with slashes says nothing about dates with points.
-    declared = {_format_order(each) for each in formats if (each[2:3] == ".") == (separator == ".")} - {""}
-    if len(declared) == 1:
-        return declared.pop()
-    if first == second or min(first, second) > 12 or not min(first, second):
+    declared_orders = {_format_order(pattern) for pattern in formats if (pattern[2:3] == ".") == (separator == ".")}
+    declared_orders.discard("")
+    if len(declared_orders) == 1:
+        return declared_orders.pop()
+    if first_number == second_number or min(first_number, second_number) > 12 or not min(first_number, second_number):
         return "day"
-    if max(first, second) <= 12:
+    if max(first_number, second_number) <= 12:
         return column.choose_order(match[0], separator)
-    order = "month" if second > 12 else "day"
+    order = "month" if second_number > 12 else "day"
     column.prove_order(order, separator)
     return order
 
 
-def _time_of_day(match: re.Match[str]) -> str:
-    """In ISO form."""
+def _iso_time_of_day(match: re.Match[str]) -> str:
     hour = int(match["hour"])
     if match["half"]:
         if hour > 12:

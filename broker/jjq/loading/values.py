@@ -46,33 +46,33 @@ class ColumnParser:
         self.options = source.options
         self.path: ColumnPath = path
         self.name = ".".join(path)
-        self._marks = DECIMAL_MARKS.get(self.options.decimal or "", ".,")
-        self._fields: dict[str, ColumnParser] = {}
+        self._decimal_marks = DECIMAL_MARKS.get(self.options.decimal or "", ".,")
+        self._field_parsers: dict[str, ColumnParser] = {}
         self.null_words = NULL_WORDS
         if self.options.null:  # the file has its own spelling of null, so NaN is a value
             self.null_words = frozenset(self.options.null) | {
-                each for each in NULL_WORDS if not NON_FINITE.fullmatch(each)
+                word for word in NULL_WORDS if not NON_FINITE.fullmatch(word)
             }
 
     def field(self, name: str) -> ColumnParser:
         """Return the parser of a nested field, which has its own conventions."""
-        if name not in self._fields:
-            self._fields[name] = ColumnParser(self.source, self.conventions, *self.path, name.lower())
-        return self._fields[name]
+        if name not in self._field_parsers:
+            self._field_parsers[name] = ColumnParser(self.source, self.conventions, *self.path, name.lower())
+        return self._field_parsers[name]
 
     def report(self) -> None:
         self.conventions.report(self.path, self.source.note)
-        for each in self._fields.values():
-            each.report()
+        for parser in self._field_parsers.values():
+            parser.report()
 
     def number(self, text: str) -> str:
         """Rewrite a number in Python's syntax. Raises ValueError."""
-        found = readings(text, self._marks)
-        if len(found) == 1:
-            self.conventions.prove_mark(self.path, next(iter(found)))
-        elif found["."] != found[","]:
-            return found[self.conventions.choose_mark(self.path, text)]
-        return next(iter(found.values()))
+        text_by_mark = readings(text, self._decimal_marks)
+        if len(text_by_mark) == 1:
+            self.conventions.prove_mark(self.path, next(iter(text_by_mark)))
+        elif text_by_mark["."] != text_by_mark[","]:
+            return text_by_mark[self.conventions.choose_mark(self.path, text)]
+        return next(iter(text_by_mark.values()))
 
     def time(self, text: str) -> dt.date:
         return times.parse_time(text, self.options.date_format, self)
@@ -85,17 +85,19 @@ class ColumnParser:
 
     def points_are_decimal(self, numbers: pa.Array) -> bool:
         """Return whether Arrow may read these plain numbers. Otherwise each one has to pass through `number`."""
-        mark = DECIMAL_MARKS.get(self.options.decimal or "") or self.conventions.mark_of(self.path)
-        if mark == "." or not contains(numbers, b"."):
+        decimal_mark = DECIMAL_MARKS.get(self.options.decimal or "") or self.conventions.mark_of(self.path)
+        if decimal_mark == "." or not contains(numbers, b"."):
             return True
-        if mark == ",":
+        if decimal_mark == ",":
             return False
-        short = numbers.filter(pc.less_equal(pc.binary_length(numbers), len("-123.456")))
-        doubtful = short.filter(pc.match_substring_regex(short, POINT_OR_THOUSANDS))
-        if pc.match_substring(numbers, ".").true_count > len(doubtful):
+        short_texts = numbers.filter(pc.less_equal(pc.binary_length(numbers), len("-123.456")))
+        ambiguous_texts = short_texts.filter(pc.match_substring_regex(short_texts, POINT_OR_THOUSANDS))
+        if pc.match_substring(numbers, ".").true_count > len(ambiguous_texts):
             self.conventions.prove_mark(self.path, ".")
         try:
-            return not len(doubtful) or self.conventions.choose_mark(self.path, doubtful[0].as_py()) == "."
+            return (
+                not len(ambiguous_texts) or self.conventions.choose_mark(self.path, ambiguous_texts[0].as_py()) == "."
+            )
         except AmbiguousValue:
             return False
 
@@ -106,12 +108,12 @@ class ColumnParser:
         elif self.options.spark_rules:
             cells = pc.if_else(pc.is_in(cells, pa.array(self.options.null, pa.binary())), None, cells)
         with contextlib.suppress(pa.ArrowException):
-            if (converted := self._cast(cells, kind)) is not None:
-                return converted
-        encoded = cells.dictionary_encode()
+            if (cast_column := self._cast_in_bulk(cells, kind)) is not None:
+                return cast_column
+        encoded_cells = cells.dictionary_encode()
         values: list[Any] = []
         errors: dict[int, Exception] = {}
-        for code, cell in enumerate(encoded.dictionary.to_pylist()):
+        for code, cell in enumerate(encoded_cells.dictionary.to_pylist()):
             try:
                 values.append(self.from_text(cell.decode(), kind))
             except VALUE_ERRORS as error:
@@ -120,12 +122,12 @@ class ColumnParser:
                     ValueError("the text is not UTF-8; set --encoding") if isinstance(error, UnicodeError) else error
                 )
         column = self.build(values, kind, errors.__setitem__)
-        for row, code in enumerate(encoded.indices.to_pylist() if errors else ()):
+        for row, code in enumerate(encoded_cells.indices.to_pylist() if errors else ()):
             if code in errors:
                 reject(row, errors[code])
-        return column.take(encoded.indices)
+        return column.take(encoded_cells.indices)
 
-    def _cast(self, cells: pa.Array, kind: pa.DataType) -> pa.Array | None:
+    def _cast_in_bulk(self, cells: pa.Array, kind: pa.DataType) -> pa.Array | None:
         """Convert a whole column in Arrow, or return None where that could change a value."""
         if kind in (pa.string(), pa.binary()):
             return cells.cast(kind)
@@ -150,11 +152,11 @@ class ColumnParser:
     def without_null_words(self, texts: pa.Array) -> pa.Array:
         """Replace NA and similar words with null."""
         # Comparing lengths is several times cheaper than hashing.
-        short = texts.filter(
-            pc.less_equal(pc.binary_length(texts), max(len(each.encode()) for each in self.null_words))
+        short_texts = texts.filter(
+            pc.less_equal(pc.binary_length(texts), max(len(word.encode()) for word in self.null_words))
         )
         words = pa.array(self.null_words)
-        return pc.if_else(pc.is_in(texts, words), None, texts) if pc.is_in(short, words).true_count else texts
+        return pc.if_else(pc.is_in(texts, words), None, texts) if pc.is_in(short_texts, words).true_count else texts
 
     def build(self, values: list[Any], kind: pa.DataType, reject: Callable[[int, Exception], None]) -> pa.Array:
         """Build a column under the same rules as pushed rows."""
@@ -181,21 +183,23 @@ class ColumnParser:
                 raise ValueError(f"the cell has more than {MAX_JSON_VALUES:,} values")
             return self.from_json(JSON_DECODER.decode(text), kind)
         try:
-            return self._scalar(text, kind)
+            return self._parse_scalar(text, kind)
         except (ArithmeticError, pa.ArrowException):
             raise ValueError(f"{short_repr(text)} does not fit") from None
         except ValueError as error:
             cause = f"{short_repr(text)} {str(error).removeprefix(repr(text)).removeprefix(text).lstrip()}"
             raise (AmbiguousValue if isinstance(error, AmbiguousValue) else ValueError)(cause) from None
 
-    def _scalar(self, text: str, kind: pa.DataType) -> Any:
+    def _parse_scalar(self, text: str, kind: pa.DataType) -> Any:
         is_ = pa.types
         if is_.is_floating(kind):
             if NON_FINITE.fullmatch(text) or text == "-0":
                 return float(text)
-            plain = self.number(text)
-            is_integer = plain.lstrip("+-").isdigit() and len(plain) < 39
-            return fitted(int(plain) if is_integer and not _is_shortest_float(plain, kind) else Decimal(plain), kind)
+            plain_text = self.number(text)
+            is_integer = plain_text.lstrip("+-").isdigit() and len(plain_text) < 39
+            if is_integer and not _is_shortest_float(plain_text, kind):
+                return fitted(int(plain_text), kind)
+            return fitted(Decimal(plain_text), kind)
         if is_.is_integer(kind) or is_.is_duration(kind):
             number = int(text, 16) if _HEXADECIMAL.fullmatch(text) else Decimal(self.number(text))
             if not -(1 << kind.bit_width - 1) <= number < 1 << kind.bit_width - 1:
@@ -212,20 +216,20 @@ class ColumnParser:
         if is_.is_date(kind):
             return times.to_date(self.time(text))
         if is_.is_timestamp(kind):
-            named = parse_exactly(text, kind) if text.endswith("]") else None  # as in +01:00[Europe/Paris]
-            return named or times.to_timestamp(self.time(text), kind.tz is not None, self.options.timezone)
+            zoned_time = parse_exactly(text, kind) if text.endswith("]") else None  # as in +01:00[Europe/Paris]
+            return zoned_time or times.to_timestamp(self.time(text), kind.tz is not None, self.options.timezone)
         return fitted(text, kind)
 
     def from_json(self, value: Any, kind: pa.DataType) -> Any:
         """Convert a parsed JSON value for a column of this type."""
-        spark = self.options.spark_rules
+        spark_rules = self.options.spark_rules
         if value is None:
             return None
         if pa.types.is_string(kind):
             return value if isinstance(value, str) else json_text(value, strict=False)
         if isinstance(value, str) and not pa.types.is_nested(kind):
             if pa.types.is_binary(kind):
-                return base64.b64decode(value, validate=True) if spark else value
+                return base64.b64decode(value, validate=True) if spark_rules else value
             if pa.types.is_floating(kind) and NON_FINITE.fullmatch(value):
                 return float(value)
             return self.from_text(value, kind)
@@ -240,14 +244,14 @@ class ColumnParser:
             for child in kind:
                 parser = self.field(child.name)
                 fields[child.name] = parser.from_json(value.get(child.name), child.type)
-            if spark:  # Spark ignores the fields that the type lacks
+            if spark_rules:  # Spark ignores the fields that the type lacks
                 return fields
             return value | fields
         if pa.types.is_map(kind) and (entries := entries_of(value)) is not None:
             return [(self.from_json(key, kind.key_type), self.from_json(item, kind.item_type)) for key, item in entries]
         if isinstance(value, Decimal) and value.adjusted() > 400:  # converting it to an integer could take minutes
             raise ValueError(f"{value} is too large")
-        if spark and pa.types.is_timestamp(kind) and (type(value) is int or isinstance(value, Decimal)):
+        if spark_rules and pa.types.is_timestamp(kind) and (type(value) is int or isinstance(value, Decimal)):
             return value * 1_000_000
         return fitted(value, kind)
 
@@ -269,13 +273,13 @@ def may_have_ranges(texts: pa.Array) -> bool:
 def has_more_values(text: bytes, limit: int) -> bool:
     """Count the values of JSON text without allocating them. A list or object counts twice."""
 
-    def count(start: int, end: int) -> int:
-        return sum(text.count(each, start, end) for each in (b",", b"[", b"{"))
+    def count_values(start: int, end: int) -> int:
+        return sum(text.count(token, start, end) for token in (b",", b"[", b"{"))
 
-    if len(text) <= limit or (total := count(0, len(text))) <= limit:
+    if len(text) <= limit or (total := count_values(0, len(text))) <= limit:
         return False
     for index, string in enumerate(_JSON_STRING.finditer(text)):
-        total -= count(*string.span())
+        total -= count_values(*string.span())
         if total <= limit or index > 2 * limit:
             break
     return total > limit

@@ -58,13 +58,13 @@ class _Upload(NamedTuple):
     duplicate: str | None = None  # the key of an object that the bucket can copy instead
 
 
-class _Archiving(NamedTuple):
+class _ArchiveJob(NamedTuple):
     label: str
     size: int
     prepare: Callable[[], _Upload | None]
 
 
-class _Eviction(NamedTuple):
+class _EvictionJob(NamedTuple):
     label: str
     size: int
     subject: str
@@ -74,7 +74,7 @@ class _Eviction(NamedTuple):
     after: Callable[[], object]
 
 
-Job = TypeVar("Job", _Archiving, _Eviction)
+Job = TypeVar("Job", _ArchiveJob, _EvictionJob)
 
 
 class Archiver:
@@ -102,7 +102,7 @@ class Archiver:
         with directory.settings_lock(self._root):  # completes an interrupted `set_cold_store`
             directory.record_cold_store(self._root, self._catalog)
         errors = self._report.errors
-        earlier = len(self._report.errors)
+        earlier_error_count = len(self._report.errors)
         try:
             if problem := self._cold.ownership_problem():
                 errors.append(problem)
@@ -110,33 +110,33 @@ class Archiver:
                 self._run_as_owner(settings, now, self._cold.grace_us() if grace_us is None else grace_us, thorough)
         except ObjectStoreUnavailable as error:
             errors.append(str(error))
-        self._cold.set_warning(next(iter(errors[earlier:]), None))
+        self._cold.set_warning(next(iter(errors[earlier_error_count:]), None))
 
     def _run_as_owner(self, settings: cold.Settings, now: int, grace_us: int, thorough: bool) -> None:
-        self._abort_interrupted()
+        self._abort_interrupted_uploads()
         # Both are fixed before the topic files are saved, which must cover every schema and every deletion.
-        uploads = self._uploads_due(now, thorough)
+        uploads = self._plan_uploads(now, thorough)
         dead_before = max(now, now_us()) - grace_us
         # A topic file says where the log starts, so a restore needs the base that ends there.
-        self._run_phase("archive", [self._bases_due()], self._archive)
-        topics = [topic for topic, _ in self._topics().values()]
+        self._run_phase("archive", [self._plan_base_uploads()], self._archive)
+        topics = [topic for topic, _ in self._load_topics().values()]
         topic_files = TopicFiles(self._root, self._catalog, settings, topics)
-        self._archived_topics = set(topic_files.saved)
-        is_complete = self._archive_swapped([topic for topic in topics if topic.id in topic_files.incoming])
+        self._archived_topic_ids = set(topic_files.saved)
+        is_complete = self._archive_swapped_topics([topic for topic in topics if topic.id in topic_files.incoming])
         topic_files.save(thorough=thorough, with_swaps=is_complete)
-        if not is_complete or self._bases_due():
+        if not is_complete or self._plan_base_uploads():
             dead_before = 0
         self._run_phase("archive", uploads, self._archive)
-        self._run_phase("evict", [list(self._evictions_due(now))], self._evict)
+        self._run_phase("evict", [list(self._plan_evictions(now))], self._evict)
         # Until a merged segment is uploaded, a restore needs its inputs, which died after its last append.
-        for topic_id in self._topics() if self._uploads.dead(dead_before, 1) else ():
+        for topic_id in self._load_topics() if self._uploads.dead(dead_before, 1) else ():
             if (appended_at := self._uploads.oldest_unarchived_merge(topic_id)) is not None:
                 dead_before = min(dead_before, appended_at - 1)
-        started = time.monotonic()
-        while self._may_continue(started) and (deleted := self._cold.collect(dead_before, sidecars=True)):
-            self._report.cold_deleted += deleted
+        started_at = time.monotonic()
+        while self._may_continue(started_at) and (deleted_count := self._cold.collect(dead_before, sidecars=True)):
+            self._report.cold_deleted += deleted_count
 
-    def _abort_interrupted(self) -> None:
+    def _abort_interrupted_uploads(self) -> None:
         """Uploads hold the maintenance lock, so pending ones were interrupted. A draft's copies are dated ahead.
 
         An outdated catalog may list copies as pending that have since become the only files of a corrected topic.
@@ -145,12 +145,12 @@ class Archiver:
         if not any(newer_definition(self._root, self._catalog, draft.id) for draft in drafts):
             self._uploads.expire(now_us())
 
-    def _archive_swapped(self, topics: Sequence[TopicRow]) -> bool:
+    def _archive_swapped_topics(self, topics: Sequence[TopicRow]) -> bool:
         """Uploads the topics that have a new name, without waiting for merges. Returns whether they are complete."""
-        ids = {topic.id for topic in topics}
-        if not ids:
+        topic_ids = {topic.id for topic in topics}
+        if not topic_ids:
             return True
-        objects = self._uploads.objects_of(ids)
+        objects = self._uploads.objects_of(topic_ids)
         segments = [
             (topic, partition, segment)
             for topic in topics
@@ -158,40 +158,40 @@ class Archiver:
             for segment in self._uploads.local_segments(topic.id, partition)
             if segment.key is None and (segment.kind == "arrow" or segment.appended_at <= topic.named_at)
         ]
-        by_digest = {stored.digest: stored for stored in objects}
-        jobs = [self._object_job(stored) for stored in by_digest.values()]
+        objects_by_digest = {file.digest: file for file in objects}
+        jobs = [self._object_job(file) for file in objects_by_digest.values()]
         self._run_phase("archive", [jobs], self._archive)
         for topic in topics:  # one at a time, so that a file which they share is uploaded once
-            sealed = [
+            sealed_segments = [
                 (partition, segment)
                 for owner, partition, segment in segments
                 if owner is topic and segment.kind == "arrow"
             ]
-            self._run_phase("archive", [self._segment_jobs(topic, sealed, may_copy=True)], self._archive)
+            self._run_phase("archive", [self._segment_jobs(topic, sealed_segments, may_copy=True)], self._archive)
         if not all(self._uploads.live(segment.uuid) for _, _, segment in segments):
             return False
-        for stored in objects:
-            if not self._uploads.live(stored.digest) or stored.topic_id not in self._noted_topics(stored):
+        for file in objects:
+            if not self._uploads.live(file.digest) or file.topic_id not in self._read_sidecar_topics(file):
                 return False
-        if any(base.key is None and base.topic_id in ids for base in self._catalog.snapshots.bases()):
+        if any(snapshot.key is None and snapshot.topic_id in topic_ids for snapshot in self._catalog.snapshots.bases()):
             return False
-        return ids <= self._topics().keys()  # a topic that was deleted meanwhile only seems complete
+        return topic_ids <= self._load_topics().keys()  # a topic that was deleted meanwhile only seems complete
 
-    def _may_continue(self, started: float) -> bool:
-        return self._stop is None or not (self._stop.is_set() or time.monotonic() - started > _PHASE_S)
+    def _may_continue(self, started_at: float) -> bool:
+        return self._stop is None or not (self._stop.is_set() or time.monotonic() - started_at > _PHASE_S)
 
     def _run_phase(self, phase: str, groups: Sequence[Sequence[Job]], run: Callable[[list[Job]], None]) -> None:
         """Passes the jobs to `run` in batches, within which requests overlap. No batch spans two groups."""
         meter = ProgressMeter(self._progress, phase, sum(job.size for group in groups for job in group))
-        started = time.monotonic()
+        started_at = time.monotonic()
         for batch in (batch for group in groups for batch in policy.batches(group, lambda job: job.size)):
-            if not self._may_continue(started):
+            if not self._may_continue(started_at):
                 return
             run(batch)
             meter.advance(sum(job.size for job in batch))
 
     @contextlib.contextmanager
-    def _reporting(self, label: str) -> Iterator[None]:
+    def _report_errors(self, label: str) -> Iterator[None]:
         """A failure of the bucket ends the run. A failure of one file does not."""
         try:
             with contextlib.suppress(TopicDeleted):
@@ -203,95 +203,105 @@ class Archiver:
 
     # Planning
 
-    def _topics(self) -> dict[str, tuple[TopicRow, TopicConfig]]:
-        """Nothing can bring back a retired topic, so it is not archived."""
-        retired = {row[0] for row in self._catalog.driver.rows("retired_topics", count=MAX_OFFSET)}
-        configured = (
-            (row, TopicConfig.from_dict(row.config)) for row in self._catalog.topics() if row.id not in retired
+    def _load_topics(self) -> dict[str, tuple[TopicRow, TopicConfig]]:
+        """Returns the topics to archive, by ID. Retired topics are left out, because nothing can bring them back."""
+        retired_ids = {row[0] for row in self._catalog.driver.rows("retired_topics", count=MAX_OFFSET)}
+        topic_configs = (
+            (row, TopicConfig.from_dict(row.config)) for row in self._catalog.topics() if row.id not in retired_ids
         )
-        return {topic.id: (topic, config) for topic, config in configured if not config.ephemeral}
+        return {topic.id: (topic, config) for topic, config in topic_configs if not config.ephemeral}
 
-    def _uploads_due(self, now: int, thorough: bool) -> list[list[_Archiving]]:
-        topics = self._topics()
-        settled = None if self._stop is None else now - _SETTLE_US
-        local = {each.digest: each for each in self._uploads.local_objects() if each.topic_id in topics}
-        objects = [
-            self._object_job(each)
-            for each in local.values()
-            if each.key is None or thorough or each.appended_at > now - _RECENT_US
+    def _plan_uploads(self, now: int, thorough: bool) -> list[list[_ArchiveJob]]:
+        topics = self._load_topics()
+        settled_before = None if self._stop is None else now - _SETTLE_US
+        local_objects = {file.digest: file for file in self._uploads.local_objects() if file.topic_id in topics}
+        object_jobs = [
+            self._object_job(file)
+            for file in local_objects.values()
+            if file.key is None or thorough or file.appended_at > now - _RECENT_US
         ]
-        segments = []
+        segment_jobs = []
         for topic, config in topics.values():
-            due = [
+            due_segments = [
                 (partition, segment)
                 for partition in range(topic.partitions)
-                for segment in policy.to_upload(self._uploads.local_segments(topic.id, partition), config, settled)
+                for segment in policy.to_upload(
+                    self._uploads.local_segments(topic.id, partition), config, settled_before
+                )
             ]
-            segments += self._segment_jobs(topic, due, may_copy=topic.name.startswith(DRAFT))
-        return [objects, segments]  # in this order, so that a restore finds the large objects of its records
+            segment_jobs += self._segment_jobs(topic, due_segments, may_copy=topic.name.startswith(DRAFT))
+        return [object_jobs, segment_jobs]  # in this order, so that a restore finds the large objects of its records
 
-    def _object_job(self, file: LocalObject) -> _Archiving:
+    def _object_job(self, file: LocalObject) -> _ArchiveJob:
         if file.key is None:
-            return _Archiving("objects", file.length, partial(self._prepare_object, file))
-        return _Archiving("objects", 0, partial(self._note_object, file))
+            return _ArchiveJob("objects", file.length, partial(self._prepare_object, file))
+        return _ArchiveJob("objects", 0, partial(self._update_object_sidecars, file))
 
-    def _segment_jobs(self, topic: TopicRow, due: Sequence[tuple[int, Segment]], *, may_copy: bool) -> list[_Archiving]:
+    def _segment_jobs(
+        self, topic: TopicRow, segments: Sequence[tuple[int, Segment]], *, may_copy: bool
+    ) -> list[_ArchiveJob]:
         """Only a first upload may be a copy. A later one replaces a damaged object, whose duplicates may be damaged too."""
-        found = archived_duplicates(self._catalog, self._objects, topic.id, [segment for _, segment in due if may_copy])
+        duplicates = archived_duplicates(
+            self._catalog, self._objects, topic.id, [segment for _, segment in segments if may_copy]
+        )
         prepare = partial(self._prepare_segment, topic.id)
         return [
-            _Archiving(topic.name, segment.length, partial(prepare, p, segment, found.get(segment.uuid, ())))
-            for p, segment in due
-        ]
-
-    def _bases_due(self) -> list[_Archiving]:
-        bases = (each for each in self._catalog.snapshots.bases() if each.key is None)
-        return [
-            _Archiving(
-                self._catalog.name_of(each.topic_id) or each.topic_id, each.length, partial(self._prepare_base, each)
+            _ArchiveJob(
+                topic.name, segment.length, partial(prepare, partition, segment, duplicates.get(segment.uuid, ()))
             )
-            for each in bases
+            for partition, segment in segments
         ]
 
-    def _evictions_due(self, now: int) -> Iterator[_Eviction]:
-        by_topic: dict[str, list[LocalObject]] = {}
-        for each in (local := self._uploads.local_objects()):
-            by_topic.setdefault(each.topic_id, []).append(each)
-        released: set[LocalObject] = set()
+    def _plan_base_uploads(self) -> list[_ArchiveJob]:
+        base_snapshots = (snapshot for snapshot in self._catalog.snapshots.bases() if snapshot.key is None)
+        return [
+            _ArchiveJob(
+                self._catalog.name_of(snapshot.topic_id) or snapshot.topic_id,
+                snapshot.length,
+                partial(self._prepare_base, snapshot),
+            )
+            for snapshot in base_snapshots
+        ]
+
+    def _plan_evictions(self, now: int) -> Iterator[_EvictionJob]:
+        objects_by_topic: dict[str, list[LocalObject]] = {}
+        for file in (local_objects := self._uploads.local_objects()):
+            objects_by_topic.setdefault(file.topic_id, []).append(file)
+        evictable_objects: set[LocalObject] = set()
         lengths = PlainLengths(self._root, self._catalog.driver)
-        for topic, config in self._topics().values():
+        for topic, config in self._load_topics().values():
             if not policy.evicts(config):
                 continue
-            released.update(policy.to_evict(by_topic.get(topic.id, []), config, now))
+            evictable_objects.update(policy.to_evict(objects_by_topic.get(topic.id, []), config, now))
             for partition in range(topic.partitions):
                 for segment in policy.to_evict(self._uploads.local_segments(topic.id, partition), config, now):
                     lengths.save_before_eviction(topic.id, partition, segment)
                     yield self._segment_eviction(topic, partition, segment)
-        retained = {each.digest for each in local if each not in released}  # by any topic
-        for each in {each.digest: each for each in local if each.digest not in retained}.values():
-            yield self._object_eviction(each)
+        retained_digests = {file.digest for file in local_objects if file not in evictable_objects}  # by any topic
+        for file in {file.digest: file for file in local_objects if file.digest not in retained_digests}.values():
+            yield self._object_eviction(file)
 
     # Metadata for restore and repair
 
-    def _note_segment(self, topic_id: str, partition: int, segment: Segment) -> None:
+    def _update_segment_sidecar(self, topic_id: str, partition: int, segment: Segment) -> None:
         """Adds the key to the local sidecar, from which repair rebuilds a lost catalog."""
-        path = self._path(topic_id, partition, segment).with_suffix(layout.NOTE)
-        known = sidecars.read_sidecar(layout.read_json(path))
-        if known is None or known.segment != segment:
-            outputs, replaces = ([segment], []) if known is None else (known.outputs, known.replaces)
+        path = self._segment_path(topic_id, partition, segment).with_suffix(layout.NOTE)
+        sidecar = sidecars.read_sidecar(layout.read_json(path))
+        if sidecar is None or sidecar.segment != segment:
+            outputs, replaces = ([segment], []) if sidecar is None else (sidecar.outputs, sidecar.replaces)
             sidecars.write_sidecar(path, topic_id, partition, segment, outputs, replaces)
 
-    def _noted_topics(self, file: LocalObject) -> set[str]:
+    def _read_sidecar_topics(self, file: LocalObject) -> set[str]:
         return set((layout.read_json(self._large_objects.sidecar(file.digest)) or {}).get("topics", ()))
 
     def _object_sidecar(self, file: LocalObject) -> dict[str, Any]:
         """A topic stays listed for as long as a restore could bring it back."""
         topics = sorted(
-            {*self._catalog.objects.topic_ids(file.digest), *self._noted_topics(file) & self._archived_topics}
+            {*self._catalog.objects.topic_ids(file.digest), *self._read_sidecar_topics(file) & self._archived_topic_ids}
         )
         return {"object": file.digest, "key": file.key, "bytes": file.length, "topics": topics}
 
-    def _note_object(self, file: LocalObject) -> None:
+    def _update_object_sidecars(self, file: LocalObject) -> None:
         """Updates both sidecars of a large object, since more topics may have come to refer to it."""
         path = self._large_objects.sidecar(file.digest)
         body = self._object_sidecar(file)
@@ -301,7 +311,7 @@ class Archiver:
 
     # Upload
 
-    def _path(self, topic_id: str, partition: int, segment: Segment) -> Path:
+    def _segment_path(self, topic_id: str, partition: int, segment: Segment) -> Path:
         return self._root / layout.partition_key(topic_id, partition) / layout.data_name(segment)
 
     def _prepare_segment(
@@ -309,23 +319,31 @@ class Archiver:
     ) -> _Upload | None:
         if self._uploads.live(segment.uuid):  # it went first, as part of a swap
             return None
-        path = self._path(topic_id, partition, segment)
+        path = self._segment_path(topic_id, partition, segment)
         key = cold.segment_key(topic_id, partition, uuid.uuid4().hex)
         segment = replace(segment, key=key)
         sidecar = bucket_sidecar(self._catalog, topic_id, partition, segment)
-        upload = _Upload(key, segment.uuid, path, sidecar, partial(self._note_segment, topic_id, partition, segment))
+        upload = _Upload(
+            key, segment.uuid, path, sidecar, partial(self._update_segment_sidecar, topic_id, partition, segment)
+        )
         if duplicates:
             return upload._replace(check=partial(_check_file, path, segment), duplicate=duplicates[0])
         _check_file(path, segment)
         return upload
 
-    def _prepare_base(self, base: TableSnapshot) -> _Upload:
-        base = replace(base, key=cold.segment_key(base.topic_id, base.partition, uuid.uuid4().hex))
-        path = self._path(base.topic_id, base.partition, base.file)
-        if file_crc(path) != (base.length, base.crc):
-            raise damaged(path, 0, (base.start, base.end), "the base does not match the checksum in the catalog")
+    def _prepare_base(self, snapshot: TableSnapshot) -> _Upload:
+        snapshot = replace(snapshot, key=cold.segment_key(snapshot.topic_id, snapshot.partition, uuid.uuid4().hex))
+        path = self._segment_path(snapshot.topic_id, snapshot.partition, snapshot.file)
+        if file_crc(path) != (snapshot.length, snapshot.crc):
+            raise damaged(
+                path, 0, (snapshot.start, snapshot.end), "the base does not match the checksum in the catalog"
+            )
         return _Upload(
-            str(base.key), base.uuid, path, {"base": asdict(base)}, partial(sidecars.write_base, path.parent, base)
+            str(snapshot.key),
+            snapshot.uuid,
+            path,
+            {"base": asdict(snapshot)},
+            partial(sidecars.write_base, path.parent, snapshot),
         )
 
     def _prepare_object(self, file: LocalObject) -> _Upload | None:
@@ -335,68 +353,78 @@ class Archiver:
         key = cold.object_key(file.digest, uuid.uuid4().hex)
         objects.open(file.digest).close()  # verifies it
         sidecar = self._object_sidecar(file._replace(key=key))
-        note = partial(layout.write_json, objects.sidecar(file.digest), sidecar)
-        return _Upload(key, file.digest, objects.location(file.digest), sidecar, note)
+        write_sidecar = partial(layout.write_json, objects.sidecar(file.digest), sidecar)
+        return _Upload(key, file.digest, objects.location(file.digest), sidecar, write_sidecar)
 
-    def _archive(self, jobs: list[_Archiving]) -> None:
-        begun: list[tuple[_Archiving, _Upload]] = []
+    def _archive(self, jobs: list[_ArchiveJob]) -> None:
+        uploads: list[tuple[_ArchiveJob, _Upload]] = []
         for job in jobs:
-            with self._reporting(job.label):
+            with self._report_errors(job.label):
                 if (upload := job.prepare()) is not None:
                     self._uploads.begin(upload.key, upload.subject, job.size)
-                    begun.append((job, upload))
-        with self._reporting("archive"):
-            begun = self._transfer(begun)
-            self._objects.put_many({each.key + cold.SIDECAR: stamped(each.sidecar) for _, each in begun})
-            for job, upload in begun:
-                with self._reporting(job.label):
+                    uploads.append((job, upload))
+        with self._report_errors("archive"):
+            uploads = self._transfer(uploads)
+            self._objects.put_many({upload.key + cold.SIDECAR: stamped(upload.sidecar) for _, upload in uploads})
+            for job, upload in uploads:
+                with self._report_errors(job.label):
                     if self._uploads.finish(upload.key):  # otherwise it was dropped, and the next run aborts the upload
                         self._report.archived += 1
                         self._report.archived_bytes += job.size
                         upload.note()
 
-    def _transfer(self, begun: list[tuple[_Archiving, _Upload]]) -> list[tuple[_Archiving, _Upload]]:
+    def _transfer(self, uploads: list[tuple[_ArchiveJob, _Upload]]) -> list[tuple[_ArchiveJob, _Upload]]:
         """Copies objects on the server where possible, and uploads the other files. Returns those that arrived."""
-        sources = {upload.key: upload.duplicate for _, upload in begun if upload.duplicate}
-        copied = self._objects.sizes(sources.keys() - copy_objects(self._objects, sources)) if sources else {}
-        done = []
+        sources = {upload.key: upload.duplicate for _, upload in uploads if upload.duplicate}
+        copied_sizes = self._objects.sizes(sources.keys() - copy_objects(self._objects, sources)) if sources else {}
+        finished_uploads = []
         paths = {}
-        for job, upload in begun:
-            with self._reporting(job.label):
-                if copied.get(upload.key) != job.size:
+        for job, upload in uploads:
+            with self._report_errors(job.label):
+                if copied_sizes.get(upload.key) != job.size:
                     upload.check()
                     paths[upload.key] = upload.path
-                done.append((job, upload))
+                finished_uploads.append((job, upload))
         self._objects.put_many(paths)
-        return done
+        return finished_uploads
 
     # Eviction
 
-    def _segment_eviction(self, topic: TopicRow, partition: int, segment: Segment) -> _Eviction:
-        return _Eviction(
+    def _segment_eviction(self, topic: TopicRow, partition: int, segment: Segment) -> _EvictionJob:
+        return _EvictionJob(
             topic.name,
             segment.length,
             segment.uuid,
-            self._path(topic.id, partition, segment),
+            self._segment_path(topic.id, partition, segment),
             check=partial(check_object, self._objects, segment),
-            note=partial(self._note_segment, topic.id, partition, segment),
+            note=partial(self._update_segment_sidecar, topic.id, partition, segment),
             after=partial(self._release_files, segment.uuid),  # a mapping would keep the disk space in use
         )
 
-    def _object_eviction(self, file: LocalObject) -> _Eviction:
+    def _object_eviction(self, file: LocalObject) -> _EvictionJob:
         path = self._large_objects.location(file.digest)
 
-        def after() -> None:
+        def unmark_if_pushed_again() -> None:
             if path.exists():  # it has just been pushed again
                 self._uploads.set_evicted(file.digest, False)
 
         check = partial(check_archived, self._objects, str(file.key), file.digest)
-        return _Eviction("objects", file.length, file.digest, path, check, partial(self._note_object, file), after)
+        return _EvictionJob(
+            "objects",
+            file.length,
+            file.digest,
+            path,
+            check,
+            partial(self._update_object_sidecars, file),
+            unmark_if_pushed_again,
+        )
 
-    def _evict(self, jobs: list[_Eviction]) -> None:
+    def _evict(self, jobs: list[_EvictionJob]) -> None:
         """Removes the local files whose objects are intact."""
-        for job, fault in zip(jobs, list(self._objects.map(_fault, jobs, lambda job: job.size)), strict=True):
-            with self._reporting(job.label):
+        for job, fault in zip(
+            jobs, list(self._objects.map(_find_object_fault, jobs, lambda job: job.size)), strict=True
+        ):
+            with self._report_errors(job.label):
                 if fault is None:
                     job.note()
                     files.unlink(job.path)
@@ -419,7 +447,7 @@ def _check_file(path: Path, segment: Segment) -> None:
         raise damaged(path, 0, (segment.base, segment.end), "the file does not match the checksum in the catalog")
 
 
-def _fault(job: _Eviction) -> Exception | None:
+def _find_object_fault(job: _EvictionJob) -> Exception | None:
     try:
         job.check()
     except (DamagedSegment, FileNotFoundError) as error:

@@ -19,19 +19,19 @@ def archived_duplicates(
 
     Dead objects count too, because maintenance deletes none of them until a swapped topic is archived.
     """
-    found: dict[Fingerprint, list[str]] = {}
+    keys_by_fingerprint: dict[Fingerprint, list[str]] = {}
     rows = catalog.driver.rows("uploads_of_equal_length", topic_id=topic_id) if segments else []
     for key, *contents in rows:
-        found.setdefault(tuple(contents), []).append(key)
-    lengths = {segment.length for segment in segments if fingerprint(segment) not in found}
+        keys_by_fingerprint.setdefault(tuple(contents), []).append(key)
+    lengths = {segment.length for segment in segments if fingerprint(segment) not in keys_by_fingerprint}
     dead_sidecars = [key + cold.SIDECAR for key, length, crc, *_ in rows if crc is None and length in lengths]
-    for key, data in objects.get_many(dead_sidecars).items():
-        sidecar = layout.from_json(data or b"", require_checksum=True) or {}
-        if described := sidecar.get("segment"):
-            archived = segment_from_json(described)
-            found.setdefault(fingerprint(archived), []).append(key.removesuffix(cold.SIDECAR))
+    for key, sidecar_bytes in objects.get_many(dead_sidecars).items():
+        sidecar = layout.from_json(sidecar_bytes or b"", require_checksum=True) or {}
+        if segment_json := sidecar.get("segment"):
+            archived_segment = segment_from_json(segment_json)
+            keys_by_fingerprint.setdefault(fingerprint(archived_segment), []).append(key.removesuffix(cold.SIDECAR))
     duplicates = {}
     for segment in segments:
-        if keys := found.get(fingerprint(segment)):
+        if keys := keys_by_fingerprint.get(fingerprint(segment)):
             duplicates[segment.uuid] = keys
     return duplicates

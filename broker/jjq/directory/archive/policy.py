@@ -21,28 +21,34 @@ def to_upload(segments: Sequence[Segment], config: TopicConfig, settled_before: 
 
     With `settled_before`, newer small segments at the end wait, because compaction is likely to merge them.
     """
-    due = [each for each in segments if each.kind == "arrow" and each.key is None]
+    due_segments = [segment for segment in segments if segment.kind == "arrow" and segment.key is None]
     if settled_before is not None:
-        while due and due[-1].length < config.segment_bytes // 2 and due[-1].appended_at > settled_before:
-            due.pop()
-    return due
+        while (
+            due_segments
+            and due_segments[-1].length < config.segment_bytes // 2
+            and due_segments[-1].appended_at > settled_before
+        ):
+            due_segments.pop()
+    return due_segments
 
 
 def evicts(config: TopicConfig) -> bool:
     return config.local_retention_us is not None or config.local_retention_bytes is not None
 
 
-def to_evict(local: Sequence[File], config: TopicConfig, now: int) -> list[File]:
-    """Returns the archived files beyond the local retention. `local` has the files on disk, oldest first."""
-    age = config.local_retention_us
-    size = config.local_retention_bytes
-    excess = 0 if size is None else sum(each.length for each in local) - size
-    chosen = []
-    for each in local:
-        if each.key is not None and (size == 0 or excess > 0 or (age is not None and each.appended_at < now - age)):
-            chosen.append(each)
-            excess -= each.length
-    return chosen
+def to_evict(local_files: Sequence[File], config: TopicConfig, now: int) -> list[File]:
+    """Returns the archived files beyond the local retention. `local_files` has the files on disk, oldest first."""
+    max_age_us = config.local_retention_us
+    max_bytes = config.local_retention_bytes
+    excess_bytes = 0 if max_bytes is None else sum(file.length for file in local_files) - max_bytes
+    evictable_files = []
+    for file in local_files:
+        if file.key is not None and (
+            max_bytes == 0 or excess_bytes > 0 or (max_age_us is not None and file.appended_at < now - max_age_us)
+        ):
+            evictable_files.append(file)
+            excess_bytes -= file.length
+    return evictable_files
 
 
 def batches(jobs: Iterable[Job], size: Callable[[Job], int]) -> Iterator[list[Job]]:

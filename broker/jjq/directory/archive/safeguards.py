@@ -25,23 +25,26 @@ from jjq.system import files
 def describe(root: Path, catalog: Catalog, topics: Collection[TopicRow]) -> dict[str, dict[str, Any]]:
     """Returns the fields to add to each archived topic file, by topic ID."""
     has_tokens = (root / layout.TOKENS).exists()
-    waits = {each.id: _waits(each) for each in topics}
-    awaited: dict[str, list[dict[str, Any]]] = {topic_id: [] for topic_id in waits}
+    waits_by_topic = {topic.id: _retention_waits(topic) for topic in topics}
+    consumers: dict[str, list[dict[str, Any]]] = {topic_id: [] for topic_id in waits_by_topic}
     groups: dict[str, list[str]] = {}
-    for row in catalog.subscribers() + catalog.channels() if any(waits.values()) else ():
-        names = waits.get(row.topic_id, False)
+    for row in catalog.subscribers() + catalog.channels() if any(waits_by_topic.values()) else ():
+        names = waits_by_topic.get(row.topic_id, False)
         if (names if isinstance(names, bool) else row.name in names) and not row.name.endswith(EPHEMERAL):
-            awaited[row.topic_id].append(asdict(row) | {"is_channel": isinstance(row, ChannelRow)})
-    found = {topic_id: {"has_tokens": has_tokens, "awaited": rows} for topic_id, rows in awaited.items()}
-    for each in awaited_groups(catalog.driver, waits):
-        if each.partition == 0:
-            groups.setdefault(each.topic_id, []).append(each.name)
-    return {key: each | ({"awaited_groups": groups[key]} if key in groups else {}) for key, each in found.items()}
+            consumers[row.topic_id].append(asdict(row) | {"is_channel": isinstance(row, ChannelRow)})
+    fields_by_topic = {topic_id: {"has_tokens": has_tokens, "awaited": rows} for topic_id, rows in consumers.items()}
+    for group in awaited_groups(catalog.driver, waits_by_topic):
+        if group.partition == 0:
+            groups.setdefault(group.topic_id, []).append(group.name)
+    return {
+        topic_id: topic_fields | ({"awaited_groups": groups[topic_id]} if topic_id in groups else {})
+        for topic_id, topic_fields in fields_by_topic.items()
+    }
 
 
 def require_tokens(root: Path, topic_files: Collection[Mapping[str, Any]]) -> bool:
     """Writes an empty token file, which admits nobody, unless the original is known to have had no tokens."""
-    if topic_files and not any(each.get("has_tokens", True) for each in topic_files):
+    if topic_files and not any(topic_file.get("has_tokens", True) for topic_file in topic_files):
         return False
     files.write_small(root / layout.TOKENS, json.dumps({"version": 1, "tokens": []}).encode(), mode=0o600)
     return True
@@ -49,40 +52,53 @@ def require_tokens(root: Path, topic_files: Collection[Mapping[str, Any]]) -> bo
 
 def recreate_awaited(catalog: Catalog, topic: TopicRow, topic_file: Mapping[str, Any]) -> list[str]:
     """Creates the consumers that retention waits for, at the oldest records. Returns their descriptions."""
-    start = {each.partition: (each.start_offset, each.lineage) for each in catalog.partitions(topic.id)}
-    created = []
-    for each in topic_file["awaited"] if "awaited" in topic_file else _stand_ins(catalog, topic):
-        if each["is_channel"]:
-            catalog.add_channel(ChannelRow(**{field.name: each[field.name] for field in fields(ChannelRow)}), start)
+    start_positions = {row.partition: (row.start_offset, row.lineage) for row in catalog.partitions(topic.id)}
+    descriptions = []
+    for consumer in topic_file["awaited"] if "awaited" in topic_file else _placeholder_consumers(catalog, topic):
+        if consumer["is_channel"]:
+            catalog.add_channel(
+                ChannelRow(**{field.name: consumer[field.name] for field in fields(ChannelRow)}), start_positions
+            )
         else:
-            row = SubscriberRow(uuid.uuid4().hex, each["name"], topic.id, each["on_data_loss"], now_us(), topic.name)
-            catalog.add_subscriber(row, start)
-        created.append(f"{'channel' if each['is_channel'] else 'subscriber'} {each['name']} of topic {topic.name}")
+            row = SubscriberRow(
+                uuid.uuid4().hex, consumer["name"], topic.id, consumer["on_data_loss"], now_us(), topic.name
+            )
+            catalog.add_subscriber(row, start_positions)
+        descriptions.append(
+            f"{'channel' if consumer['is_channel'] else 'subscriber'} {consumer['name']} of topic {topic.name}"
+        )
     for name in topic_file.get("awaited_groups", ()):
-        catalog.groups.commit(name, None, [GroupOffset(topic.id, topic.name, p, *at, b"") for p, at in start.items()])
-        created.append(f"group {name} of topic {topic.name}")
-    return created
+        catalog.groups.commit(
+            name,
+            None,
+            [
+                GroupOffset(topic.id, topic.name, partition, *position, b"")
+                for partition, position in start_positions.items()
+            ],
+        )
+        descriptions.append(f"group {name} of topic {topic.name}")
+    return descriptions
 
 
-def _stand_ins(catalog: Catalog, topic: TopicRow) -> list[dict[str, Any]]:
-    """For the topic files that list no consumers: local ones, and those that 0.2.0 archived.
+def _placeholder_consumers(catalog: Catalog, topic: TopicRow) -> list[dict[str, Any]]:
+    """Returns placeholders for a topic file that lists no consumers: a local one, or one that 0.2.0 archived.
 
     A name that no subscriber can take must have been a channel's.
     """
-    waits = _waits(topic)
+    waits = _retention_waits(topic)
     consumers = catalog.subscribers() + catalog.channels() if waits else []
-    known = {each.name for each in consumers if each.topic_id == topic.id}
-    known |= {each.name for each in awaited_groups(catalog.driver, {topic.id: waits})}
-    names = [f"restored-{topic.id}"] * (waits and not known) if isinstance(waits, bool) else waits
-    found = []
-    dead_letter = f"restored-{topic.id}.dead"
+    existing_names = {consumer.name for consumer in consumers if consumer.topic_id == topic.id}
+    existing_names |= {group.name for group in awaited_groups(catalog.driver, {topic.id: waits})}
+    names = [f"restored-{topic.id}"] * (waits and not existing_names) if isinstance(waits, bool) else waits
+    placeholders = []
+    dead_topic = f"restored-{topic.id}.dead"
     for name in names:
-        if not name.endswith(EPHEMERAL) and name not in known:
-            channel = ChannelRow(0, topic.id, topic.name, name, 60_000_000, None, False, dead_letter, False, now_us())
+        if not name.endswith(EPHEMERAL) and name not in existing_names:
+            channel = ChannelRow(0, topic.id, topic.name, name, 60_000_000, None, False, dead_topic, False, now_us())
             is_channel = not name[0].isalnum() or catalog.subscriber(name) is not None
-            found.append(asdict(channel) | {"is_channel": is_channel, "on_data_loss": "error"})
-    return found
+            placeholders.append(asdict(channel) | {"is_channel": is_channel, "on_data_loss": "error"})
+    return placeholders
 
 
-def _waits(topic: TopicRow) -> bool | tuple[str, ...]:
+def _retention_waits(topic: TopicRow) -> bool | tuple[str, ...]:
     return TopicConfig.from_dict(topic.config).retention_waits

@@ -33,45 +33,64 @@ class TopicFiles:
         self._seed = crc32c(f"{settings.url} {settings.token}".encode())  # a new bucket or owner saves all topics again
         self._topics = {topic.id: topic for topic in topics}
         self.saved: dict[str, int | None] = json.loads(catalog.meta(SAVED_TOPICS) or "{}")
-        self._names: dict[str, str] = json.loads(catalog.meta(_SAVED_NAMES) or "{}")
-        self._moved = {topic.id for topic in topics if topic.swap.at and self._names.get(topic.id) != topic.name}
+        self._saved_names: dict[str, str] = json.loads(catalog.meta(_SAVED_NAMES) or "{}")
+        self._renamed_ids = {
+            topic.id for topic in topics if topic.swap.at and self._saved_names.get(topic.id) != topic.name
+        }
         # A replaced topic that was never archived under its name counts too, because a revert can bring it back.
         self.incoming = {
-            key
-            for key in self._moved
-            if not is_hidden(self._topics[key].name) or self._names.get(key, DRAFT).startswith(DRAFT)
+            topic_id
+            for topic_id in self._renamed_ids
+            if not is_hidden(self._topics[topic_id].name) or self._saved_names.get(topic_id, DRAFT).startswith(DRAFT)
         }
 
     def save(self, *, thorough: bool, with_swaps: bool) -> None:
         """Uploads the files that have changed or are missing, and deletes those of deleted topics."""
         topics = self._topics
-        saved = dict(self.saved)
-        extra = safeguards.describe(self._root, self._catalog, topics.values())
+        saved_crcs = dict(self.saved)
+        extra_fields = safeguards.describe(self._root, self._catalog, topics.values())
         if grace_us := self._catalog.meta(cold.GRACE):
-            extra = {key: fields | {cold.GRACE: int(grace_us)} for key, fields in extra.items()}
-        texts = {key: topic_file.for_archive(self._catalog, topic, extra[key]) for key, topic in topics.items()}
-        wanted = {key: crc32c(text, self._seed) for key, text in texts.items()}
-        held = {each.topic_id for each in self._catalog.snapshots.bases() if each.key is None}
+            extra_fields = {topic_id: fields | {cold.GRACE: int(grace_us)} for topic_id, fields in extra_fields.items()}
+        texts = {
+            topic_id: topic_file.for_archive(self._catalog, topic, extra_fields[topic_id])
+            for topic_id, topic in topics.items()
+        }
+        current_crcs = {topic_id: crc32c(text, self._seed) for topic_id, text in texts.items()}
+        deferred_ids = {snapshot.topic_id for snapshot in self._catalog.snapshots.bases() if snapshot.key is None}
         if not with_swaps:
-            held |= self._moved | (saved.keys() - topics.keys())
-            taken = {self._names.get(key) for key in held}
-            held |= {key for key, topic in topics.items() if topic.name in taken}
+            deferred_ids |= self._renamed_ids | (saved_crcs.keys() - topics.keys())
+            reserved_names = {self._saved_names.get(topic_id) for topic_id in deferred_ids}
+            deferred_ids |= {topic_id for topic_id, topic in topics.items() if topic.name in reserved_names}
         if thorough:
-            saved |= dict.fromkeys(saved.keys() - {Path(key).stem for key in self._objects.list(cold.TOPICS)})
-        changed = {key for key in (saved | wanted).keys() - held if key not in wanted or saved.get(key) != wanted[key]}
-        if changed:
-            self._catalog.set_meta(SAVED_TOPICS, json.dumps(saved | dict.fromkeys(changed)))  # unknown until finished
+            saved_crcs |= dict.fromkeys(saved_crcs.keys() - {Path(key).stem for key in self._objects.list(cold.TOPICS)})
+        changed_ids = {
+            topic_id
+            for topic_id in (saved_crcs | current_crcs).keys() - deferred_ids
+            if topic_id not in current_crcs or saved_crcs.get(topic_id) != current_crcs[topic_id]
+        }
+        if changed_ids:
+            self._catalog.set_meta(
+                SAVED_TOPICS, json.dumps(saved_crcs | dict.fromkeys(changed_ids))
+            )  # unknown until finished
             # A name's new holder goes first, so that an interruption never leaves the name without a topic.
-            first = {key for key in changed & self.incoming if not is_hidden(topics[key].name)}
-            for keys in (first, changed & texts.keys() - first):
-                list(self._objects.map(lambda key: self._objects.put(_key(key), texts[key]), sorted(keys)))
-            self._objects.delete_many(map(_key, sorted(changed - texts.keys())))
-            self._catalog.set_meta(SAVED_TOPICS, json.dumps(wanted | {key: saved.get(key) for key in held}))
-        names = {key: topic.name for key, topic in topics.items() if key not in held}
-        names |= {key: name for key, name in self._names.items() if key in held}
-        if names != self._names:
+            new_holder_ids = {
+                topic_id for topic_id in changed_ids & self.incoming if not is_hidden(topics[topic_id].name)
+            }
+            for topic_ids in (new_holder_ids, changed_ids & texts.keys() - new_holder_ids):
+                list(
+                    self._objects.map(
+                        lambda key: self._objects.put(_topic_file_key(key), texts[key]), sorted(topic_ids)
+                    )
+                )
+            self._objects.delete_many(map(_topic_file_key, sorted(changed_ids - texts.keys())))
+            self._catalog.set_meta(
+                SAVED_TOPICS, json.dumps(current_crcs | {key: saved_crcs.get(key) for key in deferred_ids})
+            )
+        names = {topic_id: topic.name for topic_id, topic in topics.items() if topic_id not in deferred_ids}
+        names |= {topic_id: name for topic_id, name in self._saved_names.items() if topic_id in deferred_ids}
+        if names != self._saved_names:
             self._catalog.set_meta(_SAVED_NAMES, json.dumps(names))
 
 
-def _key(topic_id: str) -> str:
+def _topic_file_key(topic_id: str) -> str:
     return f"{cold.TOPICS}/{topic_id}{cold.SIDECAR}"

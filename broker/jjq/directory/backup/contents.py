@@ -59,8 +59,8 @@ def capture(root: Path, copy: Path) -> dict[str, int]:
         stack.callback(driver.close)
         with locked(root / layout.CATALOG_LOCK):
             tx = stack.enter_context(driver.snapshot())
-            rows = [PartitionRow(*each[1:]) for each in tx.rows("partitions_by_topic")]
-            indexes = {row.active: root / _key(row, row.active, layout.INDEX) for row in rows if row.active}
+            rows = [PartitionRow(*columns[1:]) for columns in tx.rows("partitions_by_topic")]
+            indexes = {row.active: root / _file_key(row, row.active, layout.INDEX) for row in rows if row.active}
             sizes = _sizes_at_one_moment(indexes)
         try:
             tx.connection.backup(stack.enter_context(contextlib.closing(connect_exclusively(copy))))
@@ -91,7 +91,7 @@ def _size(path: Path) -> int:
         return 0
 
 
-def _key(row: PartitionRow, name: str, suffix: str) -> str:
+def _file_key(row: PartitionRow, name: str, suffix: str) -> str:
     return f"{layout.partition_key(row.topic_id, row.partition)}/{name}{suffix}"
 
 
@@ -108,34 +108,37 @@ class Contents:
         self._root = root
         self._catalog = catalog
         self._target = target
-        self._previous = previous
-        earlier = previous.partitions_by_topic() if previous else []
-        self._earlier = {(row.topic_id, row.partition): row.active for _, row in earlier}
+        self._previous_catalog = previous
+        previous_rows = previous.partitions_by_topic() if previous else []
+        self._previous_active_ids = {(row.topic_id, row.partition): row.active for _, row in previous_rows}
         self.data: dict[str, DataFile] = {}
         self.metadata: dict[str, bytes] = {}  # only repair reads these
         self.ends: dict[str, int] = {}  # by partition key
         self.evicted = 0
-        bases = self._drop_caches()
+        base_files = self._drop_caches()
         rows = catalog.partitions_by_topic()
         for name, row in rows:
             key = row.topic_id, row.partition
-            for segment in [*bases.get(key, ()), *catalog.segments(*key)[1]]:
+            for segment in [*base_files.get(key, ()), *catalog.segments(*key)[1]]:
                 self._add_segment(name, row, segment)
-        self._start_lineages([self._add_active(name, row, index_sizes) for name, row in rows])
+        self._start_lineages([self._add_active_file(name, row, index_sizes) for name, row in rows])
         with catalog.driver.write(durable=False) as tx:
             cancel_undecided(tx, catalog.driver.now_us())
         self._add_objects()
         for path, manifest in sidecars.manifests(root):
-            if any(each.segment.kind == "arrow" and catalog.segment(each.segment.uuid) for each in manifest.segments):
+            if any(
+                commit_file.segment.kind == "arrow" and catalog.segment(commit_file.segment.uuid)
+                for commit_file in manifest.segments
+            ):
                 self._add_metadata(path)
 
     def _drop_caches(self) -> dict[tuple[str, int], list[Segment]]:
         """Maintenance rebuilds the other snapshots, so only the bases are kept. Returns their files."""
-        bases = set(self._catalog.snapshots.bases())
-        if caches := [each for each, _ in self._catalog.snapshots.all() if each not in bases]:
+        base_snapshots = set(self._catalog.snapshots.bases())
+        if caches := [snapshot for snapshot, _ in self._catalog.snapshots.all() if snapshot not in base_snapshots]:
             with self._catalog.driver.write(durable=False) as tx:
                 drop_some(tx, caches, None, self._catalog.driver.now_us())
-        return {(each.topic_id, each.partition): [each.file] for each in bases}
+        return {(snapshot.topic_id, snapshot.partition): [snapshot.file] for snapshot in base_snapshots}
 
     def _add_metadata(self, path: Path) -> None:
         with contextlib.suppress(FileNotFoundError):
@@ -149,49 +152,53 @@ class Contents:
             self.evicted += 1
 
     def _add_segment(self, label: str, row: PartitionRow, segment: Segment) -> None:
-        path = self._root / _key(row, segment.uuid, f".{segment.kind}")
+        path = self._root / _file_key(row, segment.uuid, f".{segment.kind}")
         if segment.kind == "arrow":
             self._add_unless_evicted(path, segment.length, segment.crc, label)
         elif segment.kind == "arrows":
             name = segment.uuid
             index = path.with_suffix(layout.INDEX)
-            known = self._previous.segment(name) if self._previous else None
+            previous_row = self._previous_catalog.segment(name) if self._previous_catalog else None
             # A store that was restored from this backup has appended to the backup's active file.
-            if name == self._earlier.get((row.topic_id, row.partition)) or (known and known[2] != segment):
+            if name == self._previous_active_ids.get((row.topic_id, row.partition)) or (
+                previous_row and previous_row[2] != segment
+            ):
                 name = uuid.uuid4().hex
                 replace_segment(self._catalog, row.topic_id, row.partition, segment, [replace(segment, uuid=name)])
-            self.data[_key(row, name, layout.STREAM)] = DataFile(path, segment.length, segment.crc, label)
-            self.data[_key(row, name, layout.INDEX)] = DataFile(index, _size(index), None, label)
+            self.data[_file_key(row, name, layout.STREAM)] = DataFile(path, segment.length, segment.crc, label)
+            self.data[_file_key(row, name, layout.INDEX)] = DataFile(index, _size(index), None, label)
             if last_entry(index).end != segment.end:
                 raise damaged_source(index)
 
-    def _add_active(self, label: str, row: PartitionRow, index_sizes: dict[str, int]) -> tuple[PartitionRow, int]:
+    def _add_active_file(self, label: str, row: PartitionRow, index_sizes: dict[str, int]) -> tuple[PartitionRow, int]:
         """Returns the partition's row in the backup, and its end offset."""
         if row.active is None:
             return row, row.end_offset
-        path = self._root / _key(row, row.active, layout.INDEX)
+        path = self._root / _file_key(row, row.active, layout.INDEX)
         if entries := recovered_entries(self._root, self._catalog, row):
             index = DataFile(b"".join(map(pack_entry, entries)), len(entries) * ENTRY_SIZE, None, label)
-            last = entries[-1]
+            final_entry = entries[-1]
         else:
             index = DataFile(path, index_sizes[row.active], None, label)
-            last = last_entry(path, index.length)
-            has_more = last.kind != CLOSE and lacks_entries(path.with_suffix(layout.STREAM), last.end_position)
+            final_entry = last_entry(path, index.length)
+            has_more = final_entry.kind != CLOSE and lacks_entries(
+                path.with_suffix(layout.STREAM), final_entry.end_position
+            )
             if has_more and _size(path) == index.length:  # otherwise they were appended after the capture
                 raise damaged_source(path)
-        name = self._unchanged_copy(row, last) or uuid.uuid4().hex
-        stream = DataFile(path.with_suffix(layout.STREAM), last.end_position, last.file_crc, label)
-        self.data |= {_key(row, name, layout.STREAM): stream, _key(row, name, layout.INDEX): index}
-        return replace(row, active=name), last.end
+        name = self._find_unchanged_copy(row, final_entry) or uuid.uuid4().hex
+        stream = DataFile(path.with_suffix(layout.STREAM), final_entry.end_position, final_entry.file_crc, label)
+        self.data |= {_file_key(row, name, layout.STREAM): stream, _file_key(row, name, layout.INDEX): index}
+        return replace(row, active=name), final_entry.end
 
-    def _unchanged_copy(self, row: PartitionRow, last: Entry) -> str | None:
-        name = self._earlier.get((row.topic_id, row.partition))
+    def _find_unchanged_copy(self, row: PartitionRow, final_entry: Entry) -> str | None:
+        name = self._previous_active_ids.get((row.topic_id, row.partition))
         with contextlib.suppress(FileNotFoundError, DamagedSegment):
-            if name is not None and last_entry(self._target / _key(row, name, layout.INDEX)) == last:
+            if name is not None and last_entry(self._target / _file_key(row, name, layout.INDEX)) == final_entry:
                 return name
         return None
 
-    def _start_lineages(self, ends: list[tuple[PartitionRow, int]]) -> None:
+    def _start_lineages(self, end_offsets: list[tuple[PartitionRow, int]]) -> None:
         """A restored store reuses the later offsets. The new lineages tell that to checkpoints which are further ahead.
 
         Their number is the time in seconds, as in a shared store. A counted number would be the same in every store
@@ -199,15 +206,15 @@ class Contents:
         """
         now_s = self._catalog.driver.now_us() // 1_000_000
         with self._catalog.driver.write(durable=False) as tx:
-            for row, end in ends:
+            for row, end in end_offsets:
                 update_partition(tx, start_lineage(tx, replace(row, lineage=max(row.lineage, now_s - 1)), end))
                 self.ends[layout.partition_key(row.topic_id, row.partition)] = end
 
     def _add_objects(self) -> None:
         objects = self._catalog.objects
-        stored = ObjectFiles(self._root)
+        object_files = ObjectFiles(self._root)
         for digest, size, *_ in objects.all():
-            path = stored.location(digest)
+            path = object_files.location(digest)
             if objects.count_begun(digest) or (objects.topic_ids(digest) and path.exists()):
                 self._add_unless_evicted(path, size, digest, "large objects")
 

@@ -16,25 +16,25 @@ def current_until(source: Path, catalog: Catalog, *, is_restore: bool) -> int | 
 
     `catalog` has just been captured from `source`.
     """
-    copies = [event.at for event in provenance.events(catalog) if event.kind == provenance.COPIED]
-    if copies and provenance.is_unwritten_copy(source, catalog) and not provenance.added_topic(catalog):
-        return max(copies)
+    copy_times = [event.at for event in provenance.events(catalog) if event.kind == provenance.COPIED]
+    if copy_times and provenance.is_unwritten_copy(source, catalog) and not provenance.added_topic(catalog):
+        return max(copy_times)
     if is_restore:  # a snapshot of a file system does not say when it was taken
-        return _last_write(source, catalog)
+        return _last_write_time(source, catalog)
     return None
 
 
-def _last_write(source: Path, catalog: Catalog) -> int:
+def _last_write_time(source: Path, catalog: Catalog) -> int:
     times = [topic.named_at for topic in catalog.topics()]
     for _, row in catalog.partitions_by_topic():
         _, segments = catalog.segments(row.topic_id, row.partition, max(0, row.end_offset - 1), row.end_offset)
         times += [segment.appended_at for segment in segments]
         if row.active is not None:
-            last = last_entry(
+            entry = last_entry(
                 source / layout.partition_key(row.topic_id, row.partition) / f"{row.active}{layout.INDEX}"
             )
-            if last is not None:
-                times.append(last.appended_at)
+            if entry is not None:
+                times.append(entry.appended_at)
     return max(times, default=0)
 
 

@@ -19,7 +19,7 @@ from jjq.errors import DamagedSegment, InvalidArgument, StoreFormat
 from jjq.model import is_replaced
 from jjq.reports import BackupReport, Progress, ProgressMeter
 
-_Copied = tuple[Contents, list[str]]  # the new backup's contents, and the keys of the obsolete files
+_PreparedBackup = tuple[Contents, list[str]]  # the new backup's contents, and the keys of the obsolete files
 
 
 def restore(backup: Path, path: Path, progress: Progress | None) -> BackupReport:
@@ -52,18 +52,18 @@ def back_up(
     target = Target(path, root, check=check)
     report = BackupReport(str(path))
     with DirectoryStorage(root, create=False, read_only=True) as source, target.claimed(source.id):
-        for problem in [*source.catalog.problems(), *(each.message for each in newer_files(root, source.catalog))]:
+        for problem in [*source.catalog.problems(), *(file.message for file in newer_files(root, source.catalog))]:
             raise StoreFormat(f"{root} was not copied: {problem}; run `jjq repair`", path=str(root / layout.CATALOG))
-        contents, obsolete = _with_retries(
-            root, lambda: _copy(source, target, report, progress, accept_loss, is_restore)
+        contents, obsolete_keys = _copy_with_retries(
+            root, lambda: _copy_store(source, target, report, progress, accept_loss, is_restore)
         )
         target.commit()
-        target.finish(contents, obsolete)
-    report.removed, report.replaced = len(obsolete), len(target.damaged)
+        target.finish(contents, obsolete_keys)
+    report.removed, report.replaced = len(obsolete_keys), len(target.damaged)
     return report
 
 
-def _with_retries(root: Path, copy: Callable[[], _Copied]) -> _Copied:
+def _copy_with_retries(root: Path, copy: Callable[[], _PreparedBackup]) -> _PreparedBackup:
     """If maintenance removes a file before it is copied, captures the store again with maintenance paused."""
     with contextlib.suppress(FileNotFoundError):
         return copy()
@@ -76,18 +76,18 @@ def _with_retries(root: Path, copy: Callable[[], _Copied]) -> _Copied:
             raise damaged_source(error.filename) from error
 
 
-def _copy(
+def _copy_store(
     source: DirectoryStorage,
     target: Target,
     report: BackupReport,
     progress: Progress | None,
     accept_loss: bool,
     is_restore: bool,
-) -> _Copied:
+) -> _PreparedBackup:
     root = source.path
     target.remove_temporary_files()
-    with target.previous() as previous, contextlib.ExitStack() as stack:
-        target.remove_leftovers(previous, source.catalog)
+    with target.previous() as previous_catalog, contextlib.ExitStack() as stack:
+        target.remove_leftovers(previous_catalog, source.catalog)
         index_sizes = capture(root, target.path / NEXT_CATALOG)
         catalog = stack.enter_context(target.catalog(NEXT_CATALOG))
         backed_up_at = rollback.current_until(root, catalog, is_restore=is_restore)
@@ -97,27 +97,37 @@ def _copy(
         for topic_id, _ in catalog.driver.rows("retired_topics", count=MAX_OFFSET):  # only running reads need them
             if (topic := catalog.topic_by_id(topic_id)) is not None and is_replaced(topic.name):
                 catalog.drop_topic(topic_id, [], 0)
-        contents = Contents(root, catalog, index_sizes, target.path, previous)
+        contents = Contents(root, catalog, index_sizes, target.path, previous_catalog)
         topics = catalog.topics()
-        if previous is not None and not accept_loss:
-            refuse_losses(target.path, previous, catalog, contents.ends)
-        missing = {key: file.length for key, file in contents.data.items() if not target.has(key, file)}
-        if previous is not None:
-            mark_unused(previous, missing, [each.id for each in topics])
-        meter = ProgressMeter(progress, total=report.copied_bytes + sum(missing.values()), done=report.copied_bytes)
-        sealed = (fingerprints(previous) if previous else {}) | fingerprints(catalog)
-        present = {found: key for key, found in sealed.items() if key not in missing and (target.path / key).exists()}
-        for key, length in missing.items():
+        if previous_catalog is not None and not accept_loss:
+            refuse_losses(target.path, previous_catalog, catalog, contents.ends)
+        missing_sizes = {key: file.length for key, file in contents.data.items() if not target.has(key, file)}
+        if previous_catalog is not None:
+            mark_unused(previous_catalog, missing_sizes, [topic.id for topic in topics])
+        meter = ProgressMeter(
+            progress, total=report.copied_bytes + sum(missing_sizes.values()), done=report.copied_bytes
+        )
+        fingerprint_by_key = (fingerprints(previous_catalog) if previous_catalog else {}) | fingerprints(catalog)
+        key_by_fingerprint = {
+            fingerprint: key
+            for key, fingerprint in fingerprint_by_key.items()
+            if key not in missing_sizes and (target.path / key).exists()
+        }
+        for key, length in missing_sizes.items():
             meter.label = contents.data[key].label
-            if (found := sealed.get(key, ())) in present and target.link(key, contents.data[key], present[found]):
+            if (fingerprint := fingerprint_by_key.get(key, ())) in key_by_fingerprint and target.link(
+                key, contents.data[key], key_by_fingerprint[fingerprint]
+            ):
                 meter.advance(length)
                 continue
             target.copy(key, contents.data[key], meter.advance)
-            if found:
-                present[found] = key
+            if fingerprint:
+                key_by_fingerprint[fingerprint] = key
             report.copied += 1
             report.copied_bytes += length
         report.topics = len(topics)
         report.evicted = contents.evicted
-        report.bytes = sum({sealed.get(key, key): file.length for key, file in contents.data.items()}.values())
-        return contents, target.prepare(contents, catalog, previous)
+        report.bytes = sum(
+            {fingerprint_by_key.get(key, key): file.length for key, file in contents.data.items()}.values()
+        )
+        return contents, target.prepare(contents, catalog, previous_catalog)

@@ -30,33 +30,33 @@ from jjq.storage.kept_files import Fingerprint, fingerprint
 from jjq.system import files
 
 NEXT_CATALOG = f"{layout.BACKUP_PART}-catalog"
-_NO_CHMOD = {errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS}
+_NO_CHMOD_ERRNOS = {errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS}
 _CHUNK_BYTES = ENTRY_SIZE << 14
-_ELSEWHERE = "nothing was changed. Use a new or empty directory"
+_ADVICE = "nothing was changed. Use a new or empty directory"
 
 
 class Target:
     def __init__(self, path: Path, source: Path, *, check: bool = False) -> None:
         self.path = path
         self._source = source
-        self._check = check
+        self._verifies_files = check
         self.damaged: set[str] = set()  # the keys of the files that have to be replaced
 
     @contextlib.contextmanager
     def claimed(self, store_id: str) -> Iterator[None]:
         """Locks the directory, which must be new, empty or a backup of this store."""
         marker = self.path / layout.BACKUP_MARKER
-        for outer in self.path.resolve().parents:
-            if (outer / layout.IDENTITY).exists():
-                raise InvalidArgument(f"{self.path} is inside the store {outer}; use a directory outside it")
+        for ancestor in self.path.resolve().parents:
+            if (ancestor / layout.IDENTITY).exists():
+                raise InvalidArgument(f"{self.path} is inside the store {ancestor}; use a directory outside it")
         if not self.path.exists():
             files.make_dirs(self.path.parent)
             self.path.mkdir(stat.S_IMODE(self._source.stat().st_mode) | stat.S_IRWXU, exist_ok=True)
             files.sync_dir(self.path.parent)
-        if {each.name for each in self.path.iterdir()} <= {marker.name + layout.UNFINISHED, layout.LOST_AND_FOUND}:
+        if {path.name for path in self.path.iterdir()} <= {marker.name + layout.UNFINISHED, layout.LOST_AND_FOUND}:
             layout.write_json(marker, {"store": store_id})
         if (layout.read_json(marker) or {}).get("store") != store_id or self.path.samefile(self._source):
-            raise InvalidArgument(f"{self.path} is not a backup of {self._source}; {_ELSEWHERE}")
+            raise InvalidArgument(f"{self.path} is not a backup of {self._source}; {_ADVICE}")
         fd = files.open_lock(self.path / layout.STORE_LOCK)
         try:
             if not files.lock(fd, wait=False):
@@ -88,7 +88,7 @@ class Target:
             return
         if isinstance(version := (layout.read_json(self.path / layout.IDENTITY) or {}).get("format"), int):
             root.check_format(self.path, version)
-        if self._check and not self._is_usable(layout.CATALOG):
+        if self._verifies_files and not self._is_usable_catalog(layout.CATALOG):
             self._use_spare_catalog()
         root.refuse_lost_catalog(self.path)
         with self.catalog() as catalog:
@@ -99,15 +99,15 @@ class Target:
         if name := provenance.written_topic(self.path, catalog):
             raise InvalidArgument(
                 f"{self.path} was written to or repaired after its last backup, and another would delete its own "
-                f"records of topic {name!r}; {_ELSEWHERE}"
+                f"records of topic {name!r}; {_ADVICE}"
             )
         if name := provenance.added_topic(catalog):
             raise InvalidArgument(
                 f"topic {name!r} was created or given partitions in {self.path} after its last backup or restore, and "
-                f"another would undo that; {_ELSEWHERE}"
+                f"another would undo that; {_ADVICE}"
             )
 
-    def _is_usable(self, name: str) -> bool:
+    def _is_usable_catalog(self, name: str) -> bool:
         if (path := self.path / name).exists() and path.stat().st_size:
             with contextlib.suppress(StoreFormat), self.catalog(name) as catalog:
                 return not catalog.problems() and not any(newer_files(self.path, catalog))
@@ -115,27 +115,27 @@ class Target:
 
     def _use_spare_catalog(self) -> None:
         """Without a catalog, nothing would tell whether the backup has records that the store lacks."""
-        if not self._is_usable(layout.BACKUP):
-            raise StoreFormat(f"both catalogs of the backup {self.path} are damaged or outdated; {_ELSEWHERE}")
-        with self.catalog(layout.BACKUP) as spare:
-            self._refuse_own_records(spare)
+        if not self._is_usable_catalog(layout.BACKUP):
+            raise StoreFormat(f"both catalogs of the backup {self.path} are damaged or outdated; {_ADVICE}")
+        with self.catalog(layout.BACKUP) as spare_catalog:
+            self._refuse_own_records(spare_catalog)
         self._replace_catalog(layout.BACKUP)
         self.damaged.add(layout.CATALOG)
 
-    def remove_leftovers(self, previous: Catalog | None, source: Catalog) -> None:
+    def remove_leftovers(self, previous_catalog: Catalog | None, source: Catalog) -> None:
         """Frees the space of files that a failed run left, unless this run would have to copy them again."""
-        catalogs = [source] if previous is None else [previous, source]
-        for key in layout.walk(self.path) if previous is None else previous.garbage():
+        catalogs = [source] if previous_catalog is None else [previous_catalog, source]
+        for key in layout.walk(self.path) if previous_catalog is None else previous_catalog.garbage():
             is_file = layout.SEGMENT_PATH.fullmatch(key) and (self.path / key).exists()
             if is_file and not any(in_use(catalog, key) for catalog in catalogs):
                 files.unlink(self.path / key)
         objects = ObjectFiles(self.path)
-        unused = (
-            [digest for digest, _ in previous.objects.unreferenced()]
-            if previous
+        unused_digests = (
+            [digest for digest, _ in previous_catalog.objects.unreferenced()]
+            if previous_catalog
             else [path.stem for path in self.path.glob(f"{layout.OBJECTS}/*/*")]
         )
-        for digest in unused:
+        for digest in unused_digests:
             if not source.objects.count_begun(digest) and objects.location(digest).exists():
                 objects.remove(digest)
 
@@ -146,7 +146,7 @@ class Target:
             return False
         with contextlib.suppress(DamagedSegment, OSError):
             if path.stat().st_size == file.length:
-                for _ in _verified_chunks(file._replace(source=path)) if self._check else ():
+                for _ in _verified_chunks(file._replace(source=path)) if self._verifies_files else ():
                     pass
                 return True
         self.damaged.add(key)
@@ -156,19 +156,19 @@ class Target:
         """Shares a file of the backup that has the same contents. Returns False if the caller must copy it."""
         if not self.has(duplicate, file):
             return False
-        part = self.path / layout.BACKUP_PART
+        temporary_path = self.path / layout.BACKUP_PART
         try:
-            files.link(self.path / duplicate, part)
+            files.link(self.path / duplicate, temporary_path)
         except OSError:  # some file systems have no hard links
             return False
         files.make_dirs((self.path / key).parent)
-        files.replace(part, self.path / key)
-        files.unlink(part)  # renaming does nothing if both names are links to one file
+        files.replace(temporary_path, self.path / key)
+        files.unlink(temporary_path)  # renaming does nothing if both names are links to one file
         return True
 
     def copy(self, key: str, file: DataFile, advance: Callable[[int], None]) -> None:
-        part = self.path / layout.BACKUP_PART
-        fd = files.create(part)
+        temporary_path = self.path / layout.BACKUP_PART
+        fd = files.create(temporary_path)
         position = 0
         try:
             for chunk in _verified_chunks(file):
@@ -178,30 +178,32 @@ class Target:
         finally:
             files.close(fd)
         files.make_dirs((self.path / key).parent)
-        files.replace(part, self.path / key)
+        files.replace(temporary_path, self.path / key)
 
-    def prepare(self, contents: Contents, catalog: Catalog, previous: Catalog | None) -> list[str]:
+    def prepare(self, contents: Contents, catalog: Catalog, previous_catalog: Catalog | None) -> list[str]:
         """Completes and syncs all that the new catalog needs. Returns the keys of the files that it makes obsolete."""
         keys = [*contents.data, *contents.metadata]
         leaves = {*map(Path, (*layout.DIRECTORIES, *contents.ends)), *(Path(key).parent for key in keys)}
-        for directory in sorted({each for leaf in leaves for each in (leaf, *leaf.parents)}, reverse=True):
+        for directory in sorted({path for leaf in leaves for path in (leaf, *leaf.parents)}, reverse=True):
             files.make_dirs(self.path / directory)
             files.sync_dir(self.path / directory)
         for topic in catalog.topics():
-            if previous is None or previous.topic_by_id(topic.id) is None:
+            if previous_catalog is None or previous_catalog.topic_by_id(topic.id) is None:
                 topic_file.write(self.path, catalog, topic)
-        self._mirror(layout.TOKENS)
-        if previous is not None:  # the new catalog may need a later format
-            self._mirror(layout.IDENTITY)
-        obsolete = [key for key in sorted(set(layout.walk(self.path)).difference(keys)) if _is_obsolete(catalog, key)]
-        topics = [each.name for each in layout.topic_directories(self.path)]
-        mark_unused(catalog, {key: (self.path / key).lstat().st_size for key in obsolete}, topics)
+        self._mirror_file(layout.TOKENS)
+        if previous_catalog is not None:  # the new catalog may need a later format
+            self._mirror_file(layout.IDENTITY)
+        obsolete_keys = [
+            key for key in sorted(set(layout.walk(self.path)).difference(keys)) if _is_obsolete(catalog, key)
+        ]
+        topic_ids = [path.name for path in layout.topic_directories(self.path)]
+        mark_unused(catalog, {key: (self.path / key).lstat().st_size for key in obsolete_keys}, topic_ids)
         catalog.set_meta(provenance.ENDS, json.dumps(contents.ends))
-        return obsolete
+        return obsolete_keys
 
     def commit(self) -> None:
         self._replace_catalog(NEXT_CATALOG)
-        self._mirror(layout.IDENTITY)  # a first backup becomes a store here
+        self._mirror_file(layout.IDENTITY)  # a first backup becomes a store here
 
     def _replace_catalog(self, replacement: str) -> None:
         """Both catalogs must be closed. SQLite would apply a remaining write-ahead log to the new one."""
@@ -217,23 +219,23 @@ class Target:
         if (self.path / f"{name}-wal").exists():  # closing ignores a failed checkpoint
             raise StoreError(f"cannot write the catalog to {self.path}{files.FULL}", path=str(self.path))
 
-    def finish(self, contents: Contents, obsolete: list[str]) -> None:
+    def finish(self, contents: Contents, obsolete_keys: list[str]) -> None:
         """Updates the files that repair relies on, and removes the obsolete ones."""
         with self.catalog() as catalog:
             for key, data in contents.metadata.items():
-                self._write(key, data)
+                self._write_if_changed(key, data)
             for topic in catalog.topics():
                 if topic_file.differs(self.path, catalog, topic):
                     topic_file.write(self.path, catalog, topic)
-            for key in obsolete:
+            for key in obsolete_keys:
                 files.unlink(self.path / key)
             for digest, _ in catalog.objects.unreferenced():
                 catalog.objects.drop_if_unreferenced(digest, ObjectFiles(self.path).remove)
             for directory in layout.topic_directories(self.path):
                 if catalog.topic_by_id(directory.name) is None:
                     with contextlib.suppress(OSError):  # it has unknown files
-                        for each in (*layout.entries(directory), directory):
-                            files.remove_dir(each)
+                        for path in (*layout.entries(directory), directory):
+                            files.remove_dir(path)
         self._check_closed(layout.CATALOG)
         shutil.copyfile(self.path / layout.CATALOG, self.path / layout.BACKUP_PART)
         layout.sync_file(self.path / layout.BACKUP_PART)
@@ -241,21 +243,21 @@ class Target:
             files.unlink(journal)
         files.replace(self.path / layout.BACKUP_PART, self.path / layout.BACKUP)
 
-    def _mirror(self, key: str) -> None:
+    def _mirror_file(self, key: str) -> None:
         if (path := self._source / key).exists():
             mode = stat.S_IMODE(path.stat().st_mode)
             if mode & (stat.S_IXUSR | stat.S_IWOTH):  # made up by a file system that has no permissions
                 mode = 0o600
-            self._write(key, files.read(path), mode if key == layout.TOKENS else None)
+            self._write_if_changed(key, files.read(path), mode if key == layout.TOKENS else None)
         elif key != layout.IDENTITY:
             files.unlink(self.path / key)
 
-    def _write(self, key: str, data: bytes, mode: int | None = None) -> None:
+    def _write_if_changed(self, key: str, data: bytes, mode: int | None = None) -> None:
         if not (path := self.path / key).exists() or files.read(path) != data:
             try:
                 files.write_small(path, data, mode)
             except OSError as error:
-                if mode is None or error.errno not in _NO_CHMOD:
+                if mode is None or error.errno not in _NO_CHMOD_ERRNOS:
                     raise
                 files.write_small(path, data)  # such a file system takes its permissions from the mount
 

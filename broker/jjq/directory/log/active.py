@@ -28,7 +28,7 @@ from jjq.system import files, platform
 from jjq.system.syncs import Directory
 
 LARGE_BYTES = 1 << 20  # unsynced writes above this size start writeback immediately
-_FAILED = b"\0"  # follows the last index entry after a failed sync; no entry starts with this byte
+_FAILURE_MARKER = b"\0"  # follows the last index entry after a failed sync; no entry starts with this byte
 _JOIN_BYTES = 64 << 10  # up to this size, joining buffers is cheaper than a vectored write
 # Synced pushes preallocate zeros. Overwriting them changes no file metadata, which makes a sync a third faster
 # (docs/decisions/0024).
@@ -68,10 +68,10 @@ class ActiveFile:
         self.path, self.index_path = stream_paths(directory, uuid)
         self._fd = fd
         self._index_fd = index_fd
-        self._names = os.fspath(self.path), os.fspath(self.index_path)
+        self._path_names = os.fspath(self.path), os.fspath(self.index_path)
         self._identities = files.identity(fd), files.identity(index_fd)
         self._links = platform.descriptor_link(fd), platform.descriptor_link(index_fd)
-        self._resolved: tuple[str, ...] | None = None  # the last resolved paths that a stat has confirmed
+        self._resolved_paths: tuple[str, ...] | None = None  # the last resolved paths that a stat has confirmed
         self._known = 0  # entries read so far
         self._index_size = 0  # bytes at the last refresh
         self.base = 0
@@ -109,24 +109,24 @@ class ActiveFile:
         path, index_path = stream_paths(directory, uuid)
         head = fmt.stream_head(schema)
         entry = Entry(OPEN, SYNCED, 0, 0, base, 0, 0, len(head), NO_TS, floor_ts, NO_TS, now, fmt.crc32c(head))
-        packed = fmt.pack_entry(entry)
+        packed_entry = fmt.pack_entry(entry)
         fd = files.create(path)
         index_fd = -1
         try:
             index_fd = files.create(index_path)
             files.pwrite(fd, head, 0)
-            files.pwrite(index_fd, packed, 0)
+            files.pwrite(index_fd, packed_entry, 0)
             yield [fd, index_fd, Directory(directory)]
         except BaseException:
-            for each in (fd, index_fd):
-                if each >= 0:
-                    files.close(each)
-            for created in (path, index_path):  # the catalog does not list them yet
+            for descriptor in (fd, index_fd):
+                if descriptor >= 0:
+                    files.close(descriptor)
+            for created_path in (path, index_path):  # the catalog does not list them yet
                 with contextlib.suppress(OSError):
-                    files.unlink(created)
+                    files.unlink(created_path)
             raise
         active = cls(directory, uuid, fd, index_fd)
-        active._apply(packed)
+        active._apply_packed_entries(packed_entry)
         active._known = 1
         active._size = active.length
         return active
@@ -145,17 +145,17 @@ class ActiveFile:
     def reopen(self) -> bool:
         """Reopen the files after `close_descriptors`. Returns False if they were removed or replaced."""
         self.close_descriptors()  # an interrupted attempt may have left them open
-        same = False
+        are_same_files = False
         try:
             with contextlib.suppress(FileNotFoundError):
                 self._fd = files.open_rw(self.path)
                 self._index_fd = files.open_rw(self.index_path)
                 self._links = platform.descriptor_link(self._fd), platform.descriptor_link(self._index_fd)
-                same = (files.identity(self._fd), files.identity(self._index_fd)) == self._identities
+                are_same_files = (files.identity(self._fd), files.identity(self._index_fd)) == self._identities
         finally:
-            if not same:
+            if not are_same_files:
                 self.close_descriptors()
-        return same
+        return are_same_files
 
     def close_descriptors(self) -> None:
         descriptors = self._fd, self._index_fd
@@ -190,47 +190,51 @@ class ActiveFile:
         """Load the entries that other processes have written."""
         self._size = files.size(self._fd)
         self._index_size = files.size(self._index_fd)
-        count = self._index_size // ENTRY_SIZE
-        if count > self._known:
-            data = files.pread(self._index_fd, (count - self._known) * ENTRY_SIZE, self._known * ENTRY_SIZE)
-            if not data or not fmt.entries_valid(data):  # truncated just now, or damaged
-                position = (self._known + len(fmt.valid_prefix(data))) * ENTRY_SIZE
+        entry_count = self._index_size // ENTRY_SIZE
+        if entry_count > self._known:
+            entries = files.pread(self._index_fd, (entry_count - self._known) * ENTRY_SIZE, self._known * ENTRY_SIZE)
+            if not entries or not fmt.entries_valid(entries):  # truncated just now, or damaged
+                position = (self._known + len(fmt.valid_prefix(entries))) * ENTRY_SIZE
                 raise DamagedSegment(
                     f"{self.index_path}: the index is damaged at byte {position}; run `jjq repair`",
                     path=str(self.index_path),
                     position=position,
                     lost=None,
                 )
-            self._apply(data)
-            self._known = count
+            self._apply_packed_entries(entries)
+            self._known = entry_count
         if not self._known:
             raise empty_index(self.index_path)
-        if count < self._known:
+        if entry_count < self._known:
             raise DamagedSegment(
                 f"{self.index_path}: the index was truncated at byte {self._index_size}; run `jjq repair`",
                 path=str(self.index_path),
                 position=self._index_size,
                 lost=None,
             )
-        rest = self._index_size % ENTRY_SIZE
-        if rest and not self.closed and files.pread(self._index_fd, 1, count * ENTRY_SIZE) == _FAILED:
+        trailing_bytes = self._index_size % ENTRY_SIZE
+        if (
+            trailing_bytes
+            and not self.closed
+            and files.pread(self._index_fd, 1, entry_count * ENTRY_SIZE) == _FAILURE_MARKER
+        ):
             self.failed = True
 
-    def _apply(self, data: bytes) -> None:
+    def _apply_packed_entries(self, entries: bytes) -> None:
         """Apply the entries that follow the known ones."""
         # Other processes are waiting for the lock, so the common case avoids building an `Entry` for each.
-        kind, flags, _, _, base, rows, position, length, _, _, run_max, appended_at, crc = fmt.ENTRY.unpack_from(
-            data, len(data) - ENTRY_SIZE
+        kind, flags, _, _, base_offset, rows, position, length, _, _, run_max, appended_at, crc = fmt.ENTRY.unpack_from(
+            entries, len(entries) - ENTRY_SIZE
         )
-        end = base + rows if kind == BATCH else base
+        end = base_offset + rows if kind == BATCH else base_offset
         end_position = position + length
-        kinds = data[::ENTRY_SIZE]
+        kinds = entries[::ENTRY_SIZE]
         if flags & SYNCED and kinds.count(BATCH) == len(kinds):
             self.synced_offset = end
             self.synced_position = end_position
-            self.min_ts = min(self.min_ts, *min(fmt.ENTRY_MIN_TS.iter_unpack(data)))
+            self.min_ts = min(self.min_ts, *min(fmt.ENTRY_MIN_TS.iter_unpack(entries)))
         else:
-            self._apply_each(fmt.unpack_entries(data))
+            self._apply_entries(fmt.unpack_entries(entries))
         self.end = end
         self.length = end_position
         self.crc = crc
@@ -238,7 +242,7 @@ class ActiveFile:
         self.appended_at = appended_at
         self.run_max_ts = run_max
 
-    def _apply_each(self, entries: Sequence[Entry]) -> None:
+    def _apply_entries(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if entry.kind == OPEN:
                 self.base = entry.base
@@ -259,17 +263,17 @@ class ActiveFile:
 
         This handles only the common case. After False, call `refresh_locked` to find the cause.
         """
-        known = self._known * ENTRY_SIZE
+        known_size = self._known * ENTRY_SIZE
         size = files.size(self._index_fd)
-        if size != known:
-            data = files.peek(self._index_fd, _CATCH_UP_BYTES, known)
-            if len(data) != size - known or not fmt.entries_valid(data):
+        if size != known_size:
+            entries = files.peek(self._index_fd, _CATCH_UP_BYTES, known_size)
+            if len(entries) != size - known_size or not fmt.entries_valid(entries):
                 return False
-            self._apply(data)
+            self._apply_packed_entries(entries)
             self._known = size // ENTRY_SIZE
-        return size > 0 and not self.closed and not self.failed and self._ends_locked()
+        return size > 0 and not self.closed and not self.failed and self._has_clean_end_locked()
 
-    def _ends_locked(self) -> bool:
+    def _has_clean_end_locked(self) -> bool:
         """Whether only preallocated zeros follow the last message. A torn message starts with other bytes."""
         if self._size <= self.length:
             self._size = files.size(self._fd)
@@ -280,18 +284,18 @@ class ActiveFile:
 
         `force_stat` forces a stat, which also detects a changed symbolic link in the path.
         """
-        resolved = self._resolved if force_stat else platform.linked_paths(self._links)
-        if force_stat or resolved != self._resolved or resolved is None:
-            (name, index_name) = self._names
-            (file, index) = self._identities
-            if not (files.is_named(file, name) and files.is_named(index, index_name)):
+        resolved_paths = self._resolved_paths if force_stat else platform.linked_paths(self._links)
+        if force_stat or resolved_paths != self._resolved_paths or resolved_paths is None:
+            (name, index_name) = self._path_names
+            (identity, index_identity) = self._identities
+            if not (files.is_named(identity, name) and files.is_named(index_identity, index_name)):
                 return False
-            self._resolved = resolved
+            self._resolved_paths = resolved_paths
         return True
 
     def torn_locked(self) -> bool:
         """Whether a writer failed or died between writing data and completing its index entry."""
-        return not self._ends_locked() or self._index_size % ENTRY_SIZE != 0
+        return not self._has_clean_end_locked() or self._index_size % ENTRY_SIZE != 0
 
     def append_locked(self, topic: bytes, partition: int, messages: Sequence[Encoded], now: int, sync: bool) -> int:
         return run(self.append_steps(topic, partition, messages, now, sync))
@@ -310,7 +314,7 @@ class ActiveFile:
         `on_entries` runs just before the index entries are written. A failed write leaves the file torn, and a failed
         sync closes it.
         """
-        first = offset = self.end
+        first_offset = offset = self.end
         start = position = self.length
         appended_at = max(now, self.appended_at)
         heads: list[bytes] = []
@@ -320,14 +324,14 @@ class ActiveFile:
             heads.append(fmt.fill_field(message, field))
             buffers += (heads[-1], *message.body)
             offset += message.rows
-        length = written = sum(map(len, buffers))
+        length = written_bytes = sum(map(len, buffers))
         if length <= _JOIN_BYTES:
             if sync and start + length > self._size:
                 buffers.append(_preallocation(start, length))
-            written = files.pwrite(self._fd, b"".join(buffers), start, length)
+            written_bytes = files.pwrite(self._fd, b"".join(buffers), start, length)
         else:
             files.pwrite_all(self._fd, buffers, start)
-        self._size = max(self._size, start + written)
+        self._size = max(self._size, start + written_bytes)
         if length > (_JOIN_BYTES if sync else LARGE_BYTES):
             # Overlap disk writes with checksumming, and keep a later sync from having to write the entire file.
             try:
@@ -337,18 +341,18 @@ class ActiveFile:
                 raise
         crc = self.crc
         run_max = self.run_max_ts
-        low_ts = self.min_ts
-        offset = first
-        packed: list[bytes] = []
+        file_min_ts = self.min_ts
+        offset = first_offset
+        packed_entries: list[bytes] = []
         for head, message in zip(heads, messages, strict=True):
             rows = message.rows
-            low = message.min_ts
-            high = message.max_ts
+            min_ts = message.min_ts
+            max_ts = message.max_ts
             length = len(head) + sum(map(len, message.body))
-            for part in (head, *message.body):
-                crc = fmt.crc32c(part, crc)
-            run_max = max(run_max, high)
-            low_ts = min(low_ts, low)
+            for buffer in (head, *message.body):
+                crc = fmt.crc32c(buffer, crc)
+            run_max = max(run_max, max_ts)
+            file_min_ts = min(file_min_ts, min_ts)
             entry = (
                 BATCH,
                 SYNCED if sync else 0,
@@ -358,31 +362,31 @@ class ActiveFile:
                 rows,
                 position,
                 length,
-                low,
-                high,
+                min_ts,
+                max_ts,
                 run_max,
                 appended_at,
                 crc,
             )
-            packed.append(fmt.pack_entry(entry))
+            packed_entries.append(fmt.pack_entry(entry))
             offset += rows
             position += length
         if sync:
             yield from self._sync_data_steps()
         if on_entries is not None:
-            on_entries(self._known * ENTRY_SIZE, packed)
-        self._write_entries(b"".join(packed), buffers if position - start <= MAX_BYTES else None)
+            on_entries(self._known * ENTRY_SIZE, packed_entries)
+        self._write_entries(b"".join(packed_entries), buffers if position - start <= MAX_BYTES else None)
         self.end = offset
         self.length = position
         self.crc = crc
         self.appended_at = appended_at
         self.run_max_ts = run_max
-        self.min_ts = low_ts
+        self.min_ts = file_min_ts
         if sync:
             self.synced_offset = offset
             self.synced_position = position
-        self._known += len(packed)  # last, so that an interrupt causes the entries to be reread
-        return first
+        self._known += len(packed_entries)  # last, so that an interrupt causes the entries to be reread
+        return first_offset
 
     def append_value_locked(
         self,
@@ -400,16 +404,16 @@ class ActiveFile:
         position = self.length
         ts = max(now, self.run_max_ts, self.floor_ts)
         appended_at = max(now, self.appended_at)
-        data = template.message(ts, value, topic, partition, offset, self.synced_position, appended_at, key, push_id)
-        length = len(data)
-        crc = fmt.crc32c(data, self.crc)
+        message = template.message(ts, value, topic, partition, offset, self.synced_position, appended_at, key, push_id)
+        length = len(message)
+        crc = fmt.crc32c(message, self.crc)
         flags = SYNCED if sync else 0
         if position + length > self._size:
             if sync:
-                data += _preallocation(position, length)
-            self._size = position + files.pwrite(self._fd, data, position, length)
+                message += _preallocation(position, length)
+            self._size = position + files.pwrite(self._fd, message, position, length)
         else:
-            files.pwrite(self._fd, data, position)
+            files.pwrite(self._fd, message, position)
         entry = BATCH, flags, 0, template.layout, offset, 1, position, length, ts, ts, ts, appended_at, crc
         if sync:
             try:
@@ -417,7 +421,7 @@ class ActiveFile:
             except OSError:
                 self._fail_locked()
                 raise
-        self._write_entries(fmt.pack_entry(entry), (data,) if length <= MAX_BYTES else None)
+        self._write_entries(fmt.pack_entry(entry), (message,) if length <= MAX_BYTES else None)
         self.end = offset + 1
         self.length = position + length
         self.crc = crc
@@ -497,7 +501,7 @@ class ActiveFile:
         A marker byte replaces any partial entry.
         """
         files.set_size(self._index_fd, self._known * ENTRY_SIZE)
-        files.set_size(self._index_fd, self._known * ENTRY_SIZE + len(_FAILED))
+        files.set_size(self._index_fd, self._known * ENTRY_SIZE + len(_FAILURE_MARKER))
 
     def close_locked(self, reason: str) -> None:
         run(self.close_steps(reason))
@@ -517,15 +521,15 @@ class ActiveFile:
         yield from self._sync_index_steps()
         self._is_settled = not self.failed
 
-    def _sync_index_steps(self, *others: int) -> Steps[None]:
-        """Sync the index, together with the descriptors in `others`.
+    def _sync_index_steps(self, *other_fds: int) -> Steps[None]:
+        """Sync the index, together with the descriptors in `other_fds`.
 
         After a failed sync, the kernel treats the unwritten pages as clean. Write the entries again, so that the next
         sync includes them.
         """
         entries = files.pread(self._index_fd, self._known * ENTRY_SIZE, 0)
         try:
-            yield [*others, self._index_fd]
+            yield [*other_fds, self._index_fd]
         except OSError:
             with contextlib.suppress(OSError):
                 files.pwrite(self._index_fd, entries, 0)
@@ -533,29 +537,29 @@ class ActiveFile:
 
     def _write_close_locked(self, reason: str, end: int) -> None:
         try:
-            self._add_entry(self._closing(reason, end))
+            self._add_entry(self._build_close_entry(reason, end))
         except OSError:
             if self.failed:  # the partial entry may have overwritten an earlier marker
                 with contextlib.suppress(OSError):
                     self._mark_failed_locked()
             raise
 
-    def _closing(self, reason: str, end: int) -> Entry:
+    def _build_close_entry(self, reason: str, end: int) -> Entry:
         position = self.length
         crc = self.crc
         run_max = self.run_max_ts
         if end < self.end:  # a failed sync discards the unsynced records
-            before = self._entry_ending_at(end)
-            position = before.end_position
-            crc = before.file_crc
-            run_max = before.run_max_ts
+            last_entry = self._entry_ending_at(end)
+            position = last_entry.end_position
+            crc = last_entry.file_crc
+            run_max = last_entry.run_max_ts
         code = fmt.CLOSE_REASONS.index(reason)
         return Entry(CLOSE, SYNCED, 0, 0, end, code, position, 0, NO_TS, NO_TS, run_max, self.appended_at, crc)
 
     def _add_entry(self, entry: Entry) -> None:
-        packed = fmt.pack_entry(entry)
-        self._write_entries(packed, () if entry.kind == SYNC else None)
-        self._apply(packed)
+        packed_entry = fmt.pack_entry(entry)
+        self._write_entries(packed_entry, () if entry.kind == SYNC else None)
+        self._apply_packed_entries(packed_entry)
         self._known += 1
 
     def _entry_ending_at(self, end: int) -> Entry:
@@ -570,9 +574,9 @@ class ActiveFile:
     def highest_visible_locked(self) -> int:
         """The highest end that readers may have seen. It exceeds `end` if a failed sync discarded records."""
         # Only the final CLOSE entry can lower the end.
-        first = max(0, self._known - 2)
-        data = files.pread(self._index_fd, (self._known - first) * ENTRY_SIZE, first * ENTRY_SIZE)
-        return max(entry.end for entry in fmt.iter_entries(data))
+        first_index = max(0, self._known - 2)
+        entries = files.pread(self._index_fd, (self._known - first_index) * ENTRY_SIZE, first_index * ENTRY_SIZE)
+        return max(entry.end for entry in fmt.iter_entries(entries))
 
     def segment(self, schema_version: int) -> Segment:
         """The catalog row for this file once it is closed."""

@@ -29,7 +29,7 @@ from jjq.model import Segment
 from jjq.storage.upkeep import ActiveEnd
 from jjq.system import files
 
-_ENTRIES = 4096
+_ENTRIES_PER_READ = 4096
 
 
 def check_rolled(
@@ -44,18 +44,18 @@ def check_rolled(
     """Check a closed stream file and its index. Bytes past its end are ignored."""
     with StreamReader(directory, segment.uuid, schema, template) as reader:
 
-        def wrong(why: str) -> DamagedSegment:
-            return damaged(reader.path, 0, (segment.base, segment.end), why)
+        def damage_error(reason: str) -> DamagedSegment:
+            return damaged(reader.path, 0, (segment.base, segment.end), reason)
 
-        last = reader.last()
-        if last.kind != CLOSE:
-            raise wrong("the catalog lists the file as closed, but its index has no CLOSE entry")
-        if (last.end, last.position, last.file_crc) != (segment.end, segment.length, segment.crc):
-            raise wrong("the end of the index does not match the catalog")
-        entries = check_stream(reader, reader.count(), segment.base, schema, topic, partition, tick)
+        last_entry = reader.last()
+        if last_entry.kind != CLOSE:
+            raise damage_error("the catalog lists the file as closed, but its index has no CLOSE entry")
+        if (last_entry.end, last_entry.position, last_entry.file_crc) != (segment.end, segment.length, segment.crc):
+            raise damage_error("the end of the index does not match the catalog")
+        totals = check_stream(reader, reader.count(), segment.base, schema, topic, partition, tick)
         if prefix_crc(reader.path, segment.length, ignore_bytes) != segment.crc:
-            raise wrong("the file does not match the checksum in the catalog")
-        check_row(segment, entries.end, entries.min_ts, entries.max_ts, wrong)
+            raise damage_error("the file does not match the checksum in the catalog")
+        check_row(segment, totals.end, totals.min_ts, totals.max_ts, damage_error)
 
 
 def check_segment(
@@ -90,25 +90,25 @@ def check_active(
     entries = None
     if row.boot_id != boot_id:
         # After a reboot, the index may lag behind the data until the first writer recovers it.
-        found = survey(directory, row, schema, topic, row.partition)
-        entries = None if found.clean else found.entries
+        file_survey = survey(directory, row, schema, topic, row.partition)
+        entries = None if file_survey.clean else file_survey.entries
     with StreamReader(directory, row.active, schema, metadata.template(row.active_schema), entries) as reader:
         count = reader.count()
         if not count:
             raise damaged(reader.index_path, 0, (row.end_offset, row.end_offset), "the index is empty")
-        checked = check_stream(reader, count, row.end_offset, schema, topic, row.partition, tick)
-        if entries is None and checked.head.max_ts < row.prefix_max_ts:
+        totals = check_stream(reader, count, row.end_offset, schema, topic, row.partition, tick)
+        if entries is None and totals.head.max_ts < row.prefix_max_ts:
             raise damaged(
                 reader.index_path,
                 0,
                 (row.end_offset, row.end_offset),
                 "its initial timestamp is below the catalog's maximum",
             )
-        last = reader.entries(count - 1, count)[0]
-        lacks = last.kind != CLOSE and entries is None and lacks_entries(reader.path, checked.position)
-        if lacks and reader.count() == count:  # otherwise they were appended during the check
-            raise truncated_index(reader.index_path, checked.end)
-    return ActiveEnd(checked.end, checked.position, last.kind == CLOSE, entries is not None)
+        last_entry = reader.entries(count - 1, count)[0]
+        is_truncated = last_entry.kind != CLOSE and entries is None and lacks_entries(reader.path, totals.position)
+        if is_truncated and reader.count() == count:  # otherwise they were appended during the check
+            raise truncated_index(reader.index_path, totals.end)
+    return ActiveEnd(totals.end, totals.position, last_entry.kind == CLOSE, entries is not None)
 
 
 class Checked:
@@ -126,7 +126,7 @@ class Checked:
 def check_stream(
     reader: StreamReader,
     count: int,
-    base: int,
+    base_offset: int,
     schema: pa.Schema,
     topic: bytes,
     partition: int,
@@ -134,71 +134,76 @@ def check_stream(
 ) -> Checked:
     """Check the first `count` index entries against their messages."""
     head = reader.entries(0, 1)[0]
-    data = mapped(reader.path)
-    if head.kind != OPEN or head.base != base:
-        raise damaged(reader.index_path, 0, (base, base), f"the index begins at offset {head.base}, not {base}")
-    if bytes(data[: head.length]) != fmt.stream_head(schema) or fmt.crc32c(data[: head.length]) != head.file_crc:
-        raise damaged(reader.path, 0, (base, base), "the file header does not match the topic's schema")
-    sums = Checked(head)
-    last = reader.entries(count - 1, count)[0]
+    stream = mapped(reader.path)
+    if head.kind != OPEN or head.base != base_offset:
+        raise damaged(
+            reader.index_path,
+            0,
+            (base_offset, base_offset),
+            f"the index begins at offset {head.base}, not {base_offset}",
+        )
+    if bytes(stream[: head.length]) != fmt.stream_head(schema) or fmt.crc32c(stream[: head.length]) != head.file_crc:
+        raise damaged(reader.path, 0, (base_offset, base_offset), "the file header does not match the topic's schema")
+    totals = Checked(head)
+    last_entry = reader.entries(count - 1, count)[0]
     # A failed sync discards the records of the last entries, and their data may not be on disk.
-    visible = last.base if last.kind == CLOSE else last.end
-    for first in range(1, count, _ENTRIES):
-        before = sums.position
-        for entry in reader.entries(first, min(first + _ENTRIES, count)):
-            if entry.kind == BATCH and entry.end <= visible:
-                _check_entry(reader, entry, data, sums, topic, partition)
-            elif entry.kind == OPEN or (entry.kind == CLOSE and entry != last):
-                raise damaged(reader.index_path, 0, (base, sums.end), "an entry follows the CLOSE entry")
-        tick(sums.position - before)
-    if sums.end != visible:
-        raise damaged(reader.index_path, 0, (sums.end, visible), "the last index entry has the wrong end offset")
-    at = base
-    for first_offset, batch in reader.scan(base, visible):
-        if first_offset != at:
-            raise damaged(reader.path, 0, (at, first_offset), "the index skips offsets")
-        at += batch.num_rows
-    if at != visible:
-        raise damaged(reader.path, 0, (at, visible), "rows are missing")
-    return sums
+    visible_end = last_entry.base if last_entry.kind == CLOSE else last_entry.end
+    for first_index in range(1, count, _ENTRIES_PER_READ):
+        start_position = totals.position
+        for entry in reader.entries(first_index, min(first_index + _ENTRIES_PER_READ, count)):
+            if entry.kind == BATCH and entry.end <= visible_end:
+                _check_entry(reader, entry, stream, totals, topic, partition)
+            elif entry.kind == OPEN or (entry.kind == CLOSE and entry != last_entry):
+                raise damaged(reader.index_path, 0, (base_offset, totals.end), "an entry follows the CLOSE entry")
+        tick(totals.position - start_position)
+    if totals.end != visible_end:
+        raise damaged(reader.index_path, 0, (totals.end, visible_end), "the last index entry has the wrong end offset")
+    next_offset = base_offset
+    for first_offset, batch in reader.scan(base_offset, visible_end):
+        if first_offset != next_offset:
+            raise damaged(reader.path, 0, (next_offset, first_offset), "the index skips offsets")
+        next_offset += batch.num_rows
+    if next_offset != visible_end:
+        raise damaged(reader.path, 0, (next_offset, visible_end), "rows are missing")
+    return totals
 
 
 def _check_entry(
-    reader: StreamReader, entry: Entry, data: pa.Buffer, sums: Checked, topic: bytes, partition: int
+    reader: StreamReader, entry: Entry, stream: pa.Buffer, totals: Checked, topic: bytes, partition: int
 ) -> None:
     try:
-        message, field = message_at(data, entry.position)
+        message, field = message_at(stream, entry.position)
     except flatbuffers.NotAMessage as error:
         raise damaged(reader.path, entry.position, (entry.base, entry.end), str(error)) from error
     head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(bytes(message[: flatbuffers.PREFIX]))
     # The body starts with the timestamps, eight bytes per row.
     if entry.rows == 1:
-        low = high = struct.unpack_from("<q", message, head_length)[0]
+        min_ts = max_ts = struct.unpack_from("<q", message, head_length)[0]
     else:
-        stamps = message.slice(head_length, min(8 * entry.rows, len(message) - head_length))
-        low, high = time_range(pa.Array.from_buffers(pa.int64(), len(stamps) // 8, [None, stamps]))
-    sums.max_ts = max(sums.max_ts, high)
-    sums.min_ts = min(sums.min_ts, low)
-    declared = (field.topic, field.partition, field.base, field.rows, field.appended_at)
-    if declared != (topic, partition, entry.base, entry.rows, entry.appended_at):
+        timestamps = message.slice(head_length, min(8 * entry.rows, len(message) - head_length))
+        min_ts, max_ts = time_range(pa.Array.from_buffers(pa.int64(), len(timestamps) // 8, [None, timestamps]))
+    totals.max_ts = max(totals.max_ts, max_ts)
+    totals.min_ts = min(totals.min_ts, min_ts)
+    declared_fields = (field.topic, field.partition, field.base, field.rows, field.appended_at)
+    if declared_fields != (topic, partition, entry.base, entry.rows, entry.appended_at):
         raise damaged(
             reader.path,
             entry.position,
             (entry.base, entry.end),
             "the message belongs to another topic, partition or offset",
         )
-    found = (sums.end, sums.position, len(message), low, high, sums.max_ts)
-    if found != (entry.base, entry.position, entry.length, entry.min_ts, entry.max_ts, entry.run_max_ts):
+    actual_fields = (totals.end, totals.position, len(message), min_ts, max_ts, totals.max_ts)
+    if actual_fields != (entry.base, entry.position, entry.length, entry.min_ts, entry.max_ts, entry.run_max_ts):
         raise damaged(
             reader.index_path, entry.position, (entry.base, entry.end), "the index and the messages do not agree"
         )
-    if entry.appended_at < sums.appended_at:
+    if entry.appended_at < totals.appended_at:
         raise damaged(reader.index_path, entry.position, (entry.base, entry.end), "append times are out of order")
     if not entry.layout:  # otherwise a template wrote it, not pyarrow
         with contextlib.suppress(pa.ArrowInvalid, OSError):  # the scan reports these
-            if why := find_damage(pa.ipc.read_record_batch(message, reader.schema)):
-                raise damaged(reader.path, entry.position, (entry.base, entry.end), why)
-    sums.end, sums.position, sums.appended_at = entry.end, entry.end_position, entry.appended_at
+            if reason := find_damage(pa.ipc.read_record_batch(message, reader.schema)):
+                raise damaged(reader.path, entry.position, (entry.base, entry.end), reason)
+    totals.end, totals.position, totals.appended_at = entry.end, entry.end_position, entry.appended_at
 
 
 def has_no_records(directory: Path, uuid: str) -> bool:

@@ -25,12 +25,12 @@ def save(stream: Path, end_position: int, appended_at: int) -> None:
     """
     fd = files.open_rw(stream.with_name("lock"))
     try:
-        saved = files.pread(fd, _NOTE.size, _POSITION)
-        if len(saved) == _NOTE.size:
-            saved_id, saved_end, saved_at = _NOTE.unpack(saved)
+        saved_bytes = files.pread(fd, _NOTE.size, _POSITION)
+        if len(saved_bytes) == _NOTE.size:
+            saved_id, saved_end, saved_at = _NOTE.unpack(saved_bytes)
             if saved_id.hex() == stream.stem and (saved_at, saved_end) >= (appended_at, end_position):
                 return
-        files.pwrite(fd, _note(stream, end_position, appended_at), _POSITION)
+        files.pwrite(fd, _pack_note(stream, end_position, appended_at), _POSITION)
     finally:
         files.close(fd)
 
@@ -38,10 +38,10 @@ def save(stream: Path, end_position: int, appended_at: int) -> None:
 def was_indexed(stream: Path, end_position: int, appended_at: int) -> bool:
     """Return whether the note names this message."""
     with contextlib.suppress(OSError):
-        saved = files.read(stream.with_name("lock"))
-        return saved.startswith(_note(stream, end_position, appended_at), _POSITION)
+        saved_bytes = files.read(stream.with_name("lock"))
+        return saved_bytes.startswith(_pack_note(stream, end_position, appended_at), _POSITION)
     return False
 
 
-def _note(stream: Path, end_position: int, appended_at: int) -> bytes:
+def _pack_note(stream: Path, end_position: int, appended_at: int) -> bytes:
     return _NOTE.pack(bytes.fromhex(stream.stem), end_position, appended_at)

@@ -47,24 +47,31 @@ def roll_in(
 
     `before` is the row read under the partition lock. `lineage_start` starts a new lineage at that offset.
     """
-    row = _extend(catalog, tx, before, [] if closed is None else [closed])
+    row = _extend_partition(catalog, tx, before, [] if closed is None else [closed])
     if lineage_start is not None:
         row = start_lineage(tx, row, lineage_start)
     add_garbage(tx, garbage, due_at)
     return update_partition(tx, row, active=active, active_schema=active_schema, boot_id=boot_id)
 
 
-def _extend(catalog: Catalog, tx: Statements, before: PartitionRow, segments: Sequence[Segment]) -> PartitionRow:
+def _extend_partition(
+    catalog: Catalog, tx: Statements, locked_row: PartitionRow, segments: Sequence[Segment]
+) -> PartitionRow:
     """Adds segments at the end of a partition and returns its new row, which the caller saves."""
-    row = catalog.read_partition(tx, before.topic_id, before.partition)
-    if row.active != before.active or row.end_offset != before.end_offset:
+    row = catalog.read_partition(tx, locked_row.topic_id, locked_row.partition)
+    if row.active != locked_row.active or row.end_offset != locked_row.end_offset:
         raise RuntimeError(f"partition {row.partition} of {row.topic_id} changed without its lock")
     if not segments:
         return row
     for segment in segments:
-        _check_new(tx, row.topic_id, row.partition, segment)
+        _check_not_committed(tx, row.topic_id, row.partition, segment)
         add_segments(tx, row.topic_id, row.partition, [segment])
-    tx.run("count_pushed", topic_id=row.topic_id, partition=row.partition, bytes=sum(s.length for s in segments))
+    tx.run(
+        "count_pushed",
+        topic_id=row.topic_id,
+        partition=row.partition,
+        bytes=sum(segment.length for segment in segments),
+    )
     return dataclasses.replace(row, end_offset=segments[-1].end, prefix_max_ts=segments[-1].prefix_max_ts)
 
 
@@ -89,14 +96,14 @@ def link(
     """
     with _link_transaction(catalog, idempotent=writer is not None or also is not None) as tx:
         if writer is not None:
-            known = known_batch(tx, *writer)
-            if known is not None:
-                return known
+            original_positions = known_batch(tx, *writer)
+            if original_positions is not None:
+                return original_positions
             add_batch(tx, writer, positions, run_id, now, topic_ids or {})
         if alter is not None:
             alter(tx)
-        for key, before in rows.items():
-            update_partition(tx, _extend(catalog, tx, before, segments[key]), active=None)
+        for key, locked_row in rows.items():
+            update_partition(tx, _extend_partition(catalog, tx, locked_row, segments[key]), active=None)
         add_commit(tx, segments, now)
         if also is not None:
             also(tx, positions)
@@ -106,19 +113,19 @@ def link(
 @contextlib.contextmanager
 def _link_transaction(catalog: Catalog, *, idempotent: bool) -> Iterator[Statements]:
     """A durable transaction. An I/O error in its commit leaves the outcome unknown; a full disk rolls it back."""
-    committing = False
+    is_committing = False
     try:
         with catalog.driver.write(durable=True) as tx:
             yield tx
-            committing = True
+            is_committing = True
     except StoreError as error:
-        if idempotent or not committing or getattr(error.__cause__, "sqlite_errorname", None) == "SQLITE_FULL":
+        if idempotent or not is_committing or getattr(error.__cause__, "sqlite_errorname", None) == "SQLITE_FULL":
             raise
         message = f"{error.message}; check whether the records were committed before writing them again"
         raise StoreError(message, **error.details, outcome="unknown") from error
 
 
-def _check_new(tx: Statements, topic_id: str, partition: int, segment: Segment) -> None:
+def _check_not_committed(tx: Statements, topic_id: str, partition: int, segment: Segment) -> None:
     """Rejects a staged file that is already committed, even if compaction has since replaced it."""
     path = f"topics/{topic_id}/{partition}/{segment.uuid}.{segment.kind}"
     if segment.kind == "arrow" and (tx.row("segment_by_uuid", uuid=segment.uuid) or tx.row("garbage_row", path=path)):

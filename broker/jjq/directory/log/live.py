@@ -42,7 +42,9 @@ class LiveFiles:
         self._open_stream = open_stream
         self._mutex = threading.Lock()
         self._readers: dict[int, StreamReader] = {}
-        self._checked: dict[int, Entry] = {}  # by partition, an entry that was followed by only one unindexed write
+        self._checked_entries: dict[
+            int, Entry
+        ] = {}  # by partition, an entry that was followed by only one unindexed write
 
     @contextlib.contextmanager
     def reader(self, row: PartitionRow) -> Iterator[StreamReader]:
@@ -63,17 +65,17 @@ class LiveFiles:
     def last_entry(self, row: PartitionRow) -> Entry:
         """Return the last index entry of an active file. Raises DamagedSegment if later ones have been cut off."""
         with self.reader(row) as reader:
-            last = reader.last()
-            if last.kind == CLOSE or reader.surveyed or self._checked.get(row.partition) == last:
-                return last
-            if reader.has_data_at(last.end_position):
+            entry = reader.last()
+            if entry.kind == CLOSE or reader.surveyed or self._checked_entries.get(row.partition) == entry:
+                return entry
+            if reader.has_data_at(entry.end_position):
                 with files.reading(reader.path):
-                    has_later_writes = lacks_entries(reader.path, last.end_position)
-                if has_later_writes and reader.last() == last:  # otherwise they were appended during the check
-                    raise truncated_index(reader.index_path, last.end)
+                    has_later_writes = lacks_entries(reader.path, entry.end_position)
+                if has_later_writes and reader.last() == entry:  # otherwise they were appended during the check
+                    raise truncated_index(reader.index_path, entry.end)
                 if not has_later_writes:
-                    self._checked[row.partition] = last
-            return last
+                    self._checked_entries[row.partition] = entry
+            return entry
 
     def open_path(self, partition: int) -> Path | None:
         return None if (reader := self._readers.get(partition)) is None else reader.path
@@ -94,8 +96,8 @@ class LiveFiles:
             reader = self._readers.get(partition)
             if reader is None:
                 return []
-            base = reader.base
-        return [Segment(reader.path.stem, "arrows", base, base, 0, 0, 0, 0, 0, 0, 0, 0)]
+            base_offset = reader.base
+        return [Segment(reader.path.stem, "arrows", base_offset, base_offset, 0, 0, 0, 0, 0, 0, 0, 0)]
 
     def tail(
         self, partition: int, offset: int, rows: int, user: pa.Schema, metadata: Sequence[str], target_bytes: int
@@ -109,30 +111,34 @@ class LiveFiles:
             # If the caller's schema differs from the file's, a planned read handles it.
             if reader is None or offset < reader.base or reader.schema.types[SYSTEM_COLUMNS:] != user.types:
                 return None
-            end, closed = reader.end()
-            if closed or end <= offset:
+            end, is_closed = reader.end()
+            if is_closed or end <= offset:
                 return None
             stop = min(end, offset + rows)
-            found: list[tuple[int, pa.RecordBatch]] = []
+            scanned_batches: list[tuple[int, pa.RecordBatch]] = []
             size = 0
             try:
-                for each in itertools.islice(reader.scan(offset, stop), _TAIL_BATCHES):
-                    found.append(each)  # keeps the batches that precede an error
-                    size += each[1].get_total_buffer_size()
+                for offset_and_batch in itertools.islice(reader.scan(offset, stop), _TAIL_BATCHES):
+                    scanned_batches.append(offset_and_batch)  # keeps the batches that precede an error
+                    size += offset_and_batch[1].get_total_buffer_size()
                     if size >= target_bytes:
                         break
             except JjqError:
-                if not found:
+                if not scanned_batches:
                     raise  # otherwise the next read raises it
-            physical = reader.schema
-        part = Slice(self._topic_id, self._topic, partition, offset, stop, 0, 0)
+            physical_schema = reader.schema
+        offset_range = Slice(self._topic_id, self._topic, partition, offset, stop, 0, 0)
         output = output_schema(user, metadata)
-        pieces = []
-        for base, batch in found:
-            first = max(base, offset)
-            cut = batch.slice(first - base, min(base + batch.num_rows, stop) - first)
-            pieces.append(project(cut, physical, first, part, user, metadata, output))
-        return next(rebatch(pieces, target_bytes), None)
+        output_batches = []
+        for base_offset, batch in scanned_batches:
+            first_offset = max(base_offset, offset)
+            sliced_batch = batch.slice(
+                first_offset - base_offset, min(base_offset + batch.num_rows, stop) - first_offset
+            )
+            output_batches.append(
+                project(sliced_batch, physical_schema, first_offset, offset_range, user, metadata, output)
+            )
+        return next(rebatch(output_batches, target_bytes), None)
 
     def singles(self, partition: int, offset: int) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
         """Call `StreamReader.singles` on the active file. If it returns no records, use `tail`."""

@@ -7,7 +7,7 @@ import contextlib
 from jjq.directory.log.rolling import Partition
 from jjq.system.lockset import LockSet
 
-_KEPT_OPEN = 4  # partitions that keep their own files open while locked
+_MAX_OPEN_PARTITIONS = 4  # partitions that keep their own files open while locked
 
 
 class PartitionLocks(contextlib.ExitStack):
@@ -20,7 +20,7 @@ class PartitionLocks(contextlib.ExitStack):
 
     def acquire(self, log: Partition) -> None:
         self._count += 1
-        if self._count <= _KEPT_OPEN:
+        if self._count <= _MAX_OPEN_PARTITIONS:
             self.enter_context(log.exclusive())
             return
         if self._overflow is None:

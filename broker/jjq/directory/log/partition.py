@@ -44,9 +44,9 @@ class Encoding(NamedTuple):
     messages: list[Encoded]
 
 
-def _acknowledge(requests: list[Request], offset: int, stamp: int) -> None:
+def _acknowledge(requests: list[Request], offset: int, timestamp: int) -> None:
     for request in requests:
-        request.timestamp = stamp if request.stamps is None else request.stamps[0]
+        request.timestamp = timestamp if request.stamps is None else request.stamps[0]
         request.offset = offset  # set last, because it acknowledges the request
         offset += request.rows
 
@@ -119,13 +119,13 @@ class PartitionLog(Partition):
     def append_unsynced(self, requests: list[Request]) -> bool:
         """`append_all`, unless that needs a sync or the catalog. After False, nothing was written."""
         settings = self._settings
-        first = requests[0]
+        request = requests[0]
         if settings is None or settings.sync == "always":
             return False
-        template = self._template_for(first) if len(requests) == 1 and type(first) is Append else None
+        template = self._template_for(request) if len(requests) == 1 and type(request) is Append else None
         try:
             with self._mutex:
-                if template is None or not without_blocking(self._run_write, self._write_row, first, template):
+                if template is None or not without_blocking(self._run_write, self._write_row, request, template):
                     without_blocking(self._write, requests)
         except WouldBlock:
             return False
@@ -248,9 +248,9 @@ class PartitionLog(Partition):
         version = settings.schema_version
         sync = settings.sync == "always"
         if sync and (peers := self._peer_requests_locked(settings)):
-            own = one_request(version, value, partition_count, key, push_id)
-            groups, messages = encode_all([own, *peers], self._metadata, version)
-            return run(self._append_encoded_steps(active, [own], groups, messages, peers, now, sync))[1:]
+            request = one_request(version, value, partition_count, key, push_id)
+            groups, messages = encode_all([request, *peers], self._metadata, version)
+            return run(self._append_encoded_steps(active, [request], groups, messages, peers, now, sync))[1:]
         assert settings.template is not None
         return active.append_value_locked(
             settings.template, self._topic_bytes, self.partition, value, now, sync, key, push_id
@@ -283,51 +283,53 @@ class PartitionLog(Partition):
             before_blocking()
         for request in requests:
             request.error = MorePartitions() if 0 < request.partition_count < settings.partitions else None
-        accepted = [request for request in requests if request.error is None]
-        screened = None
-        if any(request.sequenced for request in accepted):
-            screened = yield from self._producers.screen_steps(active, accepted, now)
-            accepted = screened.new
-        result: tuple[list[Request], int, int] = [], active.end, now
-        if accepted:
+        valid_requests = [request for request in requests if request.error is None]
+        screening = None
+        if any(request.sequenced for request in valid_requests):
+            screening = yield from self._producers.screen_steps(active, valid_requests, now)
+            valid_requests = screening.new
+        acknowledgement: tuple[list[Request], int, int] = [], active.end, now
+        if valid_requests:
             version, count, groups, messages = encoding
-            if len(accepted) < count or settings.schema_version != version:
-                groups, messages = encode_all(accepted, self._metadata, settings.schema_version)
+            if len(valid_requests) < count or settings.schema_version != version:
+                groups, messages = encode_all(valid_requests, self._metadata, settings.schema_version)
             if peers := self._peer_requests_locked(settings):
                 groups.append([*peers])
                 messages += encode_all(peers, self._metadata, settings.schema_version)[1]
-            result = yield from self._append_encoded_steps(active, accepted, groups, messages, peers, now, sync)
-        if screened is not None:
-            self._producers.settle(screened, result[0])
-        _acknowledge(*result)
+            acknowledgement = yield from self._append_encoded_steps(
+                active, valid_requests, groups, messages, peers, now, sync
+            )
+        if screening is not None:
+            self._producers.settle(screening, acknowledgement[0])
+        _acknowledge(*acknowledgement)
 
     def _lock_or_ask(
         self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
     ) -> Answer | None:
         """Take the lock and return None, or have its holder write the value. The caller unlocks."""
         fd = self._lock_fd
-        waiting = self._waiting
+        peer_sync = self._waiting
         if not files.try_fair_lock(fd):
-            if waiting is None or push_id is not NO_PRODUCER or not waiting.ask(value, partition_count, key):
+            if peer_sync is None or push_id is not NO_PRODUCER or not peer_sync.ask(value, partition_count, key):
                 files.lock_fairly(fd)
                 self._open_waiting()
                 if self._waiting is not None:
                     self._waiting.claim_slot_locked()
-            elif (answer := self._await(waiting)) is not None:
+            elif (answer := self._await_answer(peer_sync)) is not None:
                 return answer
         if self._waiting is not None:
             self._waiting.begin_round_locked()
         return None
 
-    def _await(self, waiting: PeerSync) -> Answer | None:
+    def _await_answer(self, peer_sync: PeerSync) -> Answer | None:
         """Wait for the answer to this process's request, or return None with the lock held."""
         fd = self._lock_fd
-        seen = set()
+        seen_rounds = set()
         for _ in range(_MAX_POLLS):
-            seen.add(waiting.await_round())
-            if (answer := self._confirmed_answer(waiting)) is not None:
+            seen_rounds.add(peer_sync.await_round())
+            if (answer := self._confirmed_answer(peer_sync)) is not None:
                 return answer
-            if len(seen) > _MAX_ROUNDS:
+            if len(seen_rounds) > _MAX_ROUNDS:
                 files.lock_fairly(fd)
                 break
             if files.try_fair_lock(fd):
@@ -335,23 +337,23 @@ class PartitionLog(Partition):
             os.sched_yield()  # the lock holder has not announced its round yet
         else:
             files.lock_fairly(fd)
-        if (answer := self._confirmed_answer(waiting)) is None:
-            waiting.withdraw()
+        if (answer := self._confirmed_answer(peer_sync)) is None:
+            peer_sync.withdraw()
         return answer
 
-    def _confirmed_answer(self, waiting: PeerSync) -> Answer | None:
+    def _confirmed_answer(self, peer_sync: PeerSync) -> Answer | None:
         """Return the answer to this process's request if the index confirms it.
 
         Under the lock, None is final. Raises StoreError if the outcome cannot be read.
         """
         active = self._active
         try:
-            answer = waiting.answer()
+            answer = peer_sync.answer()
             if answer is None:
                 return None
             if active is not None and active.uuid == answer.uuid.hex():
                 return answer if active.has(answer.entry, answer.position) else None
-            return answer if waiting.counts(answer) else None
+            return answer if peer_sync.counts(answer) else None
         except OSError as error:
             raise StoreError(
                 f"cannot tell whether another process wrote this push to {self.directory}: "
@@ -367,15 +369,17 @@ class PartitionLog(Partition):
         if self._waiting is None or not _writes_for_peers(settings):
             return []
         partitions = settings.partitions
-        return [each for each in self._waiting.requests_locked() if not 0 < each.partition_count < partitions]
+        return [request for request in self._waiting.requests_locked() if not 0 < request.partition_count < partitions]
 
-    def _reply_to(self, peers: list[PeerRequest], active: ActiveFile, offset: int, stamp: int) -> EntriesCallback:
+    def _build_reply(
+        self, peers: list[PeerRequest], active: ActiveFile, offset: int, timestamp: int
+    ) -> EntriesCallback:
         """Build the callback that answers requests whose records end the last message, starting at `offset`."""
 
         def reply(position: int, entries: list[bytes]) -> None:
             assert self._waiting is not None
             position += (len(entries) - 1) * ENTRY_SIZE
-            self._waiting.reply_locked(peers, active.uuid, position, offset, stamp, entries[-1])
+            self._waiting.reply_locked(peers, active.uuid, position, offset, timestamp, entries[-1])
 
         return reply
 
@@ -393,18 +397,22 @@ class PartitionLog(Partition):
 
         Returns this process's successful requests, their first offset and the timestamp.
         """
-        stamp = max(now, active.last_ts)
+        timestamp = max(now, active.last_ts)
         offset = active.end
         messages = [
-            message.stamped(stamp) if group[0].stamps is None else message
+            message.stamped(timestamp) if group[0].stamps is None else message
             for message, group in zip(messages, groups, strict=True)
         ]
-        reply = self._reply_to(peers, active, offset + sum(each.rows for each in requests), stamp) if peers else None
+        reply = (
+            self._build_reply(peers, active, offset + sum(request.rows for request in requests), timestamp)
+            if peers
+            else None
+        )
         try:
             yield from active.append_steps(self._topic_bytes, self.partition, messages, now, sync, reply)
         except OSError as error:
             requests = self._written_before_error_locked(active, requests, offset, error)
-        return requests, offset, stamp
+        return requests, offset, timestamp
 
     def _written_before_error_locked(
         self, active: ActiveFile, requests: list[Request], end: int, error: OSError
@@ -415,7 +423,7 @@ class PartitionLog(Partition):
         """
         try:
             active.refresh_locked()
-        except OSError as unreadable:
+        except OSError as read_error:
             raise StoreError(
                 f"cannot append to {self.directory}: {error.strerror or error}; its index cannot be read either, "
                 f"so check whether the records were written before pushing them again",
@@ -423,7 +431,7 @@ class PartitionLog(Partition):
                 path=str(self.directory),
                 errno=error.errno,
                 outcome="unknown",
-            ) from unreadable
+            ) from read_error
         if active.end <= end:
             raise error
         for request in requests:
@@ -431,7 +439,7 @@ class PartitionLog(Partition):
             if end > active.end:
                 request.error = files.translate(error, "append to", self.directory)
                 request.error.__cause__ = error
-        return [each for each in requests if each.error is None]
+        return [request for request in requests if request.error is None]
 
     def after_fork(self) -> None:
         """Drop the parent's groups, whose threads do not exist in the child."""

@@ -68,7 +68,7 @@ class PeerRequest(OneValue):
         self.number = number
 
 
-def _start(slot: int) -> int:
+def _slot_position(slot: int) -> int:
     return (1 + slot) * SLOT_BYTES
 
 
@@ -79,11 +79,11 @@ class PeerSync:
         self._directory = directory
         self.fd = files.open_lock(directory / NAME)
         self._slot = -1
-        self._number = int.from_bytes(os.urandom(7), "little")  # random, so that stale answers do not match
-        self._pending = False
+        self._request_number = int.from_bytes(os.urandom(7), "little")  # random, so that stale answers do not match
+        self._has_pending_request = False
 
     def close(self) -> None:
-        # first, so that a retry after an interrupt cannot close a reused number
+        # Clear the descriptor first, so that a retry after an interrupt cannot close a reused number.
         fd = self.fd
         self.fd = -1
         if fd >= 0:
@@ -107,27 +107,27 @@ class PeerSync:
         payload = value if key is None else key + value
         if self._slot < 0 or len(payload) > MAX_REQUEST_BYTES:
             return False
-        self._number += 1
-        fields = self._number, partition_count, _NO_KEY if key is None else len(key), len(value)
+        self._request_number += 1
+        fields = self._request_number, partition_count, _NO_KEY if key is None else len(key), len(value)
         head = REQUEST.pack(*fields, crc32c(payload, crc32c(_REQUEST_FIELDS.pack(*fields))))
         try:
-            files.pwrite(self.fd, head + payload, _start(self._slot) + REQUEST_AT)
+            files.pwrite(self.fd, head + payload, _slot_position(self._slot) + REQUEST_AT)
         except OSError:
             return False
-        self._pending = True
+        self._has_pending_request = True
         with contextlib.suppress(OSError):  # a signal handler may raise this after the write succeeded
-            self._set_request_number(self._slot, self._number)
+            self._set_request_number(self._slot, self._request_number)
         return True
 
     def withdraw(self) -> None:
         """Cancel the request. Unless the caller holds the partition lock, the current round may still write it."""
-        if self._pending:
+        if self._has_pending_request:
             try:
                 self._set_request_number(self._slot, 0)
             except OSError:  # give up the slot instead: requests in unclaimed slots are skipped
                 fcntl.fcntl(self.fd, platform.LOCK_TRY, platform.byte_lock(self._slot, F_UNLCK))
                 self._slot = -1
-            self._pending = False
+            self._has_pending_request = False
 
     def leave(self) -> None:
         """Withdraw despite interrupts, so that an abandoned value is not written later."""
@@ -164,11 +164,13 @@ class PeerSync:
 
     def answer(self) -> Answer | None:
         """The unconfirmed answer to this process's request, if any. Raises OSError."""
-        data = files.peek(self.fd, ANSWER.size + 4, _start(self._slot))
-        if len(data) < ANSWER.size + 4 or crc32c(data[:-4]) != int.from_bytes(data[-4:], "little"):
+        answer_bytes = files.peek(self.fd, ANSWER.size + 4, _slot_position(self._slot))
+        if len(answer_bytes) < ANSWER.size + 4 or crc32c(answer_bytes[:-4]) != int.from_bytes(
+            answer_bytes[-4:], "little"
+        ):
             return None
-        answer = Answer._make(ANSWER.unpack_from(data))
-        return answer if self._pending and answer.number == self._number else None
+        answer = Answer._make(ANSWER.unpack_from(answer_bytes))
+        return answer if self._has_pending_request and answer.number == self._request_number else None
 
     def counts(self, answer: Answer) -> bool:
         """Whether the entry of an answer is in the index."""
@@ -182,8 +184,8 @@ class PeerSync:
         """Announce a round for other processes to wait on. The caller ends it with END_ROUND."""
         self.withdraw()  # needed only after repeated interrupts
         # Use a new byte, because waiters on the last round may not have run yet. Skip bytes held by stopped processes.
-        last = self._last_round()
-        for number in (each % SLOTS for each in range(last + 1, last + SLOTS)):
+        last_round = self._last_round()
+        for number in (round_number % SLOTS for round_number in range(last_round + 1, last_round + SLOTS)):
             try:
                 fcntl.fcntl(self.fd, platform.LOCK_TRY, _BEGIN[number])
             except BlockingIOError:
@@ -194,44 +196,48 @@ class PeerSync:
 
     def requests_locked(self) -> list[PeerRequest]:
         """The unanswered requests of other live processes."""
-        data = self._read(NUMBERS.size, 0)
-        if len(data) < NUMBERS.size or data.count(0) == len(data):
+        header = self._read(NUMBERS.size, 0)
+        if len(header) < NUMBERS.size or header.count(0) == len(header):
             return []
-        asked = []
-        for slot, number in enumerate(NUMBERS.unpack(data)):
-            if number and slot != self._slot and (request := self._request(slot, number)) is not None:
-                asked.append(request)
-        return asked
+        requests = []
+        for slot, number in enumerate(NUMBERS.unpack(header)):
+            if number and slot != self._slot and (request := self._read_request(slot, number)) is not None:
+                requests.append(request)
+        return requests
 
-    def _request(self, slot: int, number: int) -> PeerRequest | None:
-        data = self._read(SLOT_BYTES, _start(slot))
-        if len(data) < _KEY_AT or _NUMBER.unpack_from(data)[0] == number:
+    def _read_request(self, slot: int, number: int) -> PeerRequest | None:
+        slot_bytes = self._read(SLOT_BYTES, _slot_position(slot))
+        if len(slot_bytes) < _KEY_AT or _NUMBER.unpack_from(slot_bytes)[0] == number:
             return None  # already answered
-        *fields, crc = REQUEST.unpack_from(data, REQUEST_AT)
-        asked, partition_count, key_length, length = fields
+        *fields, crc = REQUEST.unpack_from(slot_bytes, REQUEST_AT)
+        stored_number, partition_count, key_length, length = fields
         value_at = _KEY_AT + (0 if key_length == _NO_KEY else key_length)
         end = value_at + length
         # The CRC covers the header too, because the owner may be replacing its request during this read.
         if (
-            asked != number
-            or end > len(data)
-            or crc32c(data[_KEY_AT:end], crc32c(_REQUEST_FIELDS.pack(*fields))) != crc
+            stored_number != number
+            or end > len(slot_bytes)
+            or crc32c(slot_bytes[_KEY_AT:end], crc32c(_REQUEST_FIELDS.pack(*fields))) != crc
         ):
             return None
         # Requests from exited processes are skipped.
         if not platform.byte_is_locked(self.fd, slot):
             return None
         return PeerRequest(
-            slot, number, data[value_at:end], partition_count, None if key_length == _NO_KEY else data[_KEY_AT:value_at]
+            slot,
+            number,
+            slot_bytes[value_at:end],
+            partition_count,
+            None if key_length == _NO_KEY else slot_bytes[_KEY_AT:value_at],
         )
 
     def reply_locked(
-        self, asked: Sequence[PeerRequest], uuid: str, position: int, offset: int, ts: int, entry: bytes
+        self, requests: Sequence[PeerRequest], uuid: str, position: int, offset: int, ts: int, entry: bytes
     ) -> None:
         """Answer requests with their offsets and the entry about to be written at `position` in the index.
 
         After an OSError the entry must not be written, because unanswered processes write their own values.
         """
-        for number, each in enumerate(asked):
-            fields = ANSWER.pack(each.number, bytes.fromhex(uuid), position, offset + number, ts, entry)
-            files.pwrite(self.fd, fields + crc32c(fields).to_bytes(4, "little"), _start(each.slot))
+        for index, request in enumerate(requests):
+            fields = ANSWER.pack(request.number, bytes.fromhex(uuid), position, offset + index, ts, entry)
+            files.pwrite(self.fd, fields + crc32c(fields).to_bytes(4, "little"), _slot_position(request.slot))

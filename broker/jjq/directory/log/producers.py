@@ -45,70 +45,70 @@ class Producers:
         self._topic_id = topic_id
         self._partition = partition
         self._key = {"topic_id": topic_id, "partition": partition}
-        self._recent: Recent = {}  # of the producers that have a batch in `_file`
-        self._unsaved: set[int] = set()
-        self._file = ""
+        self._recent_batches: Recent = {}  # of the producers that have a batch in `_file_id`
+        self._unsaved_producers: set[int] = set()
+        self._file_id = ""
         self._lineage = -1
         self._scanned_to = 0
 
     def screen_steps(self, active: ActiveFile, requests: Sequence[Request], now: int) -> Steps[Screened]:
         """Check requests in the order in which they would be appended, and settle the refused ones."""
-        if self._file != active.uuid and not self._is_enrolled():
+        if self._file_id != active.uuid and not self._is_enrolled():
             yield CatalogWrite(self._catalog, lambda tx: tx.run("add_sequenced", **self._key))
-            self._begin(active)
+            self._begin_file(active)
             self._scanned_to = active.end  # no earlier message can have a sequence number
         self._catch_up(active)
-        new: list[Request] = []
-        resent = []
-        changed = Recent()
+        new_requests: list[Request] = []
+        resent_requests = []
+        updated_batches = Recent()
         offset = active.end
         for request in requests:
             if isinstance(request, Append) and (sequenced := request.sequenced) is not None:
-                recent = changed.get(sequenced.producer) or self._batches(sequenced.producer)
+                recent_batches = updated_batches.get(sequenced.producer) or self._get_batches(sequenced.producer)
                 try:
-                    original = find_duplicate(recent, sequenced, request.rows)
+                    original_batch = find_duplicate(recent_batches, sequenced, request.rows)
                 except OutOfSequence as error:
                     request.refuse(error)
                     continue
-                if original is not None:
-                    resent.append((request, original))
+                if original_batch is not None:
+                    resent_requests.append((request, original_batch))
                     continue
-                stamp = max(now, active.last_ts) if request.stamps is None else request.stamps[0]
-                batch = ProducerBatch(sequenced.epoch, sequenced.sequence, request.rows, offset, stamp, now)
-                changed[sequenced.producer] = [*recent, batch][-REMEMBERED:]
-            new.append(request)
+                timestamp = max(now, active.last_ts) if request.stamps is None else request.stamps[0]
+                batch = ProducerBatch(sequenced.epoch, sequenced.sequence, request.rows, offset, timestamp, now)
+                updated_batches[sequenced.producer] = [*recent_batches, batch][-REMEMBERED:]
+            new_requests.append(request)
             offset += request.rows
-        return Screened(new, resent, changed, active.end)
+        return Screened(new_requests, resent_requests, updated_batches, active.end)
 
-    def settle(self, screened: Screened, written: Sequence[Request]) -> None:
+    def settle(self, screening: Screened, written_requests: Sequence[Request]) -> None:
         """Answer the resent requests after an append. If that was partial, the next check reads the file."""
-        failed = screened.new[len(written) :]
-        end = screened.start + sum(each.rows for each in written)
-        for request, original in screened.resent:
-            if failed and original.base >= end:
-                request.error = failed[0].error
+        failed_requests = screening.new[len(written_requests) :]
+        end = screening.start + sum(request.rows for request in written_requests)
+        for request, original_batch in screening.resent:
+            if failed_requests and original_batch.base >= end:
+                request.error = failed_requests[0].error
             else:
-                request.timestamp, request.offset = original.timestamp, original.base
-        if not failed:
-            self._recent |= screened.changed
-            self._unsaved.update(screened.changed)
+                request.timestamp, request.offset = original_batch.timestamp, original_batch.base
+        if not failed_requests:
+            self._recent_batches |= screening.changed
+            self._unsaved_producers.update(screening.changed)
             self._scanned_to = end
 
-    def save_steps(self, closed: ActiveFile) -> Steps[None]:
+    def save_steps(self, closed_file: ActiveFile) -> Steps[None]:
         """Call before the catalog learns that the file is closed."""
-        if self._file == closed.uuid or self._is_enrolled():
+        if self._file_id == closed_file.uuid or self._is_enrolled():
             with contextlib.suppress(DamagedSegment):  # a damaged file must still be closed
-                self._catch_up(closed)
-            yield from self._save_steps(closed.appended_at)
+                self._catch_up(closed_file)
+            yield from self._save_steps(closed_file.appended_at)
 
     def _is_enrolled(self) -> bool:
         return self._catalog.driver.row("is_sequenced", **self._key) is not None
 
     def _catch_up(self, active: ActiveFile) -> None:
         if self._scanned_to > active.end:  # a failed sync has discarded records
-            self._file, self._unsaved = "", set()
-        if self._file != active.uuid:
-            self._begin(active)
+            self._file_id, self._unsaved_producers = "", set()
+        if self._file_id != active.uuid:
+            self._begin_file(active)
         if self._scanned_to == active.end:
             return
         before_blocking()
@@ -118,50 +118,52 @@ class Producers:
                     break
                 with contextlib.suppress(NotAMessage):  # readers report the damage
                     (field,) = fields_of(reader, [entry])
-                    if (mark := from_mark(field.producer, field.sequence)) is not None:
+                    if (sequenced := from_mark(field.producer, field.sequence)) is not None:
                         batch = ProducerBatch(
-                            mark.epoch, mark.sequence, entry.rows, entry.base, entry.min_ts, entry.appended_at
+                            sequenced.epoch, sequenced.sequence, entry.rows, entry.base, entry.min_ts, entry.appended_at
                         )
-                        self._add(mark.producer, batch)
+                        self._add_batch(sequenced.producer, batch)
         self._scanned_to = active.end
 
-    def _add(self, producer: int, batch: ProducerBatch) -> None:
-        earlier = [each for each in self._batches(producer) if each.base < batch.base]
-        self._recent[producer] = [*earlier, batch][-REMEMBERED:]
-        self._unsaved.add(producer)
+    def _add_batch(self, producer: int, batch: ProducerBatch) -> None:
+        earlier_batches = [known_batch for known_batch in self._get_batches(producer) if known_batch.base < batch.base]
+        self._recent_batches[producer] = [*earlier_batches, batch][-REMEMBERED:]
+        self._unsaved_producers.add(producer)
 
-    def _batches(self, producer: int) -> list[ProducerBatch]:
-        return self._recent.get(producer) or self._stored(producer)
+    def _get_batches(self, producer: int) -> list[ProducerBatch]:
+        return self._recent_batches.get(producer) or self._load_batches(producer)
 
-    def _stored(self, producer: int) -> list[ProducerBatch]:
+    def _load_batches(self, producer: int) -> list[ProducerBatch]:
         rows = self._catalog.driver.rows("producer_batches", producer=producer, **self._key)
         return [ProducerBatch(*row) for row in rows]
 
-    def _begin(self, active: ActiveFile) -> None:
+    def _begin_file(self, active: ActiveFile) -> None:
         """Forget the previous file's producers, after saving those that version 0.2.0 left out when it closed it."""
         lineage = self._catalog.partition(self._topic_id, self._partition).lineage
-        self._unsaved = {
+        self._unsaved_producers = {
             producer
-            for producer in (self._unsaved if lineage == self._lineage else ())
-            if all(each.base < self._recent[producer][-1].base for each in self._stored(producer))
+            for producer in (self._unsaved_producers if lineage == self._lineage else ())
+            if all(batch.base < self._recent_batches[producer][-1].base for batch in self._load_batches(producer))
         }
-        if self._unsaved and (topic := self._catalog.topic_by_id(self._topic_id)) and SWAP in topic.config:
+        if self._unsaved_producers and (topic := self._catalog.topic_by_id(self._topic_id)) and SWAP in topic.config:
             # A revert or rename has dropped the earlier batches on purpose.
-            self._unsaved = {
-                producer for producer in self._unsaved if self._recent[producer][-1].appended_at >= topic.named_at
+            self._unsaved_producers = {
+                producer
+                for producer in self._unsaved_producers
+                if self._recent_batches[producer][-1].appended_at >= topic.named_at
             }
         run(self._save_steps(active.appended_at))
-        self._recent = {}
-        self._file, self._lineage, self._scanned_to = active.uuid, lineage, active.base
+        self._recent_batches = {}
+        self._file_id, self._lineage, self._scanned_to = active.uuid, lineage, active.base
 
     def _save_steps(self, now: int) -> Steps[None]:
-        if not self._unsaved:
+        if not self._unsaved_producers:
             return
-        keys = [self._key | {"producer": producer} for producer in self._unsaved]
+        keys = [self._key | {"producer": producer} for producer in self._unsaved_producers]
         rows = [
             self._key | {"producer": producer} | batch._asdict()
-            for producer in self._unsaved
-            for batch in self._recent[producer]
+            for producer in self._unsaved_producers
+            for batch in self._recent_batches[producer]
         ]
 
         def save(tx: Statements) -> None:
@@ -170,4 +172,4 @@ class Producers:
             tx.run("drop_old_producer_batches", before=now - LIFETIME_US)
 
         yield CatalogWrite(self._catalog, save)
-        self._unsaved = set()
+        self._unsaved_producers = set()

@@ -43,7 +43,7 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
         index_bytes = files.read(index_path) if index_path.exists() else b""
         if not path.exists():
             raise missing_active(path, row.end_offset)
-        entries, why = scan_messages(path, schema, topic, partition)
+        entries, stop_reason = scan_messages(path, schema, topic, partition)
     index = fmt.valid_prefix(index_bytes)
     head = fmt.stream_head(schema)
     if not entries:
@@ -52,64 +52,64 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
         entries = [fmt.Entry(fmt.OPEN, 0, 0, 0, row.end_offset, 0, 0, len(head), fmt.NO_TS, floor, fmt.NO_TS, 0, crc)]
     end = entries[-1].end
     position = entries[-1].end_position
-    closing = next((entry for entry in index if entry.kind == fmt.CLOSE), None)
-    promised = max((entry.end for entry in index if entry.flags & fmt.SYNCED), default=row.end_offset)
-    if closing is not None:
-        promised = closing.base
-        if end > closing.base:
-            entries = [entry for entry in entries if entry.end <= closing.base]
+    close_entry = next((entry for entry in index if entry.kind == fmt.CLOSE), None)
+    synced_end = max((entry.end for entry in index if entry.flags & fmt.SYNCED), default=row.end_offset)
+    if close_entry is not None:
+        synced_end = close_entry.base
+        if end > close_entry.base:
+            entries = [entry for entry in entries if entry.end <= close_entry.base]
             end = entries[-1].end
             position = entries[-1].end_position
-    later = proof_of_sync(path, position) if why else None
-    if entries[0].base != row.end_offset or end < promised or (later is not None and closing is None):
-        lost = (end, max(promised, later.base if later else end))
+    sync_proof = proof_of_sync(path, position) if stop_reason else None
+    if entries[0].base != row.end_offset or end < synced_end or (sync_proof is not None and close_entry is None):
+        lost = (end, max(synced_end, sync_proof.base if sync_proof else end))
         raise DamagedSegment(
-            f"{path}: damaged at byte {position} ({why or 'records are missing'}): offsets {lost[0]} to {lost[1] - 1} were "
+            f"{path}: damaged at byte {position} ({stop_reason or 'records are missing'}): offsets {lost[0]} to {lost[1] - 1} were "
             f"synced but cannot be read. Run `jjq repair` to recover the intact records",
             path=str(path),
             position=position,
             lost=lost,
         )
     index_end = max((entry.end for entry in index if entry.kind == fmt.BATCH), default=row.end_offset)
-    if closing is not None:
-        index_end = min(index_end, closing.base)
-    clean = (
+    if close_entry is not None:
+        index_end = min(index_end, close_entry.base)
+    is_clean = (
         len(index) * fmt.ENTRY_SIZE == len(index_bytes)
         and bool(index)
         and index[-1].end == end
-        and (not why or closing is not None)
-        and [(e.base, e.position, e.file_crc) for e in index if e.kind == fmt.BATCH]
-        == [(e.base, e.position, e.file_crc) for e in entries if e.kind == fmt.BATCH]
+        and (not stop_reason or close_entry is not None)
+        and [(entry.base, entry.position, entry.file_crc) for entry in index if entry.kind == fmt.BATCH]
+        == [(entry.base, entry.position, entry.file_crc) for entry in entries if entry.kind == fmt.BATCH]
     )
-    return Survey(entries, end, index_end, clean, closing is not None)
+    return Survey(entries, end, index_end, is_clean, close_entry is not None)
 
 
 def copy_intact(
-    directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, partition: int, found: Survey
+    directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, partition: int, file_survey: Survey
 ) -> ActiveFile:
     """Copy the intact messages to a new, synced file. The caller holds the partition lock.
 
     Each message keeps its bounds, append time, producer ID and sequence.
     """
     assert row.active is not None
-    entries = [entry for entry in found.entries if entry.kind == BATCH]
+    entries = [entry for entry in file_survey.entries if entry.kind == BATCH]
     opened_at = entries[0].appended_at if entries else now_us()  # no message can be older than its file
     # Every attempt uses the same name, so that it replaces the copy of one that was interrupted.
     name = uuid.uuid5(uuid.UUID(row.active), "recovered").hex
     path, index_path = stream_paths(directory, name)
-    if path.exists() and any(entry.end > found.end for entry in scan_messages(path, schema, topic, partition)[0]):
+    if path.exists() and any(entry.end > file_survey.end for entry in scan_messages(path, schema, topic, partition)[0]):
         name = uuid.uuid4().hex  # that copy has been appended to, so the catalog is outdated and repair needs the file
     else:
         files.unlink(path)
         files.unlink(index_path)
     copy = ActiveFile.create(directory, name, schema, row.end_offset, row.prefix_max_ts, opened_at)
     try:
-        data = mapped(stream_paths(directory, row.active)[0])
+        stream = mapped(stream_paths(directory, row.active)[0])
         for entry in entries:
-            message = fmt.reuse(*message_at(data, entry.position), entry)
+            message = fmt.reuse(*message_at(stream, entry.position), entry)
             copy.append_locked(topic, partition, [message], entry.appended_at, sync=False)
         copy.sync_locked()
-        if found.closed:
+        if file_survey.closed:
             copy.close_locked("recovered")
     except BaseException:
         copy.close_descriptors()
@@ -123,19 +123,19 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
     Also returns the reason for stopping, which is empty if nothing or only preallocated zeros follow.
     """
     head = fmt.stream_head(schema)
-    data = mapped(path)
-    if bytes(data[: len(head)]) != head:
+    stream = mapped(path)
+    if bytes(stream[: len(head)]) != head:
         return [], "the file header does not match the topic's schema"
     crc = fmt.crc32c(head)
     entries: list[Entry] = []
     position = len(head)
     run_max = NO_TS
-    while position < len(data):
+    while position < len(stream):
         try:
-            message, field = message_at(data, position)
+            message, field = message_at(stream, position)
         except flatbuffers.NotAMessage as error:
-            rest = data.slice(position).to_pybytes()
-            return entries, "" if rest.count(0) == len(rest) else str(error)
+            trailing_bytes = stream.slice(position).to_pybytes()
+            return entries, "" if trailing_bytes.count(0) == len(trailing_bytes) else str(error)
         if field.topic != topic or field.partition != partition or (entries and field.base != entries[-1].end):
             return entries, "the message belongs to another topic, partition or offset"
         if not entries:
@@ -143,9 +143,9 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
                 Entry(OPEN, 0, 0, 0, field.base, 0, 0, len(head), NO_TS, NO_TS, NO_TS, field.appended_at, crc)
             )
         batch = pa.ipc.read_record_batch(message, schema)
-        stamps = batch.column(0).cast(pa.int64())
-        low, high = pa.compute.min_max(stamps).as_py().values()
-        run_max = max(run_max, high)
+        timestamps = batch.column(0).cast(pa.int64())
+        min_ts, max_ts = pa.compute.min_max(timestamps).as_py().values()
+        run_max = max(run_max, max_ts)
         crc = fmt.crc32c(message, crc)
         entries.append(
             Entry(
@@ -157,8 +157,8 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
                 field.rows,
                 position,
                 len(message),
-                low,
-                high,
+                min_ts,
+                max_ts,
                 run_max,
                 field.appended_at,
                 crc,
@@ -168,21 +168,21 @@ def scan_messages(path: Path, schema: pa.Schema, topic: bytes, partition: int) -
     return entries, ""
 
 
-def message_at(data: pa.Buffer, position: int) -> tuple[pa.Buffer, ActiveField]:
+def message_at(stream: pa.Buffer, position: int) -> tuple[pa.Buffer, ActiveField]:
     """Verify and return the message at a position, with its field. Raises NotAMessage."""
-    if position + flatbuffers.PREFIX > len(data):
+    if position + flatbuffers.PREFIX > len(stream):
         raise flatbuffers.NotAMessage("the file ends inside a message")
     head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(
-        bytes(data[position : position + flatbuffers.PREFIX])
+        bytes(stream[position : position + flatbuffers.PREFIX])
     )
-    if position + head_length > len(data):
+    if position + head_length > len(stream):
         raise flatbuffers.NotAMessage("the file ends inside a message")
-    head = bytes(data[position : position + head_length])
+    head = bytes(stream[position : position + head_length])
     length = head_length + flatbuffers.body_length(head)
-    if position + length > len(data):
+    if position + length > len(stream):
         raise flatbuffers.NotAMessage("the file ends inside a message")
-    return data.slice(position, length), fmt.check_active(
-        head, data.slice(position + head_length, length - head_length)
+    return stream.slice(position, length), fmt.check_active(
+        head, stream.slice(position + head_length, length - head_length)
     )
 
 
@@ -199,10 +199,10 @@ def lacks_entries(path: Path, position: int) -> bool:
     A writer that dies leaves at most one unindexed group of messages. A second group, or one that reports the first as
     synced, is written only after the first was indexed. For a single group, only the note in `last_write.py` can tell.
     """
-    groups: set[int] = set()
+    append_times: set[int] = set()
     for field, end_position in _messages_from(path, position):
-        groups.add(field.appended_at)
-        if len(groups) > 1 or field.synced_to > position:
+        append_times.add(field.appended_at)
+        if len(append_times) > 1 or field.synced_to > position:
             return True
         if last_write.was_indexed(path, end_position, field.appended_at):
             return True
@@ -224,10 +224,10 @@ def unindexed_write(path: Path, position: int) -> str | None:
 
 def _messages_from(path: Path, position: int) -> Iterator[tuple[ActiveField, int]]:
     """Yield the field and end position of each message, up to the first that is not intact."""
-    data = mapped(path)
-    while position < len(data):
+    stream = mapped(path)
+    while position < len(stream):
         try:
-            message, field = message_at(data, position)
+            message, field = message_at(stream, position)
         except flatbuffers.NotAMessage:
             return
         position += len(message)
@@ -251,13 +251,13 @@ def proof_of_sync(path: Path, position: int) -> ActiveField | None:
 
     This distinguishes damage to durable records from unsynced bytes lost in a power cut.
     """
-    data = mapped(path)
-    raw = data.to_pybytes()
-    at = raw.find(flatbuffers.CONTINUATION, position + 8)
-    while at >= 0:
+    stream = mapped(path)
+    stream_bytes = stream.to_pybytes()
+    message_position = stream_bytes.find(flatbuffers.CONTINUATION, position + 8)
+    while message_position >= 0:
         with contextlib.suppress(flatbuffers.NotAMessage):
-            _, field = message_at(data, at)
+            _, field = message_at(stream, message_position)
             if field.synced_to > position:
                 return field
-        at = raw.find(flatbuffers.CONTINUATION, at + 1)
+        message_position = stream_bytes.find(flatbuffers.CONTINUATION, message_position + 1)
     return None

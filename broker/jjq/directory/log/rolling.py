@@ -36,7 +36,7 @@ from jjq.system.posix import fcntl
 
 # How often to stat the active file's path. Synced pushes also make a cheaper check every time.
 _PATH_CHECK_US = 100_000
-_DROPPED = ("emptied", "deleted")  # close reasons that discard the records
+_DISCARDING_REASONS = ("emptied", "deleted")  # close reasons that discard the records
 _log = logging.getLogger("jjq.topic")
 
 
@@ -62,7 +62,7 @@ class Partition:
         self._catalog = catalog
         self._metadata = metadata
         self._boot_id = boot_id
-        self._relative = relative_path  # maps a file name to its path relative to the store
+        self._relative_path = relative_path  # maps a file name to its path relative to the store
         self._grace_us = grace_us
         self._check_catalog = check_catalog  # raises if the catalog is older than the files
         self._catalog_checked = False
@@ -76,7 +76,7 @@ class Partition:
         self._settings: LogSettings | None = None
         # Kept while the files are closed, so that reopening them does not read the whole index again.
         self._suspended: tuple[ActiveFile, LogSettings] | None = None
-        self._evicted = False
+        self._was_suspended = False
         self._cursors_checked = False
         self.observers: Mapping[str, AppendObserver] = {}  # by active file
         self._producers = Producers(catalog, topic_id, partition)
@@ -116,7 +116,7 @@ class Partition:
     @contextlib.contextmanager
     def _opening_lock(self) -> Iterator[Path]:
         """Yield the path of the lock file and translate errors from opening it."""
-        if self._evicted:
+        if self._was_suspended:
             self._catalog.check_not_replaced()  # the store may have been replaced while the files were closed
         with files.translated("lock", self.directory):
             try:
@@ -207,7 +207,7 @@ class Partition:
         self._active = None
         self._settings = None
         self._unchecked_until = 0
-        self._evicted = True
+        self._was_suspended = True
         if active is not None:
             active.close_descriptors()
             if settings is not None:
@@ -223,11 +223,11 @@ class Partition:
 
     def _close_lock(self) -> None:
         WRITERS.remove(self)
-        waiting = self._waiting
+        peer_sync = self._waiting
         self._waiting = None
-        if waiting is not None:
+        if peer_sync is not None:
             with contextlib.suppress(OSError):
-                waiting.close()
+                peer_sync.close()
         fd = self._lock_fd
         self._lock_fd = -1
         if fd >= 0:
@@ -251,7 +251,7 @@ class Partition:
         while True:
             active = self._active
             if active is None:
-                active = yield from self._load_steps(now)
+                active = yield from self._load_active_steps(now)
             if not active.ready_locked():
                 try:
                     active.refresh_locked()
@@ -259,7 +259,7 @@ class Partition:
                     self._row()  # raises TopicDeleted if deletion is the cause
                     raise
                 if active.closed:
-                    yield from self._finish_steps(active, now)
+                    yield from self._finish_roll_steps(active, now)
                     continue
                 if active.failed or active.torn_locked():
                     yield from self._close_steps(active, "torn")
@@ -267,32 +267,34 @@ class Partition:
             settings = self._settings
             assert settings is not None
             # Do not acknowledge writes to a removed file. Unsynced pushes check only periodically, to stay cheap.
-            due = abs(now - self._path_checked_at) > _PATH_CHECK_US
-            if due or settings.sync == "always":
-                if not active.named(force_stat=due):
+            is_check_due = abs(now - self._path_checked_at) > _PATH_CHECK_US
+            if is_check_due or settings.sync == "always":
+                if not active.named(force_stat=is_check_due):
                     self._check_lock_named()
                     self.forget_active()  # reopening by path reports what is missing
                     continue
-                if due:
+                if is_check_due:
                     self._path_checked_at = now
             if not self._cursors_checked and self._has_cursor_beyond_locked(active):
                 yield from active.close_steps("rolled")  # the next file begins a new lineage
                 continue
-            full = active.head_length + settings.segment_bytes
-            age = settings.segment_age_us
+            max_length = active.head_length + settings.segment_bytes
+            max_age_us = settings.segment_age_us
             if (
-                active.length < full
+                active.length < max_length
                 and (settings.segment_rows is None or active.rows < settings.segment_rows)
-                and (age is None or now - active.opened_at < age)
+                and (max_age_us is None or now - active.opened_at < max_age_us)
             ) or not active.rows:
                 if settings.sync != "always" and settings.segment_rows is None:
-                    until = self._path_checked_at + _PATH_CHECK_US
-                    self._unchecked_until = until if age is None else min(until, active.opened_at + age)
-                    self._unchecked_length = full
+                    deadline = self._path_checked_at + _PATH_CHECK_US
+                    self._unchecked_until = (
+                        deadline if max_age_us is None else min(deadline, active.opened_at + max_age_us)
+                    )
+                    self._unchecked_length = max_length
                 return active
-            if due:
+            if is_check_due:
                 yield from active.close_steps("rolled")
-                yield from self._finish_steps(active, now)
+                yield from self._finish_roll_steps(active, now)
             self._path_checked_at = 0  # force a path check before rolling
 
     def _check_catalog_once(self) -> None:
@@ -309,9 +311,9 @@ class Partition:
             self._cursors_checked = not self._catalog.has_cursor_beyond(self.topic_id, self.partition, active.end)
         return not self._cursors_checked
 
-    def _end_moved_back_locked(self, closed: ActiveFile) -> bool:
+    def _end_moved_back_locked(self, closed_file: ActiveFile) -> bool:
         """Whether readers may have seen offsets past the end of a closed file."""
-        return closed.highest_visible_locked() > closed.end or self._has_cursor_beyond_locked(closed)
+        return closed_file.highest_visible_locked() > closed_file.end or self._has_cursor_beyond_locked(closed_file)
 
     def _check_lock_named(self) -> None:
         """Raise StoreError if the directory was replaced, since other processes would lock a different file."""
@@ -324,14 +326,14 @@ class Partition:
                 errno=errno.ENOTDIR,
             )
 
-    def _load_steps(self, now: int) -> Steps[ActiveFile]:
+    def _load_active_steps(self, now: int) -> Steps[ActiveFile]:
         self._check_lock_named()
         row = self._row()
         settings = self._metadata.settings(appending=True)
         if row.boot_id != self._boot_id:
             row = self.recover_locked(row, settings)
         if row.active is None:
-            active = yield from self._start_steps(row, None, settings, now)
+            active = yield from self._start_file_steps(row, None, settings, now)
             self.notify_locked()
         else:
             active = self._open_active(row)
@@ -346,23 +348,29 @@ class Partition:
             self._catalog.check_not_replaced()
             raise missing_active(stream_paths(self.directory, row.active)[0], row.end_offset) from error
 
-    def _start_steps(
-        self, row: PartitionRow, closed: ActiveFile | None, settings: LogSettings, now: int
+    def _start_file_steps(
+        self, row: PartitionRow, closed_file: ActiveFile | None, settings: LogSettings, now: int
     ) -> Steps[ActiveFile]:
         """Create the next active file, and record it and the closed one in one transaction."""
-        base, floor_ts = (row.end_offset, row.prefix_max_ts) if closed is None else (closed.end, closed.last_ts)
+        base_offset, floor_ts = (
+            (row.end_offset, row.prefix_max_ts) if closed_file is None else (closed_file.end, closed_file.last_ts)
+        )
         schema = self._metadata.physical(settings.schema_version)
-        active = yield from ActiveFile.create_steps(self.directory, uuid.uuid4().hex, schema, base, floor_ts, now)
+        active = yield from ActiveFile.create_steps(
+            self.directory, uuid.uuid4().hex, schema, base_offset, floor_ts, now
+        )
         garbage: list[str] = []
-        if closed is not None and not closed.rows:
-            garbage = [self._relative(path.name) for path in stream_paths(self.directory, closed.uuid)]
+        if closed_file is not None and not closed_file.rows:
+            garbage = [self._relative_path(path.name) for path in stream_paths(self.directory, closed_file.uuid)]
         try:
-            lineage_start = closed.end if closed is not None and self._end_moved_back_locked(closed) else None
-            record = functools.partial(
+            lineage_start = (
+                closed_file.end if closed_file is not None and self._end_moved_back_locked(closed_file) else None
+            )
+            record_roll = functools.partial(
                 linking.roll_in,
                 catalog=self._catalog,
                 before=row,
-                closed=closed.segment(row.active_schema) if closed is not None and closed.rows else None,
+                closed=closed_file.segment(row.active_schema) if closed_file is not None and closed_file.rows else None,
                 active=active.uuid,
                 active_schema=settings.schema_version,
                 boot_id=self._boot_id,
@@ -370,7 +378,7 @@ class Partition:
                 garbage=garbage,
                 due_at=now_us() + self._grace_us,
             )
-            yield CatalogWrite(self._catalog, record)
+            yield CatalogWrite(self._catalog, record_roll)
         except BaseException:
             # The transaction may have committed, so keep the file. Maintenance removes it if it is unlisted.
             active.close_descriptors()
@@ -378,16 +386,16 @@ class Partition:
             raise
         return active.observed_by(self.observers)
 
-    def _finish_steps(self, closed: ActiveFile, now: int) -> Steps[None]:
+    def _finish_roll_steps(self, closed_file: ActiveFile, now: int) -> Steps[None]:
         """Record a closed file in the catalog and start a new one, unless another process already has."""
         row = self._row()
-        if row.active != closed.uuid:
+        if row.active != closed_file.uuid:
             self.forget_active()
             return
-        yield from closed.settle_steps()
-        yield from self._producers.save_steps(closed)
+        yield from closed_file.settle_steps()
+        yield from self._producers.save_steps(closed_file)
         self._settings = settings = self._metadata.settings()
-        active = yield from self._start_steps(row, closed, settings, now)
+        active = yield from self._start_file_steps(row, closed_file, settings, now)
         self.forget_active()
         self._active, self._settings = active, settings  # one statement, so an interrupt sets both or neither
         self.notify_locked()
@@ -411,7 +419,7 @@ class Partition:
         yield from active.settle_steps()
         if self._end_moved_back_locked(active):
             # Discarded records require a new lineage, which an ordinary roll starts.
-            yield from self._finish_steps(active, now_us())
+            yield from self._finish_roll_steps(active, now_us())
             return (yield from self.close_active_steps(reason))
         yield from self._producers.save_steps(active)
         segment = active.segment(row.active_schema) if active.rows else None
@@ -422,13 +430,13 @@ class Partition:
         """Close a possibly torn or failed file. Raises DamagedSegment if a truncated index would lose records."""
         if active.failed:
             reason = "failed"
-        elif reason not in _DROPPED and active.torn_locked():
+        elif reason not in _DISCARDING_REASONS and active.torn_locked():
             before_blocking()  # so that only the attempt that closes the file logs a warning
             if lacks_entries(active.path, active.length):
                 raise truncated_index(active.index_path, active.end)
-            discarded = unindexed_write(active.path, active.length)
-            if discarded is not None:
-                _log.warning("discarding a write, whose offsets will be used again: %s", discarded)
+            discarded_write = unindexed_write(active.path, active.length)
+            if discarded_write is not None:
+                _log.warning("discarding a write, whose offsets will be used again: %s", discarded_write)
         yield from active.close_steps(reason)
 
     def _listed_file_locked(self, row: PartitionRow) -> ActiveFile:
@@ -462,8 +470,8 @@ class Partition:
 
     def roll_if_old_steps(self, now: int) -> Steps[bool]:
         """Roll an idle active file that has reached its maximum age. Returns whether it did."""
-        before = self._row().active
-        return before is not None and (yield from self.ready_steps(now)).uuid != before
+        old_file_id = self._row().active
+        return old_file_id is not None and (yield from self.ready_steps(now)).uuid != old_file_id
 
     def notify_locked(self) -> None:
         """Notify readers of a change other than an append."""
@@ -474,7 +482,7 @@ class Partition:
             files.wake_watchers(self.directory / "lock")
 
     def forget_active(self) -> None:
-        # first, so that an interrupt leaves no closed file in use
+        # Forget the file before closing it, so that an interrupt leaves no closed file in use.
         active = self._active
         self._active = None
         self._settings = None
@@ -501,22 +509,24 @@ class Partition:
                 self._catalog, row, closed=None, active=None, active_schema=row.active_schema, boot_id=self._boot_id
             )
         schema = self._metadata.physical(row.active_schema)
-        found = survey(self.directory, row, schema, self._topic_bytes, self.partition)
-        lineage_start = found.end if settings.sync != "always" or found.index_end > found.end else None
-        active = row.active
+        file_survey = survey(self.directory, row, schema, self._topic_bytes, self.partition)
+        lineage_start = (
+            file_survey.end if settings.sync != "always" or file_survey.index_end > file_survey.end else None
+        )
+        active_id = row.active
         garbage = []
-        if found.clean and not found.closed:
+        if file_survey.clean and not file_survey.closed:
             self._mark_synced_locked(row)
-        if not found.clean:
-            copy = copy_intact(self.directory, row, schema, self._topic_bytes, self.partition, found)
-            active = copy.uuid
+        if not file_survey.clean:
+            copy = copy_intact(self.directory, row, schema, self._topic_bytes, self.partition, file_survey)
+            active_id = copy.uuid
             copy.close_descriptors()
-            garbage = [self._relative(path.name) for path in stream_paths(self.directory, row.active)]
+            garbage = [self._relative_path(path.name) for path in stream_paths(self.directory, row.active)]
         return linking.roll(
             self._catalog,
             row,
             closed=None,
-            active=active,
+            active=active_id,
             active_schema=row.active_schema,
             boot_id=self._boot_id,
             lineage_start=lineage_start,

@@ -58,13 +58,13 @@ def run_together(work: Mapping[Key, Steps[Result]]) -> tuple[dict[Key, Result], 
     """Run the steps of several partitions of one store. Returns the results, and the errors of those that failed."""
     results: dict[Key, Result] = {}
     failures: dict[Key, Failure] = {}
-    waiting: dict[Key, Step] = {}
-    pending: dict[Key, list[syncs.Sync]] = {}
+    waiting_steps: dict[Key, Step] = {}
+    syncs_by_key: dict[Key, list[syncs.Sync]] = {}
 
     def advance(key: Key, error: BaseException | None) -> None:
-        waiting.pop(key, None)
+        waiting_steps.pop(key, None)
         try:
-            waiting[key] = next(work[key]) if error is None else work[key].throw(error)
+            waiting_steps[key] = next(work[key]) if error is None else work[key].throw(error)
         except StopIteration as stop:
             results[key] = stop.value
         except (OSError, JjqError) as failure:
@@ -73,38 +73,40 @@ def run_together(work: Mapping[Key, Steps[Result]]) -> tuple[dict[Key, Result], 
     try:
         for key in work:
             advance(key, None)
-        while waiting:
+        while waiting_steps:
             # Syncs go first, so that partitions with more steps catch up and join the transaction.
-            pending = {key: [*map(syncs.Sync, step)] for key, step in waiting.items() if isinstance(step, list)}
-            if pending:
-                syncs.run_round([each for own in pending.values() for each in own])
-                for key, own in pending.items():
-                    advance(key, _first_error(own))
+            syncs_by_key = {
+                key: [*map(syncs.Sync, step)] for key, step in waiting_steps.items() if isinstance(step, list)
+            }
+            if syncs_by_key:
+                syncs.run_round([sync for step_syncs in syncs_by_key.values() for sync in step_syncs])
+                for key, step_syncs in syncs_by_key.items():
+                    advance(key, _first_error(step_syncs))
                 continue
             error = None
             try:
-                _commit([step for step in waiting.values() if isinstance(step, CatalogWrite)])
+                _commit([step for step in waiting_steps.values() if isinstance(step, CatalogWrite)])
             except (OSError, JjqError) as failure:
                 error = failure
-            for key in list(waiting):
+            for key in list(waiting_steps):
                 advance(key, error)
     except BaseException:
         # The kernel reports a failed sync only once, so its partition must learn of it despite the interrupt.
-        for key, own in pending.items():
-            if (missed := _first_error(own)) is not None:
+        for key, step_syncs in syncs_by_key.items():
+            if (sync_error := _first_error(step_syncs)) is not None:
                 with contextlib.suppress(Exception):
-                    work[key].throw(missed)
+                    work[key].throw(sync_error)
         for steps in work.values():
             steps.close()
         raise
     return results, failures
 
 
-def _first_error(own: Iterable[syncs.Sync]) -> Any:
-    return next((each.error for each in own if each.error is not None), None)
+def _first_error(step_syncs: Iterable[syncs.Sync]) -> Any:
+    return next((sync.error for sync in step_syncs if sync.error is not None), None)
 
 
 def _commit(writes: Sequence[CatalogWrite]) -> None:
     with writes[0].catalog.driver.write(durable=True) as tx:
-        for each in writes:
-            each.apply(tx)
+        for write in writes:
+            write.apply(tx)

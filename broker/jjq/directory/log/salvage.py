@@ -18,7 +18,7 @@ from jjq.format.codec import CLOSE, ENTRY_SIZE, Entry
 from jjq.format.shifted_arrays import find_damage
 from jjq.system import files
 
-_EVER = 1 << 62
+_MAX_OFFSET = 1 << 62
 # No valid message has this much metadata, so larger candidates are skipped without reading them.
 _MAX_METADATA_BYTES = 64 << 20
 
@@ -50,10 +50,10 @@ class DamagedFile:
     def __len__(self) -> int:
         return len(self.data)
 
-    def read(self, piece: Piece, schema: pa.Schema) -> pa.RecordBatch:
-        return pa.ipc.read_record_batch(self.data.slice(piece.position, piece.length), schema)
+    def read(self, message: Piece, schema: pa.Schema) -> pa.RecordBatch:
+        return pa.ipc.read_record_batch(self.data.slice(message.position, message.length), schema)
 
-    def _next(self, start: int) -> int:
+    def _find_next_position(self, start: int) -> int:
         """The first position from `start` on where a message may begin, or -1. Messages are aligned to 8 bytes."""
         position = start - 1
         while (position := self._bytes.find(flatbuffers.CONTINUATION, position + 1)) >= 0:
@@ -62,55 +62,61 @@ class DamagedFile:
                 break
         return position
 
-    def _candidates(self) -> Iterator[int]:
+    def _candidate_positions(self) -> Iterator[int]:
         position = -1
-        while (position := self._next(position + 1)) >= 0:
+        while (position := self._find_next_position(position + 1)) >= 0:
             yield position
 
-    def _head(self, position: int) -> bytes:
+    def _read_head(self, position: int) -> bytes:
         start = position + flatbuffers.PREFIX
         return self._bytes[position : start + flatbuffers.metadata_length(self._bytes[position:start])]
 
     def stream_pieces(
-        self, schema: pa.Schema, topic: bytes, partition: int, low: int = 0, high: int = _EVER, stop: int | None = None
+        self,
+        schema: pa.Schema,
+        topic: bytes,
+        partition: int,
+        low: int = 0,
+        high: int = _MAX_OFFSET,
+        stop: int | None = None,
     ) -> list[Piece]:
         """The intact messages of a stream file within offsets `[low, high)` and the first `stop` bytes, in order."""
         stop = len(self.data) if stop is None else min(stop, len(self.data))
-        pieces: list[Piece] = []
-        at = low
-        position = self._next(0)
+        messages: list[Piece] = []
+        next_offset = low
+        position = self._find_next_position(0)
         while 0 <= position < stop:
             step = 8
             with contextlib.suppress(flatbuffers.NotAMessage):
-                message, field = message_at(self.data, position)
-                step = len(message)
-                piece = Piece(field.base, field.rows, position, step, field.appended_at)
-                fits = at <= piece.base < piece.end <= high and position + step <= stop
-                if fits and (field.topic, field.partition) == (topic, partition) and self._decodes(piece, schema):
-                    pieces.append(piece)
-                    at = piece.end
-            position = self._next(position + step)
-        return pieces
+                buffer, field = message_at(self.data, position)
+                step = len(buffer)
+                message = Piece(field.base, field.rows, position, step, field.appended_at)
+                fits = next_offset <= message.base < message.end <= high and position + step <= stop
+                if fits and (field.topic, field.partition) == (topic, partition) and self._can_decode(message, schema):
+                    messages.append(message)
+                    next_offset = message.end
+            position = self._find_next_position(position + step)
+        return messages
 
-    def sealed_pieces(self, schema: pa.Schema, base: int, rows: int, appended_at: int) -> list[Piece]:
-        """The intact batches of a sealed file that starts at offset `base`, in order."""
-        pieces: list[Piece] = []
-        at = base
-        position = self._next(0)
+    def sealed_pieces(self, schema: pa.Schema, base_offset: int, rows: int, appended_at: int) -> list[Piece]:
+        """The intact batches of a sealed file that starts at offset `base_offset`, in order."""
+        messages: list[Piece] = []
+        next_offset = base_offset
+        position = self._find_next_position(0)
         while position >= 0:
             step = 8
             with contextlib.suppress(flatbuffers.NotAMessage):
-                head = self._head(position)
+                head = self._read_head(position)
                 field = fmt.check_sealed(head, len(schema))
                 # The head is intact, so skip its body even if that is damaged: user data may look like a message.
                 step = len(head) + flatbuffers.body_length(head)
-                piece = Piece(base + field.first_row, field.rows, position, step, appended_at)
-                fits = at <= piece.base < piece.end <= base + rows
-                if fits and self._columns_valid(head, field, position, schema) and self._decodes(piece, schema):
-                    pieces.append(piece)
-                    at = piece.end
-            position = self._next(position + step)
-        return pieces
+                message = Piece(base_offset + field.first_row, field.rows, position, step, appended_at)
+                fits = next_offset <= message.base < message.end <= base_offset + rows
+                if fits and self._columns_valid(head, field, position, schema) and self._can_decode(message, schema):
+                    messages.append(message)
+                    next_offset = message.end
+            position = self._find_next_position(position + step)
+        return messages
 
     def _columns_valid(self, head: bytes, field: fmt.SealedField, position: int, schema: pa.Schema) -> bool:
         body_length = flatbuffers.body_length(head)
@@ -123,41 +129,41 @@ class DamagedFile:
             for (start, end), crc in zip(ranges, field.column_crcs, strict=True)
         )
 
-    def _decodes(self, piece: Piece, schema: pa.Schema) -> bool:
+    def _can_decode(self, message: Piece, schema: pa.Schema) -> bool:
         try:
-            batch = self.read(piece, schema)
-            return batch.num_rows == piece.rows and find_damage(batch) is None
+            batch = self.read(message, schema)
+            return batch.num_rows == message.rows and find_damage(batch) is None
         except (pa.ArrowException, OSError) as error:
             raise_if_shortage(error)
             return False
 
     def fits(self, schema: pa.Schema) -> bool:
         """Whether the first intact message has the number of buffers that this physical schema needs."""
-        wanted = fmt.first_buffers(schema)[-1]
-        for position in self._candidates():
+        buffer_count = fmt.first_buffers(schema)[-1]
+        for position in self._candidate_positions():
             with contextlib.suppress(flatbuffers.NotAMessage):
-                return flatbuffers.batch_layout(bytes(message_at(self.data, position)[0])).buffer_count == wanted
+                return flatbuffers.batch_layout(bytes(message_at(self.data, position)[0])).buffer_count == buffer_count
         return False
 
     def fits_sealed(self, schema: pa.Schema) -> bool:
         """Whether any batch, even one with a damaged body, has this physical schema's column count."""
-        for position in self._candidates():
+        for position in self._candidate_positions():
             with contextlib.suppress(flatbuffers.NotAMessage):
-                fmt.check_sealed(self._head(position), len(schema))
+                fmt.check_sealed(self._read_head(position), len(schema))
                 return True
         return False
 
 
-def runs(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
-    """Group pieces with consecutive offsets."""
-    held: list[Piece] = []
-    for piece in pieces:
-        if held and held[-1].end != piece.base:
-            yield held
-            held = []
-        held.append(piece)
-    if held:
-        yield held
+def runs(messages: Sequence[Piece]) -> Iterator[list[Piece]]:
+    """Group messages with consecutive offsets."""
+    run: list[Piece] = []
+    for message in messages:
+        if run and run[-1].end != message.base:
+            yield run
+            run = []
+        run.append(message)
+    if run:
+        yield run
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,24 +184,24 @@ class Index:
     @property
     def end(self) -> int:
         """The end offset according to the valid entries, or -1 if there are none."""
-        closing = self.closing
-        if closing is not None:
-            return closing.base
+        close_entry = self.closing
+        if close_entry is not None:
+            return close_entry.base
         return max((entry.end for entry in self.entries), default=-1)
 
 
 def read_index(path: Path) -> Index:
     """Read all valid entries, including those after a damaged one."""
     try:
-        data = files.read(path)
+        index_bytes = files.read(path)
     except FileNotFoundError:
         return Index([], [])
-    prefix = fmt.valid_prefix(data)
-    if len(prefix) * ENTRY_SIZE == len(data):
+    prefix = fmt.valid_prefix(index_bytes)
+    if len(prefix) * ENTRY_SIZE == len(index_bytes):
         return Index(prefix, prefix)
-    found = list(prefix)
-    for at in range(len(prefix) * ENTRY_SIZE, len(data) - ENTRY_SIZE + 1, ENTRY_SIZE):
-        entry = data[at : at + ENTRY_SIZE]
+    valid_entries = list(prefix)
+    for position in range(len(prefix) * ENTRY_SIZE, len(index_bytes) - ENTRY_SIZE + 1, ENTRY_SIZE):
+        entry = index_bytes[position : position + ENTRY_SIZE]
         if fmt.entries_valid(entry):
-            found.extend(fmt.unpack_entries(entry))
-    return Index(prefix, found)
+            valid_entries.extend(fmt.unpack_entries(entry))
+    return Index(prefix, valid_entries)

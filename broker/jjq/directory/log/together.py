@@ -28,15 +28,15 @@ def run_locked(
 ) -> tuple[dict[Log, Result], dict[Log, JjqError]]:
     """`rounds.run_together`, with errors that name the operation and the partition."""
     results, failures = rounds.run_together(steps)
-    return results, {log: _translated(failures[log], operation, log) for log in steps if log in failures}
+    return results, {log: _translate_error(failures[log], operation, log) for log in steps if log in failures}
 
 
-def _translated(error: rounds.Failure, operation: str, log: Partition) -> JjqError:
+def _translate_error(error: rounds.Failure, operation: str, log: Partition) -> JjqError:
     if isinstance(error, JjqError):
         return error
-    found = files.translate(error, operation, log.directory)
-    found.__cause__ = error
-    return found
+    store_error = files.translate(error, operation, log.directory)
+    store_error.__cause__ = error
+    return store_error
 
 
 def lock_and_run(
@@ -46,12 +46,14 @@ def lock_and_run(
     results: dict[Log, Result] = {}
     failures: dict[Log, JjqError] = {}
 
-    def run(group: Sequence[Log], unlocked: Mapping[Partition, JjqError]) -> None:
-        done, failed = run_locked({log: steps(log) for log in group if log not in unlocked}, operation)
-        results.update(done)
-        failures.update(failed | {log: unlocked[log] for log in group if log in unlocked})
+    def run_group(group: Sequence[Log], lock_errors: Mapping[Partition, JjqError]) -> None:
+        group_results, group_failures = run_locked(
+            {log: steps(log) for log in group if log not in lock_errors}, operation
+        )
+        results.update(group_results)
+        failures.update(group_failures | {log: lock_errors[log] for log in group if log in lock_errors})
 
-    descriptors.in_groups(logs, lambda group: group[0].hold(group[1:], {}, lambda unlocked: run(group, unlocked)))
+    descriptors.in_groups(logs, lambda group: group[0].hold(group[1:], {}, lambda errors: run_group(group, errors)))
     return results, failures
 
 
@@ -71,11 +73,11 @@ class _Push:
             self.error = error
 
     def fail_part(self, log: PartitionLog, error: JjqError) -> None:
-        own = copy.copy(error)  # each thread needs its own traceback
-        own.__cause__ = error.__cause__
-        self.fail(own)
+        error_copy = copy.copy(error)  # each thread needs its own traceback
+        error_copy.__cause__ = error.__cause__
+        self.fail(error_copy)
         for request in self.parts[log]:
-            request.error = own
+            request.error = error_copy
 
 
 class WideAppends:
@@ -84,18 +86,18 @@ class WideAppends:
     def __init__(self) -> None:
         self._groups: GroupCommit[_Push] = GroupCommit(threading.Lock())
 
-    def append(self, parts: Mapping[PartitionLog, list[Request]], partition_count: int) -> None:
+    def append(self, requests_by_log: Mapping[PartitionLog, list[Request]], partition_count: int) -> None:
         """See `Appender.append`."""
-        requests = [each for part in parts.values() for each in part]
-        for each in requests:
-            each.partition_count = 0  # it is checked once for the push
-        push = _Push(parts, partition_count, sum(each.size for each in requests))
+        requests = [request for log_requests in requests_by_log.values() for request in log_requests]
+        for request in requests:
+            request.partition_count = 0  # it is checked once for the push
+        push = _Push(requests_by_log, partition_count, sum(request.size for request in requests))
         try:
             self._groups.submit(push, _write)
         except JjqError as error:
             if error is not push.error:  # the writing thread was interrupted, so any part may have been written
-                for each in requests:
-                    each.error = error if each.offset < 0 else None
+                for request in requests:
+                    request.error = error if request.offset < 0 else None
             raise
 
 
@@ -107,42 +109,46 @@ def _write(pushes: list[_Push]) -> None:
             push.offset = 0
 
 
-def append_to_free(writes: Sequence[TopicAppend], opened: Mapping[tuple[str, int], PartitionLog]) -> set[TopicAppend]:
+def append_to_free(
+    writes: Sequence[TopicAppend], open_logs: Mapping[tuple[str, int], PartitionLog]
+) -> set[TopicAppend]:
     """Append with one round of syncs to the synced topics whose partitions are free. Returns those writes.
 
     It waits for no lock, so a busy topic never blocks the writers of another. An interrupt could leak a lock, so only
     producers' and brokers' threads may call it.
     """
     pushes = dict[TopicAppend, _Push]()
-    done = set[TopicAppend]()
+    finished_writes = set[TopicAppend]()
     for write in writes:
-        parts: dict[PartitionLog, list[Request]] = {}
+        requests_by_log: dict[PartitionLog, list[Request]] = {}
         for partition, request in write.requests:
-            if (log := opened.get((write.topic_id, partition))) is None:
+            if (log := open_logs.get((write.topic_id, partition))) is None:
                 break
-            parts.setdefault(log, []).append(request)
+            requests_by_log.setdefault(log, []).append(request)
         else:
-            pushes[write] = _Push(parts, write.partition_count, 0)
+            pushes[write] = _Push(requests_by_log, write.partition_count, 0)
 
     def write_group(logs: Sequence[PartitionLog]) -> None:
-        held = {}
+        locked_pushes = {}
         members = set(logs)
         with contextlib.ExitStack() as locks:
             for write, push in pushes.items():
-                with contextlib.ExitStack() as own:
-                    if all(log in members and log.try_lock_for_sync(own) for log in push.parts):
-                        locks.push(own.pop_all())
-                        held[write] = push
-            if held:
-                _GroupWrite([*held.values()], [log for push in held.values() for log in push.parts]).write_locked()
-        done.update(held)
-        for write, push in held.items():
+                with contextlib.ExitStack() as push_locks:
+                    if all(log in members and log.try_lock_for_sync(push_locks) for log in push.parts):
+                        locks.push(push_locks.pop_all())
+                        locked_pushes[write] = push
+            if locked_pushes:
+                _GroupWrite(
+                    [*locked_pushes.values()], [log for push in locked_pushes.values() for log in push.parts]
+                ).write_locked()
+        finished_writes.update(locked_pushes)
+        for write, push in locked_pushes.items():
             with write.keeping_error():
                 if push.error is not None:
                     raise push.error
 
     descriptors.in_groups([log for push in pushes.values() for log in push.parts], write_group)
-    return done
+    return finished_writes
 
 
 class _GroupWrite:
@@ -161,22 +167,24 @@ class _GroupWrite:
                     self._failures[log] = error
 
     def lock_and_write(self) -> None:
-        if held := list(self._encodings):
-            held[0].hold(held[1:], self._failures, lambda _: self.write_locked())
+        if logs := list(self._encodings):
+            logs[0].hold(logs[1:], self._failures, lambda _: self.write_locked())
         else:
             self.write_locked()
 
     def write_locked(self) -> None:
         now = now_us()
         steps = {log: log.ready_steps(now) for log in self._encodings if log not in self._failures}
-        ready, unready = run_locked(steps, "append to")
-        self._failures.update(unready.items())
-        _, unexpected = run_locked({log: self._steps(log, ready.get(log), now) for log in self._logs}, "append to")
-        for error in unexpected.values():  # from a signal handler
+        active_files, failures = run_locked(steps, "append to")
+        self._failures.update(failures.items())
+        _, errors = run_locked(
+            {log: self._append_steps(log, active_files.get(log), now) for log in self._logs}, "append to"
+        )
+        for error in errors.values():  # from a signal handler
             raise error
 
-    def _steps(self, log: PartitionLog, active: ActiveFile | None, now: int) -> rounds.Steps[None]:
-        own = []
+    def _append_steps(self, log: PartitionLog, active: ActiveFile | None, now: int) -> rounds.Steps[None]:
+        pushes = []
         for push in (push for push in self._pushes if push.error is None and log in push.parts):
             if active is None:
                 push.fail_part(log, self._failures[log])
@@ -184,18 +192,18 @@ class _GroupWrite:
                 push.error = MorePartitions()
             else:
                 push.partition_count = 0  # a push that has started precedes any new partitions
-                own.append(push)
-        if active is None or not own:
+                pushes.append(push)
+        if active is None or not pushes:
             return
         try:
-            requests = [request for push in own for request in push.parts[log]]
+            requests = [request for push in pushes for request in push.parts[log]]
             yield from log.append_steps(requests, self._encodings[log], active, now)
         except (OSError, JjqError) as error:
-            for push in own:
-                push.fail_part(log, _translated(error, "append to", log))
+            for push in pushes:
+                push.fail_part(log, _translate_error(error, "append to", log))
             return
         log.schedule_sync()
-        for push in own:
+        for push in pushes:
             for request in push.parts[log]:
                 if request.error is not None:
                     push.fail(request.error)

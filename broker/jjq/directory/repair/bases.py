@@ -19,34 +19,44 @@ from jjq.scans.history import emptied_at
 
 
 def find_base(
-    directory: Path, topic: RecoveredTopic, partition: int, older: Sequence[Catalog], start: int, *, exact: bool
+    directory: Path,
+    topic: RecoveredTopic,
+    partition: int,
+    older_catalogs: Sequence[Catalog],
+    start: int,
+    *,
+    exact: bool,
 ) -> TableSnapshot | None:
     """The base that ends at `start` or, unless `exact`, the latest one from there on, since `start` may be outdated."""
-    notes = (layout.read_json(path) for path in layout.segment_files(directory) if path.suffix == layout.NOTE)
-    found = list(filter(None, map(sidecars.read_base, notes)))
-    for catalog in older:  # in case its sidecar is damaged
-        known = (each for each in catalog.snapshots.bases(topic.row.id) if each.partition == partition)
-        found += [each for each in known if (directory / layout.data_name(each.file)).exists()]
-    usable = (
-        each
-        for each in found
-        if (each.end == start if exact else each.end >= start)
-        and each.start >= emptied_at(topic.row, partition)
-        and each.schema_version in topic.schemas
+    sidecar_bodies = (layout.read_json(path) for path in layout.segment_files(directory) if path.suffix == layout.NOTE)
+    snapshots = list(filter(None, map(sidecars.read_base, sidecar_bodies)))
+    for catalog in older_catalogs:  # in case its sidecar is damaged
+        catalog_snapshots = (
+            snapshot for snapshot in catalog.snapshots.bases(topic.row.id) if snapshot.partition == partition
+        )
+        snapshots += [
+            snapshot for snapshot in catalog_snapshots if (directory / layout.data_name(snapshot.file)).exists()
+        ]
+    usable_snapshots = (
+        snapshot
+        for snapshot in snapshots
+        if (snapshot.end == start if exact else snapshot.end >= start)
+        and snapshot.start >= emptied_at(topic.row, partition)
+        and snapshot.schema_version in topic.schemas
     )
-    return max(usable, key=lambda each: (each.end, each.created_at), default=None)
+    return max(usable_snapshots, key=lambda snapshot: (snapshot.end, snapshot.created_at), default=None)
 
 
-def restore_base(catalog: Catalog, base: TableSnapshot) -> None:
+def restore_base(catalog: Catalog, snapshot: TableSnapshot) -> None:
     with catalog.driver.write(durable=True) as tx:
-        if base.key is not None:
-            upload = {"key": base.key, "subject": base.uuid, "bytes": base.length}
+        if snapshot.key is not None:
+            upload = {"key": snapshot.key, "subject": snapshot.uuid, "bytes": snapshot.length}
             tx.run("add_upload", **upload, state="pending", evicted=1, now=now_us())
-        add_snapshots(tx, [base])
+        add_snapshots(tx, [snapshot])
 
 
-def intact_batches(files: PartitionFiles, base: TableSnapshot) -> Iterator[pa.RecordBatch]:
-    if (path := files.path(base.file)).exists():
-        wreck = DamagedFile(path)
-        schema = files.metadata.physical(base.file.schema_version)
-        yield from (wreck.read(piece, schema) for piece in wreck.sealed_pieces(schema, 0, base.rows, 0))
+def intact_batches(files: PartitionFiles, snapshot: TableSnapshot) -> Iterator[pa.RecordBatch]:
+    if (path := files.path(snapshot.file)).exists():
+        file = DamagedFile(path)
+        schema = files.metadata.physical(snapshot.file.schema_version)
+        yield from (file.read(message, schema) for message in file.sealed_pieces(schema, 0, snapshot.rows, 0))

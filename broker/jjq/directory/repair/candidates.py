@@ -52,37 +52,37 @@ class RecoveredTopic:
     is_marked: bool = False  # see `continuations.mark_key`
 
 
-def build_chain(found: Sequence[Candidate], start: int, exists: Callable[[Candidate], bool]) -> list[Candidate]:
+def build_chain(candidates: Sequence[Candidate], start: int, exists: Callable[[Candidate], bool]) -> list[Candidate]:
     """Chains the best candidates from `start` onwards, and fills gaps with lost ranges."""
-    by_base: dict[int, list[Candidate]] = {}
-    replaced = {uuid for each in found for uuid in each.replaces}
+    candidates_by_offset: dict[int, list[Candidate]] = {}
+    replaced_ids = {uuid for candidate in candidates for uuid in candidate.replaces}
     # The first of equal candidates wins. A redacted copy has the same offsets as its original, and must precede it.
-    for each in sorted(found, key=lambda each: each.segment.uuid in replaced):
-        if each.segment.base >= start and each.segment.rows:
-            by_base.setdefault(each.segment.base, []).append(each)
-    bases = sorted(by_base)
+    for candidate in sorted(candidates, key=lambda candidate: candidate.segment.uuid in replaced_ids):
+        if candidate.segment.base >= start and candidate.segment.rows:
+            candidates_by_offset.setdefault(candidate.segment.base, []).append(candidate)
+    base_offsets = sorted(candidates_by_offset)
     chain: list[Candidate] = []
-    at = start
+    offset = start
     while True:
-        options = by_base.get(at)
+        options = candidates_by_offset.get(offset)
         if options is None:
-            following = bisect.bisect_left(bases, at)
-            if following == len(bases):
+            next_index = bisect.bisect_left(base_offsets, offset)
+            if next_index == len(base_offsets):
                 return chain
-            chain.append(lost_candidate(at, bases[following]))
-            at = bases[following]
+            chain.append(lost_candidate(offset, base_offsets[next_index]))
+            offset = base_offsets[next_index]
             continue
-        chain.append(max(options, key=lambda each: _rank(each, exists(each))))
-        at = chain[-1].segment.end
+        chain.append(max(options, key=lambda candidate: _rank(candidate, exists(candidate))))
+        offset = chain[-1].segment.end
 
 
-def _rank(each: Candidate, present: bool) -> tuple[int, int]:
+def _rank(candidate: Candidate, file_exists: bool) -> tuple[int, int]:
     """Ranks an intact compaction output first, then its inputs, then a damaged output, then a missing file."""
-    if each.source == "sidecar":
-        quality = 3 if each.clean else 1 if present else 0
+    if candidate.source == "sidecar":
+        quality = 3 if candidate.clean else 1 if file_exists else 0
     else:
-        quality = 2 if present else 0
-    return (2 * quality + each.clean, each.segment.end)
+        quality = 2 if file_exists else 0
+    return (2 * quality + candidate.clean, candidate.segment.end)
 
 
 def lost_candidate(start: int, end: int) -> Candidate:
@@ -97,77 +97,81 @@ def lost_segment(start: int, end: int, version: int, prefix_max_ts: int, appende
 def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partition: int) -> Candidate | None:
     """Describes a stream file from its index, if intact and closed, or else from its messages. None if it is empty."""
     path, index_path = stream_paths(directory, uuid)
-    wreck = DamagedFile(path)
-    version = schema_version(wreck, topic.schemas, sealed=False)
+    file = DamagedFile(path)
+    version = schema_version(file, topic.schemas, sealed=False)
     if version is None:
         return None
     index = read_index(index_path)
     batches = [entry for entry in index.entries if entry.kind == BATCH and entry.end <= index.end]
-    opening = next((entry for entry in index.entries if entry.kind == OPEN), None)
-    floor = opening.max_ts if opening is not None else NO_TS
-    closing = index.closing
-    if index.whole and opening is not None and closing is not None:
-        if index.end <= opening.base:
+    open_entry = next((entry for entry in index.entries if entry.kind == OPEN), None)
+    floor_ts = open_entry.max_ts if open_entry is not None else NO_TS
+    close_entry = index.closing
+    if index.whole and open_entry is not None and close_entry is not None:
+        if index.end <= open_entry.base:
             return None
-        low = min(entry.min_ts for entry in batches)
+        min_ts = min(entry.min_ts for entry in batches)
         segment = Segment(
             uuid,
             "arrows",
-            opening.base,
-            closing.base,
-            closing.position,
-            closing.file_crc,
+            open_entry.base,
+            close_entry.base,
+            close_entry.position,
+            close_entry.file_crc,
             0,
             version,
-            low,
-            closing.run_max_ts,
-            max(floor, closing.run_max_ts),
-            closing.appended_at,
+            min_ts,
+            close_entry.run_max_ts,
+            max(floor_ts, close_entry.run_max_ts),
+            close_entry.appended_at,
         )
-        return Candidate(segment, "stream", len(wreck) >= segment.length, floor=floor)
-    pieces = wreck.stream_pieces(physical(topic.schemas[version]), bytes.fromhex(topic.row.id), partition)
-    bases = [opening.base] if opening is not None else []
-    bases += [entry.base for entry in batches] + [piece.base for piece in pieces]
-    end = max([index.end, *(piece.end for piece in pieces)]) if closing is None else index.end
-    if not bases or end <= min(bases):
+        return Candidate(segment, "stream", len(file) >= segment.length, floor=floor_ts)
+    messages = file.stream_pieces(physical(topic.schemas[version]), bytes.fromhex(topic.row.id), partition)
+    base_offsets = [open_entry.base] if open_entry is not None else []
+    base_offsets += [entry.base for entry in batches] + [message.base for message in messages]
+    end = max([index.end, *(message.end for message in messages)]) if close_entry is None else index.end
+    if not base_offsets or end <= min(base_offsets):
         return None
     # The final row of an unclosed file is written later, by recovery or salvage.
     appended_at = max(
-        [entry.appended_at for entry in index.entries] + [piece.appended_at for piece in pieces], default=0
+        [entry.appended_at for entry in index.entries] + [message.appended_at for message in messages], default=0
     )
-    high = max((entry.run_max_ts for entry in batches), default=NO_TS)
+    max_ts = max((entry.run_max_ts for entry in batches), default=NO_TS)
     segment = Segment(
         uuid,
         "arrows",
-        min(bases),
+        min(base_offsets),
         end,
         0,
         0,
         0,
         version,
-        min((e.min_ts for e in batches), default=NO_TS),
-        high,
-        max(floor, high),
+        min((entry.min_ts for entry in batches), default=NO_TS),
+        max_ts,
+        max(floor_ts, max_ts),
         appended_at,
     )
     # A file that is intact to its end can become active again. Otherwise its intact parts are salvaged.
-    first = next(runs(pieces), [])
-    head = len(stream_head(physical(topic.schemas[version])))
-    intact = bool(first) and (first[0].base, first[0].position, first[-1].end) == (segment.base, head, end)
-    return Candidate(segment, "stream", index.whole, closing is None and intact, floor)
+    first_run = next(runs(messages), [])
+    head_length = len(stream_head(physical(topic.schemas[version])))
+    is_intact = bool(first_run) and (first_run[0].base, first_run[0].position, first_run[-1].end) == (
+        segment.base,
+        head_length,
+        end,
+    )
+    return Candidate(segment, "stream", index.whole, close_entry is None and is_intact, floor_ts)
 
 
 def index_candidate(path: Path, topic: RecoveredTopic) -> Candidate | None:
     """Describes a missing stream file from its index, so that readers learn that its offsets are lost."""
     index = read_index(path)
-    bases = [entry.base for entry in index.entries if entry.kind in (OPEN, BATCH)]
-    if not bases or index.end <= min(bases):
+    base_offsets = [entry.base for entry in index.entries if entry.kind in (OPEN, BATCH)]
+    if not base_offsets or index.end <= min(base_offsets):
         return None
-    high = max(entry.run_max_ts for entry in index.entries)
+    max_ts = max(entry.run_max_ts for entry in index.entries)
     segment = Segment(
         path.stem,
         "arrows",
-        min(bases),
+        min(base_offsets),
         index.end,
         0,
         0,
@@ -175,20 +179,20 @@ def index_candidate(path: Path, topic: RecoveredTopic) -> Candidate | None:
         topic.row.schema_version,
         NO_TS,
         NO_TS,
-        high,
+        max_ts,
         index.entries[-1].appended_at,
     )
     return Candidate(segment, "stream", False)
 
 
-def schema_version(wreck: DamagedFile, schemas: dict[int, pa.Schema | None], *, sealed: bool) -> int | None:
+def schema_version(file: DamagedFile, schemas: dict[int, pa.Schema | None], *, sealed: bool) -> int | None:
     """Identifies a file's schema version from its header or, if that is damaged, from its batches."""
-    if not len(wreck):
+    if not len(file):
         return None
-    magic, fits = (MAGIC, wreck.fits_sealed) if sealed else (b"", wreck.fits)
+    magic, fits = (MAGIC, file.fits_sealed) if sealed else (b"", file.fits)
     for version, schema in schemas.items():
         head = magic + stream_head(physical(schema))
-        if bytes(wreck.data[: len(head)]) == head:
+        if bytes(file.data[: len(head)]) == head:
             return version
     return next((version for version in sorted(schemas, reverse=True) if fits(physical(schemas[version]))), None)
 
@@ -199,10 +203,10 @@ def schema_of(path: Path) -> pa.Schema | None:
         with path.open("rb") as file:
             if path.suffix == layout.SEALED:
                 file.seek(8)
-            found = pa.ipc.read_schema(file)
+            schema = pa.ipc.read_schema(file)
     except (OSError, pa.ArrowException) as error:
         raise_if_shortage(error)
         return None
-    if len(found) <= SYSTEM_COLUMNS or tuple(found)[:SYSTEM_COLUMNS] != SYSTEM_FIELDS:
+    if len(schema) <= SYSTEM_COLUMNS or tuple(schema)[:SYSTEM_COLUMNS] != SYSTEM_FIELDS:
         return None
-    return pa.schema(list(found)[SYSTEM_COLUMNS:])
+    return pa.schema(list(schema)[SYSTEM_COLUMNS:])

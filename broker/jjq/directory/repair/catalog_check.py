@@ -16,7 +16,7 @@ from jjq.directory.sqlite import SqliteDriver
 from jjq.errors import StoreError, StoreFormat, TopicDeleted
 from jjq.storage.reader import LOST
 
-_UNREADABLE = (ValueError, KeyError, TypeError, pa.ArrowException)
+_ROW_ERRORS = (ValueError, KeyError, TypeError, pa.ArrowException)
 
 
 def assess(root: Path) -> tuple[str | None, Catalog | None]:
@@ -32,13 +32,13 @@ def assess(root: Path) -> tuple[str | None, Catalog | None]:
         if problems := catalog.problems():
             catalog.close()
             return problems[0], None
-        return _contradiction(root, catalog), catalog
+        return _find_contradiction(root, catalog), catalog
     except (StoreFormat, StoreError) as error:
         catalog.close()
         if not _is_damage(error):
             raise
         return error.message, None
-    except _UNREADABLE as error:
+    except _ROW_ERRORS as error:
         catalog.close()
         return f"a row cannot be read: {error}", None
     except BaseException:
@@ -52,7 +52,7 @@ def _is_damage(error: StoreFormat | StoreError) -> bool:
     return any(words in error.message for words in ("no such table", "no such column", "disk I/O error"))
 
 
-def _contradiction(root: Path, catalog: Catalog) -> str | None:
+def _find_contradiction(root: Path, catalog: Catalog) -> str | None:
     """Describes the first conflict within the catalog or with the files. Missing files suggest an outdated copy."""
     for topic_id in catalog.ids_without_topic():
         return f"it has rows for the unknown topic {topic_id}"
@@ -69,15 +69,17 @@ def _contradiction(root: Path, catalog: Catalog) -> str | None:
             for _, message, _, _ in partition_problems(catalog, row, segments):
                 return f"partition {row.partition} of topic {topic.name!r}: {message}"
             directory = root / layout.partition_key(topic.id, row.partition)
-            named = [layout.data_name(each) for each in segments if each.kind != LOST and each.key is None]
+            file_names = [
+                layout.data_name(segment) for segment in segments if segment.kind != LOST and segment.key is None
+            ]
             if row.active is not None:
-                named.append(f"{row.active}{layout.STREAM}")
-            for name in named:
+                file_names.append(f"{row.active}{layout.STREAM}")
+            for name in file_names:
                 if not (directory / name).exists():
                     return f"{directory / name} is missing"
-            if any(each.schema_version not in schemas for each in segments):
+            if any(segment.schema_version not in schemas for segment in segments):
                 return f"it lacks a schema of topic {topic.name!r}"
-    return next((each.message for each in newer_files(root, catalog)), None)
+    return next((file.message for file in newer_files(root, catalog)), None)
 
 
 def open_backup(root: Path) -> Catalog | None:
@@ -98,7 +100,7 @@ def open_backup(root: Path) -> Catalog | None:
                 catalog.partitions(topic.id)
                 catalog.schemas(topic.id)
             return catalog
-    except (StoreFormat, StoreError, TopicDeleted, *_UNREADABLE):
+    except (StoreFormat, StoreError, TopicDeleted, *_ROW_ERRORS):
         pass
     catalog.close()
     return None

@@ -46,15 +46,19 @@ def restore_topic(
     """Adds a topic with its schemas, partitions, segments and lineages."""
     with catalog.driver.write(durable=True) as tx:
         insert_topic(tx, topic, schemas)
-        for each in partitions:
-            tx.run("add_partition", **dataclasses.asdict(each.row))
-            for segment in each.segments:
+        for partition in partitions:
+            tx.run("add_partition", **dataclasses.asdict(partition.row))
+            for segment in partition.segments:
                 if segment.key is not None:
                     _add_upload(tx, segment.key, segment.uuid, segment.length, "pending")
-            add_segments(tx, topic.id, each.row.partition, each.segments)
-            for number, start in each.lineages:
+            add_segments(tx, topic.id, partition.row.partition, partition.segments)
+            for number, start in partition.lineages:
                 tx.run(
-                    "add_lineage", topic_id=topic.id, partition=each.row.partition, number=number, start_offset=start
+                    "add_lineage",
+                    topic_id=topic.id,
+                    partition=partition.row.partition,
+                    number=number,
+                    start_offset=start,
                 )
 
 
@@ -62,26 +66,26 @@ def _add_upload(tx: Statements, key: str, subject: str, size: int, state: str) -
     tx.run("add_upload", key=key, subject=subject, state=state, bytes=size, evicted=1, now=now_us())
 
 
-def restore_archive(catalog: Catalog, objects: Sequence[Mapping[str, Any]], local: Sequence[str]) -> None:
-    """Adds archived large objects from their sidecars, and marks the `local` segments and objects as not evicted.
+def restore_archive(catalog: Catalog, objects: Sequence[Mapping[str, Any]], local_ids: Sequence[str]) -> None:
+    """Adds archived large objects from their sidecars, and marks the `local_ids` segments and objects as not evicted.
 
     The offsets of the objects' records are unknown, so maintenance searches for them as after an interrupted push.
     """
     with catalog.driver.write(durable=True) as tx:
-        for each in objects:
-            digest = each["object"]
-            tx.run("add_object", hash=digest, bytes=each["bytes"], created_at=now_us())
-            _add_upload(tx, each["key"], digest, each["bytes"], "live")
-            for topic_id in each["topics"]:
+        for sidecar in objects:
+            digest = sidecar["object"]
+            tx.run("add_object", hash=digest, bytes=sidecar["bytes"], created_at=now_us())
+            _add_upload(tx, sidecar["key"], digest, sidecar["bytes"], "live")
+            for topic_id in sidecar["topics"]:
                 tx.run("add_orphaned_reference", id=uuid.uuid4().hex, hash=digest, topic_id=topic_id, now=now_us())
-        tx.run_many("set_upload_evicted", [{"subject": each, "evicted": 0} for each in local])
+        tx.run_many("set_upload_evicted", [{"subject": subject, "evicted": 0} for subject in local_ids])
 
 
-def carry_over_dead_uploads(older: Catalog, catalog: Catalog) -> None:
+def carry_over_dead_uploads(older_catalog: Catalog, catalog: Catalog) -> None:
     """Keeps objects that awaited deletion from leaking. Call it last, so that it leaves live rows alone."""
-    columns, rows = cast(SqliteDriver, older.driver).table("uploads")
-    dead = [row for row in rows if row[columns.index("state")] == "dead"]
-    cast(SqliteDriver, catalog.driver).fill_table("uploads", columns, dead)
+    columns, rows = cast(SqliteDriver, older_catalog.driver).table("uploads")
+    dead_rows = [row for row in rows if row[columns.index("state")] == "dead"]
+    cast(SqliteDriver, catalog.driver).fill_table("uploads", columns, dead_rows)
 
 
 class KnownBatch(NamedTuple):
@@ -112,7 +116,7 @@ def restore_writer(catalog: Catalog, writer: WriterInfo, batches: Mapping[int, K
 
 
 # Like cursors, these tables cannot be rebuilt from files, so they are copied from an older catalog.
-_CARRIED = (
+_COPIED_TABLES = (
     *("channels", "channel_partitions", "channel_leases", "versions", "feed_versions"),
     *("objects", "object_references", "pushed", "pipes", "pipe_positions", "pipe_rescues"),
 )
@@ -122,15 +126,17 @@ _STALE_PIPE = (
 )
 
 
-def carry_over(older: Catalog, catalog: Catalog, move: Callable[[Statements], None]) -> None:
+def carry_over(older_catalog: Catalog, catalog: Catalog, move: Callable[[Statements], None]) -> None:
     """Copies the channels and objects of existing topics from an older catalog. In-flight records are redelivered.
 
     `move` gives the copied rows of corrected topics to their successors.
     """
-    for name in _CARRIED:
-        cast(SqliteDriver, catalog.driver).fill_table(name, *cast(SqliteDriver, older.driver).table(name))
+    for name in _COPIED_TABLES:
+        cast(SqliteDriver, catalog.driver).fill_table(name, *cast(SqliteDriver, older_catalog.driver).table(name))
     with catalog.driver.write(durable=True) as tx:
-        tx.run_many("set_meta", [{"key": key, "value": value} for key, value in older.driver.rows("repaired_meta")])
+        tx.run_many(
+            "set_meta", [{"key": key, "value": value} for key, value in older_catalog.driver.rows("repaired_meta")]
+        )
         move(tx)
         for statement in (
             "drop_lost_channels",
@@ -170,13 +176,15 @@ def writer_batches(catalog: Catalog, writer_id: str) -> dict[int, KnownBatch]:
     return batches
 
 
-def replace_segment(catalog: Catalog, topic_id: str, partition: int, old: Segment, new: Sequence[Segment]) -> None:
+def replace_segment(
+    catalog: Catalog, topic_id: str, partition: int, old_segment: Segment, new_segments: Sequence[Segment]
+) -> None:
     """Replaces a damaged segment with salvaged segments and placeholders for the lost ranges."""
     with catalog.driver.write(durable=True) as tx:
-        tx.run("drop_segment", topic_id=topic_id, partition=partition, base=old.base, uuid=old.uuid)
-        if new[0].uuid != old.uuid:  # otherwise only the row is corrected, and its upload stays live
-            retire_upload(tx, old.uuid, now_us())
-        add_segments(tx, topic_id, partition, [dataclasses.replace(each, key=None) for each in new])
+        tx.run("drop_segment", topic_id=topic_id, partition=partition, base=old_segment.base, uuid=old_segment.uuid)
+        if new_segments[0].uuid != old_segment.uuid:  # otherwise only the row is corrected, and its upload stays live
+            retire_upload(tx, old_segment.uuid, now_us())
+        add_segments(tx, topic_id, partition, [dataclasses.replace(segment, key=None) for segment in new_segments])
 
 
 def raise_prefix(catalog: Catalog, topic_id: str, partition: int, prefix_max_ts: int) -> None:
@@ -187,13 +195,13 @@ def raise_prefix(catalog: Catalog, topic_id: str, partition: int, prefix_max_ts:
             update_partition(tx, row, prefix_max_ts=prefix_max_ts)
 
 
-def replace_active(catalog: Catalog, row: PartitionRow, new: Sequence[Segment], boot_id: str) -> None:
+def replace_active(catalog: Catalog, row: PartitionRow, new_segments: Sequence[Segment], boot_id: str) -> None:
     """Replaces a damaged active file with salvaged segments.
 
     A lineage starts at the new end, because the file may have held more records, whose offsets will be reused.
     """
-    if new:
-        row = dataclasses.replace(row, end_offset=new[-1].end, prefix_max_ts=new[-1].prefix_max_ts)
+    if new_segments:
+        row = dataclasses.replace(row, end_offset=new_segments[-1].end, prefix_max_ts=new_segments[-1].prefix_max_ts)
     with catalog.driver.write(durable=True) as tx:
-        add_segments(tx, row.topic_id, row.partition, new)
+        add_segments(tx, row.topic_id, row.partition, new_segments)
         update_partition(tx, start_lineage(tx, row, row.end_offset), active=None, boot_id=boot_id)

@@ -38,7 +38,7 @@ class DirectoryRepair:
         self._is_restore = is_restore
         self.root = Path(path).absolute()
         self.report = RepairReport(str(self.root))
-        self._quarantine = self.root / layout.QUARANTINE / f"{from_us(now_us()):%Y%m%dT%H%M%SZ}-{uuid4().hex[:4]}"
+        self._quarantine_dir = self.root / layout.QUARANTINE / f"{from_us(now_us()):%Y%m%dT%H%M%SZ}-{uuid4().hex[:4]}"
         self._reasons: dict[str, str] = {}
 
     def prepare(self) -> int:
@@ -70,13 +70,13 @@ class DirectoryRepair:
         """Durably moves a file, if it exists, to `quarantine/<time of this repair>/<original path>`."""
         path = self.root / file
         if os.path.lexists(path):
-            relative = path.relative_to(self.root)
-            target = self._quarantine / relative
+            relative_path = path.relative_to(self.root)
+            target = self._quarantine_dir / relative_path
             files.make_dirs(target.parent)
             files.move(path, target)
             files.sync_dir(target.parent)
             files.sync_dir(path.parent)
-            self._reasons[str(relative)] = reason
+            self._reasons[str(relative_path)] = reason
             self.report.quarantined.append(str(target.relative_to(self.root)))
 
     def _repair_identity(self) -> None:
@@ -90,72 +90,82 @@ class DirectoryRepair:
             self.report.notes.append(f"{path} was missing or damaged; the store has a new ID")
 
     def _repair_catalog(self) -> None:
-        self.report.rebuilt, current = assess(self.root)
+        self.report.rebuilt, catalog = assess(self.root)
         topics_lost = not (self.root / layout.TOPICS).is_dir()
-        if topics_lost and current is None:
+        if topics_lost and catalog is None:
             self.report.gone.append(
                 f"{self.root / layout.TOPICS} was missing, with an unknown number of topics and records"
             )
         for name in layout.DIRECTORIES:
             files.make_dirs(self.root / name)
         if self.report.rebuilt is not None:
-            self._rebuild([] if current is None else [current], topics_lost)
-        elif current is not None:
-            current.close()
+            self._rebuild([] if catalog is None else [catalog], topics_lost)
+        elif catalog is not None:
+            catalog.close()
 
-    def _rebuild(self, readable: list[Catalog], topics_lost: bool) -> None:
-        """Builds a new catalog beside the old one and swaps it in. `readable` has the old one if it is usable."""
-        rebuilt = self.root / layout.REBUILT
+    def _rebuild(self, readable_catalogs: list[Catalog], topics_lost: bool) -> None:
+        """Builds a new catalog beside the old one and swaps it in. `readable_catalogs` has the old one if it is usable."""
+        rebuilt_path = self.root / layout.REBUILT
         self._remove_temporary_catalogs()
         backup = open_backup(self.root)
-        older = readable if backup is None else [*readable, backup]
-        driver = SqliteDriver(rebuilt, self.root / layout.CATALOG_LOCK)
+        older_catalogs = readable_catalogs if backup is None else [*readable_catalogs, backup]
+        driver = SqliteDriver(rebuilt_path, self.root / layout.CATALOG_LOCK)
         try:
             driver.migrate()
             # A topic known only to the backup may have been deleted since, unless all topics are missing.
-            trusted = older if topics_lost else readable
-            rebuild = Rebuild(self.root, older, trusted, self.report, boot_id(), is_restore=self._is_restore)
+            trusted_catalogs = older_catalogs if topics_lost else readable_catalogs
+            rebuild = Rebuild(
+                self.root, older_catalogs, trusted_catalogs, self.report, boot_id(), is_restore=self._is_restore
+            )
             rebuild.into(Catalog(driver))
-            self._restore_cold_store(Catalog(driver), older)
-            provenance.record_rebuild(self.root, Catalog(driver), next(iter(older), None), is_current=bool(readable))
-            if not readable:
+            self._restore_cold_store(Catalog(driver), older_catalogs)
+            provenance.record_rebuild(
+                self.root, Catalog(driver), next(iter(older_catalogs), None), is_current=bool(readable_catalogs)
+            )
+            if not readable_catalogs:
                 self.report.notes.append(self._consumer_note(backup))
                 if not self._is_restore:
-                    self._hold_retention(Catalog(driver))
+                    self._recreate_awaited_consumers(Catalog(driver))
         finally:
             driver.close()
-            for each in older:
-                each.close()
-        layout.sync_file(rebuilt)
+            for catalog in older_catalogs:
+                catalog.close()
+        layout.sync_file(rebuilt_path)
         # The database goes first, so that a rerun sees no catalog. Its write-ahead log must go before the rename, or
         # SQLite would replay it into the new database.
         for name in layout.CATALOG_FILES:
             self.quarantine(name, f"the catalog was rebuilt: {self.report.rebuilt}")
-        files.replace(rebuilt, self.root / layout.CATALOG)
+        files.replace(rebuilt_path, self.root / layout.CATALOG)
         files.sync_dir(self.root)
         self._remove_temporary_catalogs()
 
-    def _hold_retention(self, catalog: Catalog) -> None:
+    def _recreate_awaited_consumers(self, catalog: Catalog) -> None:
         """Retention ignores consumers that do not exist, and would drop the records that the lost ones held."""
         for topic in catalog.topics():
             self.report.notes += [
-                f"{each} was created at the oldest records, because retention waits for it; move it, or delete it "
+                f"{consumer} was created at the oldest records, because retention waits for it; move it, or delete it "
                 "once the real consumers exist again, because retention then removes what it held"
-                for each in safeguards.recreate_awaited(catalog, topic, {})
+                for consumer in safeguards.recreate_awaited(catalog, topic, {})
             ]
 
-    def _restore_cold_store(self, catalog: Catalog, older: list[Catalog]) -> None:
-        copy = read_identity(self.root).get(cold.SETTINGS)
-        known = [copy and json.dumps(copy), *(each.meta(cold.SETTINGS) for each in older)]
-        if settings := next(filter(None, known), None):
+    def _restore_cold_store(self, catalog: Catalog, older_catalogs: list[Catalog]) -> None:
+        settings_copy = read_identity(self.root).get(cold.SETTINGS)
+        saved_settings = [
+            settings_copy and json.dumps(settings_copy),
+            *(older_catalog.meta(cold.SETTINGS) for older_catalog in older_catalogs),
+        ]
+        if settings := next(filter(None, saved_settings), None):
             catalog.set_meta(cold.SETTINGS, settings)
-        periods = [read_identity(self.root).get(cold.GRACE), *(each.meta(cold.GRACE) for each in older)]
-        if any(periods):  # any of them may be outdated, and the longest deletes the least
-            catalog.set_meta(cold.GRACE, str(max(int(each) for each in periods if each)))
-        local = [path.stem for path in map(Path, layout.walk(self.root)) if path.suffix in (layout.SEALED, "")]
-        restore_archive(catalog, ObjectFiles(self.root).sidecars(), local)
-        for each in older[:1]:
-            carry_over_dead_uploads(each, catalog)
+        grace_periods = [
+            read_identity(self.root).get(cold.GRACE),
+            *(older_catalog.meta(cold.GRACE) for older_catalog in older_catalogs),
+        ]
+        if any(grace_periods):  # any of them may be outdated, and the longest deletes the least
+            catalog.set_meta(cold.GRACE, str(max(int(period) for period in grace_periods if period)))
+        local_ids = [path.stem for path in map(Path, layout.walk(self.root)) if path.suffix in (layout.SEALED, "")]
+        restore_archive(catalog, ObjectFiles(self.root).sidecars(), local_ids)
+        for older_catalog in older_catalogs[:1]:
+            carry_over_dead_uploads(older_catalog, catalog)
 
     def _remove_temporary_catalogs(self) -> None:
         for path in sorted(self.root.glob(f"{layout.REBUILT}*")):
@@ -184,19 +194,19 @@ class DirectoryRepair:
     def finish(self, catalog: Catalog) -> None:
         """Unmarks garbage that is in use, quarantines stray files and saves the reasons beside them."""
         record_cold_store(self.root, catalog)
-        if live := [key for key in catalog.garbage() if in_use(catalog, key)]:
-            catalog.history.drop_garbage(live)
+        if live_keys := [key for key in catalog.garbage() if in_use(catalog, key)]:
+            catalog.history.drop_garbage(live_keys)
         # An interrupted repair can leave parts of a replaced segment, which maintenance would delete as leftovers.
         for key in filter(layout.SEGMENT_PATH.fullmatch, layout.walk(self.root)):
             path = self.root / key
             if not in_use(catalog, key) and not catalog.is_garbage(key) and _is_remnant(path):
-                for each in (path.with_suffix(layout.SEALED), path):
-                    self.quarantine(each, "it is damaged and has been replaced")
+                for remnant in (path.with_suffix(layout.SEALED), path):
+                    self.quarantine(remnant, "it is damaged and has been replaced")
         for key in unknown_files(self.root, catalog):
             self.quarantine(key, "it is not in the catalog")
         if self._reasons:
             files.write_small(
-                self._quarantine / layout.QUARANTINE_REASONS, json.dumps(self._reasons, indent=1).encode()
+                self._quarantine_dir / layout.QUARANTINE_REASONS, json.dumps(self._reasons, indent=1).encode()
             )
 
 

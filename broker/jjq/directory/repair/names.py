@@ -15,29 +15,29 @@ def assign_names(topics: Collection[RecoveredTopic], has_records: Callable[[Reco
     """Makes the names unique, and keeps every topic visible that may have been. Returns notes for the report."""
     notes = []
 
-    def set_aside(topic: RecoveredTopic, why: str) -> None:
+    def set_aside(topic: RecoveredTopic, reason: str) -> None:
         name = f"recovered-{topic.row.id[:8]}"
-        notes.append(f"topic {visible_name(topic.row.name)!r} {why}; {topic.row.id} is now {name}")
+        notes.append(f"topic {visible_name(topic.row.name)!r} {reason}; {topic.row.id} is now {name}")
         topic.row = replace(topic.row, name=name)
 
-    _finish_swaps({each.row.id: each for each in topics})
-    taken = set()
+    _finish_swaps({topic.row.id: topic for topic in topics})
+    used_names = set()
     # A process may also have died while creating or deleting a topic. The one with records, or else the older, wins.
-    for topic in sorted(topics, key=lambda each: (-each.row.swap.at, not has_records(each), each.row.created_at)):
+    for topic in sorted(topics, key=lambda topic: (-topic.row.swap.at, not has_records(topic), topic.row.created_at)):
         if topic.row.config.pop(MOVING, False) and is_hidden(topic.row.name):
             set_aside(topic, "was being swapped, with an unknown outcome")
-        elif topic.row.name in taken and is_replaced(topic.row.name):
+        elif topic.row.name in used_names and is_replaced(topic.row.name):
             topic.row = replace(topic.row, name=replaced_name(visible_name(topic.row.name), topic.row.id))
-        elif topic.row.name in taken:
+        elif topic.row.name in used_names:
             set_aside(topic, "exists twice")
-        taken.add(topic.row.name)
+        used_names.add(topic.row.name)
     return notes
 
 
-def _finish_swaps(by_id: dict[str, RecoveredTopic]) -> None:
+def _finish_swaps(topics_by_id: dict[str, RecoveredTopic]) -> None:
     """Each topic records all the names that its last swap gave out, so one saved file proves the whole swap."""
-    for swap in sorted((topic.row.swap for topic in by_id.values()), key=lambda swap: swap.at):
+    for swap in sorted((topic.row.swap for topic in topics_by_id.values()), key=lambda swap: swap.at):
         for topic_id, name in swap.names.items():
-            if (topic := by_id.get(topic_id)) is not None and topic.row.swap.at < swap.at:
+            if (topic := topics_by_id.get(topic_id)) is not None and topic.row.swap.at < swap.at:
                 config = topic.row.config | {SWAP: SwapRecord(at=swap.at).stored(), MOVING: False}
                 topic.row = replace(topic.row, name=name, config=config)

@@ -16,9 +16,9 @@ def restore_objects(
     """`find` searches the records for references to the given hashes. Maintenance erases objects that have none."""
     rows = store.catalog.objects
     report = repair.report
-    unlisted = {path.name: path for path in store.objects.unlisted(store.catalog)}
-    digests = {*unlisted, *(digest for digest, *_ in rows.all())}
-    if not digests or not (unlisted or report.rebuilt or rows.placeholders()):
+    unlisted_paths = {path.name: path for path in store.objects.unlisted(store.catalog)}
+    digests = {*unlisted_paths, *(digest for digest, *_ in rows.all())}
+    if not digests or not (unlisted_paths or report.rebuilt or rows.placeholders()):
         return
     try:
         records = find(digests)
@@ -26,7 +26,7 @@ def restore_objects(
         report.notes.append(f"the records of large objects were not searched for, so repair again later: {error}")
         return
     if report.lost or report.gone:
-        for digest in unlisted.keys() - {each["hash"] for each in records}:
-            repair.quarantine(unlisted.pop(digest), "its record may have been lost")
+        for digest in unlisted_paths.keys() - {record["hash"] for record in records}:
+            repair.quarantine(unlisted_paths.pop(digest), "its record may have been lost")
         repair.finish(store.catalog)
-    rows.restore({digest: path.stat().st_size for digest, path in unlisted.items()}, records, store.now_us())
+    rows.restore({digest: path.stat().st_size for digest, path in unlisted_paths.items()}, records, store.now_us())

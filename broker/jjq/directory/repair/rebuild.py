@@ -76,15 +76,15 @@ class Rebuild:
         is_restore: bool,
     ) -> None:
         self._root = store
-        self._older = older  # readable older catalogs, newest first
-        self._trusted = trusted  # those recent enough to prove that a missing file was lost
+        self._older_catalogs = older  # readable older catalogs, newest first
+        self._trusted_catalogs = trusted  # those recent enough to prove that a missing file was lost
         self._report = report
         self._boot_id = boot_id
         self._is_restore = is_restore
         self._topics: dict[str, RecoveredTopic] = {}
-        self._found: dict[PartitionId, list[Candidate]] = {}
+        self._candidates: dict[PartitionId, list[Candidate]] = {}
         self._garbage: list[str] = []
-        self._bases: list[TableSnapshot] = []
+        self._base_snapshots: list[TableSnapshot] = []
 
     def into(self, catalog: Catalog) -> None:
         """Fills a new, empty catalog."""
@@ -92,13 +92,13 @@ class Rebuild:
         for topic in self._topics.values():
             for partition in range(topic.row.partitions):
                 self._find_candidates(topic, partition)
-        taken = self._take_manifests()
+        manifests = self._accept_manifests()
         for topic in self._topics.values():
-            restored = [self._partition(topic, partition) for partition in range(topic.row.partitions)]
-            restore_topic(catalog, topic.row, topic.schemas, restored)
-        for base in self._bases:
-            restore_base(catalog, base)
-        self._restore_writers(catalog, taken)
+            partitions = [self._rebuild_partition(topic, partition) for partition in range(topic.row.partitions)]
+            restore_topic(catalog, topic.row, topic.schemas, partitions)
+        for snapshot in self._base_snapshots:
+            restore_base(catalog, snapshot)
+        self._restore_writers(catalog, manifests)
         self._restore_consumers(catalog)
         restore_garbage(catalog, self._garbage, now_us())
 
@@ -106,12 +106,12 @@ class Rebuild:
 
     def _find_topics(self) -> None:
         for directory in layout.topic_directories(self._root):
-            found = topic_file.read(self._root, directory.name)
-            if found is not None and found.deleted:
+            file = topic_file.read(self._root, directory.name)
+            if file is not None and file.deleted:
                 self._garbage.append(layout.topic_key(directory.name))
-            elif topic := self._recover_topic(directory, found):
+            elif topic := self._recover_topic(directory, file):
                 self._topics[topic.row.id] = topic
-        for catalog in self._trusted:
+        for catalog in self._trusted_catalogs:
             for row in catalog.topics():
                 directory = self._root / layout.topic_key(row.id)
                 is_missing = row.id not in self._topics and not directory.is_dir()
@@ -123,39 +123,39 @@ class Rebuild:
     def _has_records(self, topic: RecoveredTopic) -> bool:
         return any(layout.data_files(self._root / layout.topic_key(topic.row.id)))
 
-    def _recover_topic(self, directory: Path, found: topic_file.TopicFile | None) -> RecoveredTopic | None:
+    def _recover_topic(self, directory: Path, file: topic_file.TopicFile | None) -> RecoveredTopic | None:
         """Recovers a topic's metadata from its topic file, older catalogs or, failing those, its data files."""
         topic = (
             None
-            if found is None
-            else RecoveredTopic(found.row, dict(found.schemas), found.spans, found.lineages, is_marked=found.is_marked)
+            if file is None
+            else RecoveredTopic(file.row, dict(file.schemas), file.spans, file.lineages, is_marked=file.is_marked)
         )
         partitions = layout.partition_directories(directory)
         # A recently added partition may appear only in the newest source, or only as a directory with segments.
-        most = max((int(each.name) + 1 for each in partitions if _has_segments(each)), default=1)
-        for catalog in self._older:
+        partition_count = max((int(path.name) + 1 for path in partitions if _has_segments(path)), default=1)
+        for catalog in self._older_catalogs:
             row = catalog.topic_by_id(directory.name)
             if row is None:
                 continue
-            most = max(most, row.partitions)
+            partition_count = max(partition_count, row.partitions)
             if topic is None:
                 topic = RecoveredTopic(row, catalog.schemas(row.id))
-                for each in catalog.partitions(row.id):
-                    topic.spans[each.partition] = (each.start_offset, each.end_offset)
+                for partition_row in catalog.partitions(row.id):
+                    topic.spans[partition_row.partition] = (partition_row.start_offset, partition_row.end_offset)
             elif (row.schema_version, row.named_at) > (topic.row.schema_version, topic.row.named_at):
                 topic.row = row
             topic.schemas = catalog.schemas(row.id) | topic.schemas
             for partition in range(row.partitions):
-                known = topic.lineages.setdefault(partition, [])
-                known += [each for each in catalog.lineages(row.id, partition, -1) if each not in known]
+                lineages = topic.lineages.setdefault(partition, [])
+                lineages += [lineage for lineage in catalog.lineages(row.id, partition, -1) if lineage not in lineages]
         if topic is None and partitions:
-            count = max(int(each.name) for each in partitions) + 1
+            count = max(int(path.name) for path in partitions) + 1
             config = TopicConfig().to_dict()
             name = f"recovered-{directory.name[:8]}"
             topic = RecoveredTopic(TopicRow(directory.name, name, count, config, 0, now_us(), None), {}, learned=True)
             self._report.notes.append(f"the name of topic {directory.name} is unknown; it is now {name}")
         if topic is not None:
-            topic.row = replace(topic.row, partitions=max(most, topic.row.partitions))
+            topic.row = replace(topic.row, partitions=max(partition_count, topic.row.partitions))
             self._learn_schemas(topic, partitions)
         return topic
 
@@ -164,21 +164,27 @@ class Rebuild:
         if topic.schemas and topic.row.schema is None:
             return  # a topic without a schema cannot gain columns, so any other header is damaged
         heads = {stream_head(physical(schema)) for schema in topic.schemas.values()}
-        seen: Counter[pa.Schema] = Counter()
-        staged: Counter[pa.Schema] = Counter()
+        schema_counts: Counter[pa.Schema] = Counter()
+        staged_counts: Counter[pa.Schema] = Counter()
         for directory in partitions:
             for path in layout.segment_files(directory):
                 if path.suffix not in (layout.STREAM, layout.SEALED):
                     continue
                 schema = schema_of(path)
                 if schema is not None and stream_head(physical(schema)) not in heads:
-                    (staged if _has_staged_note(path) else seen)[schema] += 1
-        if not topic.schemas and not seen:
-            seen = staged
+                    (staged_counts if _has_staged_sidecar(path) else schema_counts)[schema] += 1
+        if not topic.schemas and not schema_counts:
+            schema_counts = staged_counts
         # Schemas only grow, so a header that is neither an earlier nor a later form may be damaged.
-        known = topic.row.schema if topic.schemas else max(seen, key=lambda each: seen[each], default=None)
-        for schema in sorted(seen, key=len):
-            if (_is_later(schema, known) and schema != known) or (topic.learned and _is_later(known, schema)):
+        known_schema = (
+            topic.row.schema
+            if topic.schemas
+            else max(schema_counts, key=lambda schema: schema_counts[schema], default=None)
+        )
+        for schema in sorted(schema_counts, key=len):
+            if (_is_later_schema(schema, known_schema) and schema != known_schema) or (
+                topic.learned and _is_later_schema(known_schema, schema)
+            ):
                 _add_schema(topic, schema)
         if not topic.schemas:
             topic.schemas[1] = None
@@ -188,7 +194,7 @@ class Rebuild:
 
     def _find_candidates(self, topic: RecoveredTopic, partition: int) -> None:
         partition_id = (topic.row.id, partition)
-        found = self._found[partition_id] = []
+        candidates = self._candidates[partition_id] = []
         directory = self._directory(partition_id)
         for path in layout.segment_files(directory):
             candidate = None
@@ -205,14 +211,14 @@ class Rebuild:
             elif path.suffix == layout.INDEX and not path.with_suffix(layout.STREAM).exists():
                 candidate = index_candidate(path, topic)
             if candidate is not None:
-                found.append(candidate)
-        known = {each.segment.uuid for each in found}
-        for catalog in self._older:
+                candidates.append(candidate)
+        known_ids = {candidate.segment.uuid for candidate in candidates}
+        for catalog in self._older_catalogs:
             for segment in catalog.segments(*partition_id)[1] if _has_partition(catalog, partition_id) else ():
-                if segment.uuid not in known and segment.kind != LOST:
-                    known.add(segment.uuid)
+                if segment.uuid not in known_ids and segment.kind != LOST:
+                    known_ids.add(segment.uuid)
                     segment = self._with_known_schema(topic, directory, segment)
-                    found.append(Candidate(segment, "catalog", self._exists(directory, segment)))
+                    candidates.append(Candidate(segment, "catalog", self._exists(directory, segment)))
 
     def _with_known_schema(self, topic: RecoveredTopic, directory: Path, segment: Segment) -> Segment:
         """Gives a sealed segment a schema version that exists, inferring it from the file if necessary."""
@@ -224,7 +230,7 @@ class Rebuild:
             and not _same_header(schema, topic.schemas.get(segment.schema_version))
             and is_intact(directory, segment)
         ):
-            if not any(_same_header(schema, each) for each in topic.schemas.values()):
+            if not any(_same_header(schema, known_schema) for known_schema in topic.schemas.values()):
                 _add_schema(topic, schema)
         elif not topic.learned and segment.schema_version in topic.schemas:
             return segment
@@ -242,128 +248,144 @@ class Rebuild:
 
     # Commits
 
-    def _take_manifests(self) -> list[sidecars.Manifest]:
+    def _accept_manifests(self) -> list[sidecars.Manifest]:
         """Returns the commits that succeeded or may have, oldest first, and adds their files as candidates."""
-        claims = _Claims()
-        for partition_id, found in self._found.items():
-            for each in found:
-                if each.source == "stream":
-                    claims.starts(partition_id, each.segment.base)
-        candidates = []
+        claims = _OffsetClaims()
+        for partition_id, candidates in self._candidates.items():
+            for candidate in candidates:
+                if candidate.source == "stream":
+                    claims.starts(partition_id, candidate.segment.base)
+        possible_commits = []
         # Of two overlapping commits the earlier one failed, or else the later one would have started at its end.
         manifests = [manifest for path, manifest in sidecars.manifests(self._root) if path.suffix == layout.NOTE]
-        for manifest in sorted(manifests, key=lambda each: each.at, reverse=True):
-            linked = self._linked(manifest)
-            if not claims.conflicts(linked):
-                claims.take(linked)
-                candidates.append(manifest)
-        taken: list[sidecars.Manifest] = []
-        later: set[tuple[str, int]] = set()
-        for manifest in candidates:
+        for manifest in sorted(manifests, key=lambda manifest: manifest.at, reverse=True):
+            linked_files = self._linked_files(manifest)
+            if not claims.conflicts(linked_files):
+                claims.take(linked_files)
+                possible_commits.append(manifest)
+        accepted_commits: list[sidecars.Manifest] = []
+        later_batches: set[tuple[str, int]] = set()
+        for manifest in possible_commits:
             batch = None if manifest.writer is None else manifest.writer[:2]
             # If a batch was committed again, its first attempt failed. Evidence to the contrary means that the
             # writer was reset in between.
-            if self._succeeded(manifest, claims) or (batch not in later and self._is_complete(manifest)):
-                taken.append(manifest)
+            if self._has_succeeded(manifest, claims) or (batch not in later_batches and self._is_complete(manifest)):
+                accepted_commits.append(manifest)
                 if batch is not None:
-                    later.add(batch)
-        taken.reverse()
-        archived = {each.segment.uuid for found in self._found.values() for each in found if each.segment.key}
-        for manifest in taken:
-            for placed in self._linked(manifest):
-                if placed.segment.uuid in archived:  # the manifest lacks its key
+                    later_batches.add(batch)
+        accepted_commits.reverse()
+        archived_ids = {
+            candidate.segment.uuid
+            for candidates in self._candidates.values()
+            for candidate in candidates
+            if candidate.segment.key
+        }
+        for manifest in accepted_commits:
+            for file in self._linked_files(manifest):
+                if file.segment.uuid in archived_ids:  # the manifest lacks its key
                     continue
-                partition_id = (placed.topic_id, placed.partition)
-                clean = self._exists(self._directory(partition_id), placed.segment)
-                self._found[partition_id] = [
-                    each for each in self._found[partition_id] if each.segment.uuid != placed.segment.uuid
+                partition_id = (file.topic_id, file.partition)
+                is_clean = self._exists(self._directory(partition_id), file.segment)
+                self._candidates[partition_id] = [
+                    candidate
+                    for candidate in self._candidates[partition_id]
+                    if candidate.segment.uuid != file.segment.uuid
                 ]
                 segment = self._with_known_schema(
-                    self._topics[partition_id[0]], self._directory(partition_id), placed.segment
+                    self._topics[partition_id[0]], self._directory(partition_id), file.segment
                 )
-                self._found[partition_id].append(Candidate(segment, "manifest", clean))
-        return taken
+                self._candidates[partition_id].append(Candidate(segment, "manifest", is_clean))
+        return accepted_commits
 
-    def _linked(self, manifest: sidecars.Manifest) -> list[sidecars.CommittedSegment]:
+    def _linked_files(self, manifest: sidecars.Manifest) -> list[sidecars.CommittedSegment]:
         """Returns a commit's staged files in existing topics, without the active files that it closed."""
         return [
-            each
-            for each in manifest.segments
-            if each.segment.kind == "arrow" and (each.topic_id, each.partition) in self._found
+            file
+            for file in manifest.segments
+            if file.segment.kind == "arrow" and (file.topic_id, file.partition) in self._candidates
         ]
 
-    def _succeeded(self, manifest: sidecars.Manifest, claims: _Claims) -> bool:
+    def _has_succeeded(self, manifest: sidecars.Manifest, claims: _OffsetClaims) -> bool:
         """Whether later records, a compaction of its files or an older catalog prove that a commit succeeded."""
-        for placed in self._linked(manifest):
-            partition_id = (placed.topic_id, placed.partition)
-            segment = placed.segment
-            if segment.end <= self._start(partition_id) or claims.beyond(partition_id, segment.end):
+        for file in self._linked_files(manifest):
+            partition_id = (file.topic_id, file.partition)
+            segment = file.segment
+            if segment.end <= self._start_offset(partition_id) or claims.beyond(partition_id, segment.end):
                 return True
-            for each in self._found[partition_id]:
-                after = each.segment.base >= segment.end or segment.uuid in each.replaces
-                if after or each.segment.uuid == segment.uuid:
+            for candidate in self._candidates[partition_id]:
+                is_later = candidate.segment.base >= segment.end or segment.uuid in candidate.replaces
+                if is_later or candidate.segment.uuid == segment.uuid:
                     return True
         return False
 
     def _is_complete(self, manifest: sidecars.Manifest) -> bool:
         return all(
-            self._exists(self._directory((each.topic_id, each.partition)), each.segment)
-            for each in self._linked(manifest)
+            self._exists(self._directory((file.topic_id, file.partition)), file.segment)
+            for file in self._linked_files(manifest)
         )
 
-    def _start(self, partition_id: PartitionId) -> int:
-        span = self._topics[partition_id[0]].spans.get(partition_id[1])
-        return 0 if span is None else span[0]
+    def _start_offset(self, partition_id: PartitionId) -> int:
+        offset_range = self._topics[partition_id[0]].spans.get(partition_id[1])
+        return 0 if offset_range is None else offset_range[0]
 
     # Partitions
 
-    def _partition(self, topic: RecoveredTopic, partition: int) -> Restored:
+    def _rebuild_partition(self, topic: RecoveredTopic, partition: int) -> Restored:
         partition_id = (topic.row.id, partition)
         directory = self._directory(partition_id)
         files.make_dirs(directory)
-        found = self._found[partition_id]
-        span = topic.spans.get(partition)
-        if span is None:
+        candidates = self._candidates[partition_id]
+        offset_range = topic.spans.get(partition)
+        if offset_range is None:
             # The start offset is unknown, so missing leading segments may simply have expired.
-            start = min((each.segment.base for each in found if self._exists(directory, each.segment)), default=0)
+            start = min(
+                (candidate.segment.base for candidate in candidates if self._exists(directory, candidate.segment)),
+                default=0,
+            )
             if start:
                 self._report.notes.append(
                     f"the start of partition {partition} of topic {topic.row.name!r} is unknown; it is now {start}"
                 )
         else:
-            start = span[0]
-        has_start = any(each.segment.base == start and self._exists(directory, each.segment) for each in found)
-        if (base := find_base(directory, topic, partition, self._older, start, exact=has_start)) is not None:
-            self._bases.append(base)
-            start = base.end
+            start = offset_range[0]
+        has_start = any(
+            candidate.segment.base == start and self._exists(directory, candidate.segment) for candidate in candidates
+        )
+        if (
+            snapshot := find_base(directory, topic, partition, self._older_catalogs, start, exact=has_start)
+        ) is not None:
+            self._base_snapshots.append(snapshot)
+            start = snapshot.end
         elif topic.row.config.get("history_us") and start > emptied_at(topic.row, partition):
             self._report.gone.append(
                 f"partition {partition} of topic {topic.row.name!r} has no base; the rows set before offset {start} are lost"
             )
-        chain = build_chain(found, start, lambda each: self._exists(directory, each.segment))
+        chain = build_chain(candidates, start, lambda candidate: self._exists(directory, candidate.segment))
         end = chain[-1].segment.end if chain else start
-        if span is not None and span[1] > end:
-            chain.append(lost_candidate(end, span[1]))
-            end = span[1]
+        if offset_range is not None and offset_range[1] > end:
+            chain.append(lost_candidate(end, offset_range[1]))
+            end = offset_range[1]
         active = None
         if chain and chain[-1].open:
             active = chain.pop()
             end = active.segment.base
         self._report.lost += [
-            LostRange(topic.row.name, partition, each.segment.base, each.segment.end, "")
-            for each in chain
-            if each.segment.kind == LOST
+            LostRange(topic.row.name, partition, candidate.segment.base, candidate.segment.end, "")
+            for candidate in chain
+            if candidate.segment.kind == LOST
         ]
-        segments = self._rows(chain, topic.row.schema_version)
-        self._mark_garbage(partition_id, found, chain, start)
+        segments = self._build_segment_rows(chain, topic.row.schema_version)
+        self._mark_garbage(partition_id, candidates, chain, start)
         self._report_missing_active(topic, partition, end if active is None else active.segment.end)
-        prefix = max(segments[-1].prefix_max_ts if segments else NO_TS, NO_TS if active is None else active.floor)
+        prefix_max_ts = max(
+            segments[-1].prefix_max_ts if segments else NO_TS, NO_TS if active is None else active.floor
+        )
         lineages = sorted(topic.lineages.get(partition, []))
-        last = max((each for each, _ in lineages), default=0)
-        number = last + LINEAGE_STEP
+        last_lineage = max((number for number, _ in lineages), default=0)
+        new_lineage = last_lineage + LINEAGE_STEP
         if self._is_restore:  # a counted number would be the same in every store that is restored from one bucket
-            number = max(epoch_s(topic.row.created_at, last), now_us() // 1_000_000)
-        lineages.append((number, end if active is None else active.segment.end))
+            new_lineage = max(epoch_s(topic.row.created_at, last_lineage), now_us() // 1_000_000)
+        lineages.append((new_lineage, end if active is None else active.segment.end))
         row = PartitionRow(
             topic.row.id,
             partition,
@@ -371,10 +393,10 @@ class Rebuild:
             end,
             None if active is None else active.segment.uuid,
             topic.row.schema_version if active is None else active.segment.schema_version,
-            number,
+            new_lineage,
             # An empty boot ID makes the first user of the active file run a full recovery.
             self._boot_id if active is None else "",
-            prefix,
+            prefix_max_ts,
         )
         return Restored(row, segments, lineages)
 
@@ -384,71 +406,83 @@ class Rebuild:
         If the partition's `end` is past that file's base, the file was replaced or its loss is already reported.
         """
         partition_id = (topic.row.id, partition)
-        seen = set()
-        for catalog in self._older:
+        seen_ids = set()
+        for catalog in self._older_catalogs:
             row = catalog.partition(*partition_id) if _has_partition(catalog, partition_id) else None
-            if row is None or (active := row.active) is None or active in seen:
+            if row is None or (file_id := row.active) is None or file_id in seen_ids:
                 continue
-            seen.add(active)
-            there = any((self._directory(partition_id) / name).exists() for name in layout.names_of(active, "arrows"))
-            if not there and not self._was_salvaged(partition_id, active):
-                lost = catalog in self._trusted and end <= row.end_offset
-                (self._report.gone if lost else self._report.notes).append(
-                    f"{active}{layout.STREAM} of partition {partition} of topic {topic.row.name!r} is missing; "
+            seen_ids.add(file_id)
+            file_exists = any(
+                (self._directory(partition_id) / name).exists() for name in layout.names_of(file_id, "arrows")
+            )
+            if not file_exists and not self._was_salvaged(partition_id, file_id):
+                is_lost = catalog in self._trusted_catalogs and end <= row.end_offset
+                (self._report.gone if is_lost else self._report.notes).append(
+                    f"{file_id}{layout.STREAM} of partition {partition} of topic {topic.row.name!r} is missing; "
                     f"any of its records that were not compacted are lost"
                 )
 
-    def _was_salvaged(self, partition_id: PartitionId, active: str) -> bool:
+    def _was_salvaged(self, partition_id: PartitionId, file_id: str) -> bool:
         """Whether an earlier repair salvaged this file and reported its losses."""
         return any(
-            self._root.glob(f"{layout.QUARANTINE}/*/{layout.partition_key(*partition_id)}/{active}{layout.STREAM}")
+            self._root.glob(f"{layout.QUARANTINE}/*/{layout.partition_key(*partition_id)}/{file_id}{layout.STREAM}")
         )
 
-    def _rows(self, chain: Sequence[Candidate], version: int) -> list[Segment]:
+    def _build_segment_rows(self, chain: Sequence[Candidate], version: int) -> list[Segment]:
         rows: list[Segment] = []
-        for each in chain:
-            before = rows[-1] if rows else None
-            segment = each.segment
+        for candidate in chain:
+            last_row = rows[-1] if rows else None
+            segment = candidate.segment
             if segment.kind == LOST:
-                segment = replace(segment, appended_at=before.appended_at if before else 0, schema_version=version)
-            prefix = max(segment.prefix_max_ts, segment.max_ts, before.prefix_max_ts if before else NO_TS)
-            rows.append(replace(segment, prefix_max_ts=prefix))
+                segment = replace(segment, appended_at=last_row.appended_at if last_row else 0, schema_version=version)
+            prefix_max_ts = max(segment.prefix_max_ts, segment.max_ts, last_row.prefix_max_ts if last_row else NO_TS)
+            rows.append(replace(segment, prefix_max_ts=prefix_max_ts))
         return rows
 
     def _mark_garbage(
-        self, partition_id: PartitionId, found: Sequence[Candidate], chain: Sequence[Candidate], start: int
+        self, partition_id: PartitionId, candidates: Sequence[Candidate], chain: Sequence[Candidate], start: int
     ) -> None:
         """Marks replaced and expired files as garbage. Other unused files remain unknown."""
-        used = {each.segment.uuid for each in chain}
-        replaced = {uuid for each in chain for uuid in each.replaces}
+        used_ids = {candidate.segment.uuid for candidate in chain}
+        replaced_ids = {uuid for candidate in chain for uuid in candidate.replaces}
         # A replaced file may itself have replaced files that still exist.
-        while more := {uuid for each in found if each.segment.uuid in replaced for uuid in each.replaces} - replaced:
-            replaced |= more
-        gone = replaced | {each.segment.uuid for each in found if each.segment.end <= start}
+        while (
+            more_ids := {
+                uuid
+                for candidate in candidates
+                if candidate.segment.uuid in replaced_ids
+                for uuid in candidate.replaces
+            }
+            - replaced_ids
+        ):
+            replaced_ids |= more_ids
+        obsolete_ids = replaced_ids | {
+            candidate.segment.uuid for candidate in candidates if candidate.segment.end <= start
+        }
         keys = [
             f"{layout.partition_key(*partition_id)}/{uuid}{suffix}"
-            for uuid in sorted(gone - used)
+            for uuid in sorted(obsolete_ids - used_ids)
             for suffix in layout.SUFFIXES
         ]
         self._garbage += [key for key in keys if (self._root / key).exists()]
 
     # Writers and subscribers
 
-    def _restore_writers(self, catalog: Catalog, taken: Sequence[sidecars.Manifest]) -> None:
+    def _restore_writers(self, catalog: Catalog, manifests: Sequence[sidecars.Manifest]) -> None:
         writers: dict[str, WriterInfo] = {}
         batches: dict[str, dict[int, KnownBatch]] = {}
-        for older in reversed(self._older):
-            for writer in older.writers():
+        for older_catalog in reversed(self._older_catalogs):
+            for writer in older_catalog.writers():
                 writers[writer.id] = writer
-                batches[writer.id] = writer_batches(older, writer.id)
-        for manifest in taken:
+                batches[writer.id] = writer_batches(older_catalog, writer.id)
+        for manifest in manifests:
             if manifest.writer is None:
                 continue
             writer_id, batch, query = manifest.writer
-            known = writers.get(writer_id)
-            if known is not None and manifest.at <= known.updated_at:
+            known_writer = writers.get(writer_id)
+            if known_writer is not None and manifest.at <= known_writer.updated_at:
                 continue
-            if known is None or batch < known.last_batch:  # a new writer, or one that was reset
+            if known_writer is None or batch < known_writer.last_batch:  # a new writer, or one that was reset
                 batches[writer_id] = {}
             writers[writer_id] = WriterInfo(writer_id, query, batch, manifest.at)
             batches[writer_id][batch] = KnownBatch(manifest.positions, manifest.topic_ids, manifest.run_id)
@@ -457,38 +491,40 @@ class Rebuild:
 
     def _restore_consumers(self, catalog: Catalog) -> None:
         """Copies consumer state, which exists only in the catalog and its backup."""
-        for older in self._older[:1]:
-            for key, definition in older.driver.rows("view_entries"):
+        for older_catalog in self._older_catalogs[:1]:
+            for key, definition in older_catalog.driver.rows("view_entries"):
                 if catalog.topic(key.partition(" ")[2]) is None:  # a topic may have taken the name since
                     catalog.set_meta(key, definition)
-            self._report.notes += restore_consumers(older, catalog)
+            self._report.notes += restore_consumers(older_catalog, catalog)
         for topic in self._topics.values():
-            if topic.is_marked or any(is_marked(older.driver, topic.row) for older in self._older):
+            if topic.is_marked or any(
+                is_marked(older_catalog.driver, topic.row) for older_catalog in self._older_catalogs
+            ):
                 catalog.set_meta(mark_key(topic.row), "1")
 
 
-def _has_staged_note(path: Path) -> bool:
+def _has_staged_sidecar(path: Path) -> bool:
     """Whether a file may never have been committed. Its schema counts only if a manifest names it."""
     return "staged" in (layout.read_json(path.with_suffix(layout.NOTE)) or ())
 
 
-def _is_later(new: pa.Schema, old: pa.Schema) -> bool:
-    return extends(new, updated(old, new))
+def _is_later_schema(new_schema: pa.Schema, old_schema: pa.Schema) -> bool:
+    return extends(new_schema, updated(old_schema, new_schema))
 
 
-def _same_header(first: pa.Schema, second: pa.Schema | None) -> bool:
-    return stream_head(physical(first)) == stream_head(physical(second))
+def _same_header(schema: pa.Schema, other_schema: pa.Schema | None) -> bool:
+    return stream_head(physical(schema)) == stream_head(physical(other_schema))
 
 
 def _add_schema(topic: RecoveredTopic, schema: pa.Schema) -> None:
     """Adds a version for a file's schema and, if necessary, a later one that also holds the earlier versions."""
     try:
-        merged = schema if topic.row.schema is None else merge_schemas(updated(topic.row.schema, schema), schema)
+        merged_schema = schema if topic.row.schema is None else merge_schemas(updated(topic.row.schema, schema), schema)
     except SchemaMismatch:  # a damaged header
         return
-    for each in [schema] if merged == schema else [schema, merged]:
+    for new_schema in [schema] if merged_schema == schema else [schema, merged_schema]:
         version = max(topic.schemas, default=0) + 1
-        topic.schemas[version] = None if each == RAW and topic.learned else each
+        topic.schemas[version] = None if new_schema == RAW and topic.learned else new_schema
         topic.row = replace(topic.row, schema_version=version, schema=topic.schemas[version])
 
 
@@ -508,39 +544,40 @@ def _has_segments(directory: Path) -> bool:
     return int(directory.name) < MAX_PARTITIONS and bool(layout.segment_files(directory))
 
 
-class _Claims:
+class _OffsetClaims:
     """The offsets and files already claimed by stream files and accepted commits."""
 
     def __init__(self) -> None:
-        self._files: set[str] = set()
-        self._starts: dict[PartitionId, list[int]] = {}
-        self._ranges: dict[PartitionId, list[tuple[int, int]]] = {}
+        self._file_ids: set[str] = set()
+        self._stream_starts: dict[PartitionId, list[int]] = {}
+        self._commit_ranges: dict[PartitionId, list[tuple[int, int]]] = {}
 
-    def starts(self, partition_id: PartitionId, base: int) -> None:
-        bisect.insort(self._starts.setdefault(partition_id, []), base)
+    def starts(self, partition_id: PartitionId, base_offset: int) -> None:
+        bisect.insort(self._stream_starts.setdefault(partition_id, []), base_offset)
 
-    def conflicts(self, linked: Sequence[sidecars.CommittedSegment]) -> bool:
-        for each in linked:
-            partition_id = (each.topic_id, each.partition)
-            segment = each.segment
-            starts = self._starts.get(partition_id, [])
-            ranges = self._ranges.get(partition_id, [])
-            at = bisect.bisect_left(starts, segment.base)
-            if segment.uuid in self._files or (at < len(starts) and starts[at] < segment.end):
+    def conflicts(self, linked_files: Sequence[sidecars.CommittedSegment]) -> bool:
+        for file in linked_files:
+            partition_id = (file.topic_id, file.partition)
+            segment = file.segment
+            starts = self._stream_starts.get(partition_id, [])
+            ranges = self._commit_ranges.get(partition_id, [])
+            index = bisect.bisect_left(starts, segment.base)
+            if segment.uuid in self._file_ids or (index < len(starts) and starts[index] < segment.end):
                 return True
-            at = bisect.bisect_left(ranges, (segment.end, 0))
-            if at and ranges[at - 1][1] > segment.base:
+            index = bisect.bisect_left(ranges, (segment.end, 0))
+            if index and ranges[index - 1][1] > segment.base:
                 return True
         return False
 
     def beyond(self, partition_id: PartitionId, end: int) -> bool:
         """Whether a commit begins at or after an offset."""
-        ranges = self._ranges.get(partition_id, [])
+        ranges = self._commit_ranges.get(partition_id, [])
         return bool(ranges) and ranges[-1][0] >= end
 
-    def take(self, linked: Sequence[sidecars.CommittedSegment]) -> None:
-        for each in linked:
-            self._files.add(each.segment.uuid)
+    def take(self, linked_files: Sequence[sidecars.CommittedSegment]) -> None:
+        for file in linked_files:
+            self._file_ids.add(file.segment.uuid)
             bisect.insort(
-                self._ranges.setdefault((each.topic_id, each.partition), []), (each.segment.base, each.segment.end)
+                self._commit_ranges.setdefault((file.topic_id, file.partition), []),
+                (file.segment.base, file.segment.end),
             )

@@ -38,78 +38,82 @@ class Repair:
     def __init__(self, store: DirectoryStorage, storage: DirectoryRepair, progress: Progress | None) -> None:
         self._store = store
         self._catalog = store.catalog
-        self._storage = storage
+        self._directory = storage
         self._report = storage.report
         self._meter = ProgressMeter(progress, total=self._catalog.stored_bytes())
         self._bucket_is_down = False
-        self._ends: dict[tuple[str, int], tuple[int, int]] = {}  # (end offset, lineage) by topic ID and partition
+        self._end_positions: dict[
+            tuple[str, int], tuple[int, int]
+        ] = {}  # (end offset, lineage) by topic ID and partition
 
     def run(self) -> None:
         topics = self._catalog.topics()
         for topic in topics:
             self._meter.label = topic.name
-            bases = {each.partition: each for each in self._catalog.snapshots.bases(topic.id)}
+            base_snapshots = {snapshot.partition: snapshot for snapshot in self._catalog.snapshots.bases(topic.id)}
             for partition in range(topic.partitions):
-                self._storage.restore_partition(topic, partition)
-                self._repair_partition(self._store.segments(topic, partition), bases.get(partition))
-            self._storage.save_topic(self._catalog, topic)
+                self._directory.restore_partition(topic, partition)
+                self._repair_partition(self._store.segments(topic, partition), base_snapshots.get(partition))
+            self._directory.save_topic(self._catalog, topic)
         self._repair_positions()
-        self._storage.finish(self._catalog)
+        self._directory.finish(self._catalog)
         self._report.topics, self._report.writers = len(topics), len(self._catalog.writers())
         self._report.subscribers = len(self._catalog.subscribers())
 
-    def _repair_partition(self, files: PartitionFiles, base: TableSnapshot | None) -> None:
+    def _repair_partition(self, files: PartitionFiles, base_snapshot: TableSnapshot | None) -> None:
         key = (files.topic.id, files.partition)
-        prefix = NO_TS
+        prefix_max_ts = NO_TS
         for segment in self._catalog.segments(*key)[1]:
             if segment.kind == LOST:
                 self._record_lost_times(files, segment, NO_TS, _LAST_TS)
-            prefix = self._repair_segment(files, segment, prefix)
-        raise_prefix(self._catalog, *key, prefix)
+            prefix_max_ts = self._repair_segment(files, segment, prefix_max_ts)
+        raise_prefix(self._catalog, *key, prefix_max_ts)
         end = self._repair_active(files)
         row, segments = self._catalog.segments(*key)
-        self._ends[key] = end, row.lineage
+        self._end_positions[key] = end, row.lineage
         for gap in (segment for segment in segments if segment.kind == LOST):
             self._record_loss(files, gap.base, gap.end, gap.appended_at)
-        if base is not None:
-            self._repair_base(files, base)
+        if base_snapshot is not None:
+            self._repair_base(files, base_snapshot)
         # Leading losses are treated as expired, so that the earliest offset is readable. That is not done if
         # the partition has a base, which must end where the log starts.
-        elif leading := list(takewhile(lambda each: each.kind == LOST, segments)):
-            self._catalog.advance_start(*key, leading[-1].end, [], now_us())
+        elif leading_gaps := list(takewhile(lambda segment: segment.kind == LOST, segments)):
+            self._catalog.advance_start(*key, leading_gaps[-1].end, [], now_us())
 
-    def _record_loss(self, files: PartitionFiles, start: int, end: int, at: int) -> None:
+    def _record_loss(self, files: PartitionFiles, start: int, end: int, written_at: int) -> None:
         key = partition_key(files.topic.id, files.partition)
-        provenance.record(self._catalog, [provenance.Event(provenance.LOST, at, key, start, end)])
+        provenance.record(self._catalog, [provenance.Event(provenance.LOST, written_at, key, start, end)])
 
-    def _record_lost_times(self, files: PartitionFiles, gap: Segment, first: int, last: int) -> None:
+    def _record_lost_times(self, files: PartitionFiles, gap: Segment, min_ts: int, max_ts: int) -> None:
         """A backup may have the records in a topic that this one has replaced, at other offsets."""
         topic = files.topic
         key = partition_key(files.topic.id, files.partition)
         loss = provenance.Event(provenance.LOST, gap.appended_at, key, gap.base, gap.end)
         if topic.origin != topic.id and loss not in provenance.events(self._catalog):
             subject = f"{topic.id} {topic.origin} {files.partition}"
-            provenance.record(self._catalog, [provenance.Event(provenance.LOST_TIMES, loss.at, subject, first, last)])
+            provenance.record(
+                self._catalog, [provenance.Event(provenance.LOST_TIMES, loss.at, subject, min_ts, max_ts)]
+            )
 
-    def _repair_base(self, files: PartitionFiles, base: TableSnapshot) -> None:
-        self._report.bytes += base.length
+    def _repair_base(self, files: PartitionFiles, snapshot: TableSnapshot) -> None:
+        self._report.bytes += snapshot.length
         try:
-            if base.key is None:
-                files.check(base.file, lambda _: None)
+            if snapshot.key is None:
+                files.check(snapshot.file, lambda _: None)
             elif not self._bucket_is_down:
-                self._keep_intact_copies(files, base.file)
+                self._keep_intact_copies(files, snapshot.file)
         except ObjectStoreUnavailable as error:
             self._bucket_is_down = True
             self._report.notes.append(f"archived segments were not checked: {error}")
         except (DamagedSegment, OSError) as error:
             raise_if_shortage(error)
-            if sum(batch.num_rows for batch in intact_batches(files, base)) < base.rows:
-                self._record_loss(files, base.start, base.end, base.created_at)
-            replace_base(self._store, files, base, intact_batches(files, base), self._report)
-            for key in segment_keys(base.topic_id, base.partition, [base.file]):
-                self._storage.quarantine(key, str(error))
+            if sum(batch.num_rows for batch in intact_batches(files, snapshot)) < snapshot.rows:
+                self._record_loss(files, snapshot.start, snapshot.end, snapshot.created_at)
+            replace_base(self._store, files, snapshot, intact_batches(files, snapshot), self._report)
+            for key in segment_keys(snapshot.topic_id, snapshot.partition, [snapshot.file]):
+                self._directory.quarantine(key, str(error))
 
-    def _repair_segment(self, files: PartitionFiles, segment: Segment, prefix: int) -> int:
+    def _repair_segment(self, files: PartitionFiles, segment: Segment, prefix_max_ts: int) -> int:
         """Salvages a closed segment if it is damaged. Takes and returns the running maximum timestamp."""
         if segment.kind != LOST:
             self._report.segments += 1
@@ -124,17 +128,17 @@ class Repair:
                 self._report.notes.append(f"archived segments were not checked: {error}")
             except (DamagedSegment, OSError) as error:
                 raise_if_shortage(error)
-                saved = salvage_closed(files, segment, prefix)
-                for gap in (part for part in saved if part.kind == LOST):
+                replacements = salvage_closed(files, segment, prefix_max_ts)
+                for gap in (replacement for replacement in replacements if replacement.kind == LOST):
                     self._record_lost_times(files, gap, segment.min_ts, segment.max_ts)
-                replace_segment(self._catalog, files.topic.id, files.partition, segment, saved)
-                self._retire(files, segment, saved, error)
-                return saved[-1].prefix_max_ts
+                replace_segment(self._catalog, files.topic.id, files.partition, segment, replacements)
+                self._finish_salvage(files, segment, replacements, error)
+                return replacements[-1].prefix_max_ts
         # Records salvaged from earlier segments may have raised the maximum.
-        updated = replace(segment, prefix_max_ts=max(prefix, segment.max_ts, segment.prefix_max_ts))
-        if updated != segment:
-            replace_segment(self._catalog, files.topic.id, files.partition, segment, [updated])
-        return updated.prefix_max_ts
+        updated_segment = replace(segment, prefix_max_ts=max(prefix_max_ts, segment.max_ts, segment.prefix_max_ts))
+        if updated_segment != segment:
+            replace_segment(self._catalog, files.topic.id, files.partition, segment, [updated_segment])
+        return updated_segment.prefix_max_ts
 
     def _check_unarchived(self, files: PartitionFiles, segment: Segment) -> None:
         """Replaces a damaged file if it was archived before a correction kept it. Raises otherwise."""
@@ -144,11 +148,11 @@ class Repair:
             raise_if_shortage(error)
             if files.topic.origin == files.topic.id or (settings := self._store.cold.settings()) is None:
                 raise
-            found = archived_duplicates(self._catalog, settings.objects(), files.topic.id, [segment])
-            for key in found.get(segment.uuid, ()):
+            duplicates = archived_duplicates(self._catalog, settings.objects(), files.topic.id, [segment])
+            for key in duplicates.get(segment.uuid, ()):
                 with contextlib.suppress(DamagedSegment, FileNotFoundError):
                     files.check_archived(replace(segment, key=key), lambda _: None)
-                    self._storage.quarantine(files.path(segment), f"the cold store has an intact copy: {error}")
+                    self._directory.quarantine(files.path(segment), f"the cold store has an intact copy: {error}")
                     files.download(replace(segment, key=key))
                     return files.check(segment, lambda _: None)
             raise
@@ -169,7 +173,7 @@ class Repair:
                 files.check_local(segment, lambda _: None)
         except (DamagedSegment, OSError) as error:
             raise_if_shortage(error)
-            self._storage.quarantine(files.path(segment), f"the cold store has an intact copy: {error}")
+            self._directory.quarantine(files.path(segment), f"the cold store has an intact copy: {error}")
             self._catalog.uploads.set_evicted(segment.uuid, True)
 
     def _repair_active(self, files: PartitionFiles) -> int:
@@ -182,34 +186,40 @@ class Repair:
             end = files.check_active(row, self._meter.advance)
         except (DamagedSegment, OSError) as error:
             raise_if_shortage(error)
-            damaged, saved = salvage_active(files, row, row.active)
-            replace_active(self._catalog, row, saved, self._store.boot_id)
-            self._retire(files, damaged, saved, error)
-            return damaged.end
+            damaged_segment, replacements = salvage_active(files, row, row.active)
+            replace_active(self._catalog, row, replacements, self._store.boot_id)
+            self._finish_salvage(files, damaged_segment, replacements, error)
+            return damaged_segment.end
         self._report.bytes += end.position
         return end.offset
 
-    def _retire(self, files: PartitionFiles, damaged: Segment, saved: Sequence[Segment], error: Exception) -> None:
+    def _finish_salvage(
+        self, files: PartitionFiles, damaged_segment: Segment, replacements: Sequence[Segment], error: Exception
+    ) -> None:
         """Reports the outcome of a salvage and quarantines the damaged files."""
-        for each in saved:
-            if each.kind == LOST:
+        for segment in replacements:
+            if segment.kind == LOST:
                 self._report.lost.append(
-                    LostRange(files.topic.name, files.partition, each.base, each.end, files.location(damaged))
+                    LostRange(
+                        files.topic.name, files.partition, segment.base, segment.end, files.location(damaged_segment)
+                    )
                 )
             else:
-                self._report.saved += each.rows
-        for key in segment_keys(files.topic.id, files.partition, [damaged]):
-            self._storage.quarantine(key, str(error))
+                self._report.saved += segment.rows
+        for key in segment_keys(files.topic.id, files.partition, [damaged_segment]):
+            self._directory.quarantine(key, str(error))
 
     def _repair_positions(self) -> None:
         """Adds missing consumer positions and rewinds those beyond the end. Either fault would skip new records."""
-        if added := fill_positions(self._catalog):
-            self._report.notes.append(f"added {counted(added, 'missing subscriber or channel position')} at offset 0")
-        for each in self._catalog.subscribers():
-            for partition, position in self._catalog.cursors(each.id).items():
-                if end := self._rewind_target(each.topic_id, partition, *position):
-                    self._catalog.set_cursors(each.id, {partition: end}, only_forward=False)
-                    self._report.notes.append(f"subscriber {each.name!r} was beyond the end; moved to offset {end[0]}")
+        if count := fill_positions(self._catalog):
+            self._report.notes.append(f"added {counted(count, 'missing subscriber or channel position')} at offset 0")
+        for subscriber in self._catalog.subscribers():
+            for partition, position in self._catalog.cursors(subscriber.id).items():
+                if end := self._rewind_target(subscriber.topic_id, partition, *position):
+                    self._catalog.set_cursors(subscriber.id, {partition: end}, only_forward=False)
+                    self._report.notes.append(
+                        f"subscriber {subscriber.name!r} was beyond the end; moved to offset {end[0]}"
+                    )
         for channel in self._catalog.channels():
             for partition, position in self._catalog.channel_positions(channel.id).items():
                 if end := self._rewind_target(channel.topic_id, partition, *position):
@@ -218,5 +228,5 @@ class Repair:
 
     def _rewind_target(self, topic_id: str, partition: int, offset: int, lineage: int) -> tuple[int, int] | None:
         """Positions in an older lineage stay as they are, so that their consumers are told about the loss."""
-        end = self._ends.get((topic_id, partition))
+        end = self._end_positions.get((topic_id, partition))
         return end if end is not None and offset > end[0] and lineage >= end[1] else None

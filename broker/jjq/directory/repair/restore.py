@@ -30,26 +30,26 @@ Body = dict[str, Any]
 
 def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> RestoreReport:
     """See `jjq.recovery.restore`."""
-    if root.exists() and (not root.is_dir() or any(each.name != layout.LOST_AND_FOUND for each in root.iterdir())):
+    if root.exists() and (not root.is_dir() or any(path.name != layout.LOST_AND_FOUND for path in root.iterdir())):
         raise InvalidArgument(f"{root} is not an empty directory; restore to a new one")
     settings = _find_store(object_url.check_url(url))
     report = RestoreReport(str(root), adopted=adopt)
     # Everything is fetched first, so that an outage leaves the directory untouched.
-    found = _fetch_metadata(settings.objects(), progress, report)
+    metadata = _fetch_metadata(settings.objects(), progress, report)
     segments: dict[str, list[Body]] = {}
-    for body in _without_superseded(
-        [each for each in found[cold.DATA] if "base" not in each], _fetch_abandoned(settings.objects(), report)
+    for body in _drop_superseded_uploads(
+        [body for body in metadata[cold.DATA] if "base" not in body], _fetch_abandoned_keys(settings.objects(), report)
     ):
         segments.setdefault(body["topic"], []).append(body)
-    topics = {body["id"]: body for body in found[cold.TOPICS] if is_id(body["id"])}
+    topics = {body["id"]: body for body in metadata[cold.TOPICS] if is_id(body["id"])}
     files.make_dirs(root)
     report.needs_tokens = safeguards.require_tokens(root, topics.values())
     for topic_id, body in topics.items():
         _write_topic(root, body, segments.get(topic_id, []))
-    for base in filter(None, map(sidecars.read_base, found[cold.DATA])):
-        if topics.get(base.topic_id, {}).get("offsets", {}).get(str(base.partition), [None])[0] == base.end:
-            sidecars.write_base(root / layout.partition_key(base.topic_id, base.partition), base)
-    for body in found[cold.OBJECTS]:
+    for snapshot in filter(None, map(sidecars.read_base, metadata[cold.DATA])):
+        if topics.get(snapshot.topic_id, {}).get("offsets", {}).get(str(snapshot.partition), [None])[0] == snapshot.end:
+            sidecars.write_base(root / layout.partition_key(snapshot.topic_id, snapshot.partition), snapshot)
+    for body in metadata[cold.OBJECTS]:
         path = ObjectFiles(root).sidecar(body["object"])
         if path.is_relative_to(root) and layout.is_store_file(str(path.relative_to(root))):
             files.make_dirs(path.parent)
@@ -68,10 +68,10 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
             repair.save_topic(store.catalog, topic)
             store.catalog.set_meta(Meta.WRITERS_LOST.key(topic.origin), str(store.catalog.driver.now_us()))
             for row in store.catalog.partitions(topic.id):
-                _, last = store.catalog.segments(topic.id, row.partition, row.end_offset - 1)
-                at = last[-1].appended_at if last else None
+                _, last_segments = store.catalog.segments(topic.id, row.partition, row.end_offset - 1)
+                appended_at = last_segments[-1].appended_at if last_segments else None
                 report.partitions.append(
-                    RestoredPartition(topic.name, row.partition, row.start_offset, row.end_offset, at)
+                    RestoredPartition(topic.name, row.partition, row.start_offset, row.end_offset, appended_at)
                 )
         if adopt:
             store.set_cold_store(settings.url, adopt=True)
@@ -82,28 +82,32 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
 def _find_store(url: str) -> cold.Settings:
     """Accepts the URL of a cold store, with or without a store's ID. The settings do not make the caller the owner."""
     objects = ObjectStore(url)
-    location, push_id, options = url.partition("?")
+    location, separator, options = url.partition("?")
     parent, _, name = location.rpartition("/")
     if is_id(name) and objects.size(OWNER) is not None:
-        url = parent + push_id + options
-        found = [name]
+        url = parent + separator + options
+        store_ids = [name]
     else:
         sizes = objects.sizes(f"{key}/{OWNER}" for key in sorted(objects.list()) if is_id(key))
-        found = [key.partition("/")[0] for key, size in sizes.items() if size is not None]
-    stores = [each for each in found if not _is_shared(cold.Settings(url, each, "", "").objects())]
-    if found and not stores:
+        store_ids = [key.partition("/")[0] for key, size in sizes.items() if size is not None]
+    directory_ids = [
+        store_id for store_id in store_ids if not _is_shared_store(cold.Settings(url, store_id, "", "").objects())
+    ]
+    if store_ids and not directory_ids:
         raise InvalidArgument(
             f"{location} holds the data of a shared store, which a bucket alone cannot restore; "
             f"restore its PostgreSQL backup instead"
         )
-    if not stores:
+    if not directory_ids:
         raise StoreNotFound(f"there is no archived store at {location}; use the URL that `jjq cold set` was given")
-    if len(stores) > 1:
-        raise InvalidArgument(f"{location} holds several stores; use one of {', '.join(map(objects.location, stores))}")
-    return cold.Settings(url, stores[0], "", "")
+    if len(directory_ids) > 1:
+        raise InvalidArgument(
+            f"{location} holds several stores; use one of {', '.join(map(objects.location, directory_ids))}"
+        )
+    return cold.Settings(url, directory_ids[0], "", "")
 
 
-def _is_shared(objects: ObjectStore) -> bool:
+def _is_shared_store(objects: ObjectStore) -> bool:
     """A directory's home is a hash, and a database's is not. Without a readable `owner`, the topic files decide."""
     home = (layout.from_json(objects.get(OWNER)) or {}).get("home")
     return not is_id(home) if isinstance(home, str) else not objects.list(cold.TOPICS)
@@ -111,8 +115,8 @@ def _is_shared(objects: ObjectStore) -> bool:
 
 def _fetch_metadata(objects: ObjectStore, progress: Progress | None, report: RestoreReport) -> dict[str, list[Body]]:
     """Returns the intact topic files and sidecars by directory, oldest first."""
-    found: dict[str, list[Body]] = {name: [] for name in (cold.DATA, cold.OBJECTS, cold.TOPICS)}
-    sizes = {key: size or 0 for name in found for key, size in objects.list(name).items()}
+    metadata: dict[str, list[Body]] = {name: [] for name in (cold.DATA, cold.OBJECTS, cold.TOPICS)}
+    sizes = {key: size or 0 for name in metadata for key, size in objects.list(name).items()}
     keys = [key for key in sizes if key.endswith(cold.SIDECAR)]
     meter = ProgressMeter(progress, "metadata", sum(sizes[key] for key in keys))
 
@@ -127,12 +131,12 @@ def _fetch_metadata(objects: ObjectStore, progress: Progress | None, report: Res
         if body is None or (name != cold.TOPICS and key.removesuffix(cold.SIDECAR) not in sizes):
             report.skipped.append(objects.location(key))
         else:
-            found[name].append(body)
+            metadata[name].append(body)
         meter.advance(sizes[key])
-    return {name: sorted(bodies, key=lambda body: body.get("at", 0)) for name, bodies in found.items()}
+    return {name: sorted(bodies, key=lambda body: body.get("at", 0)) for name, bodies in metadata.items()}
 
 
-def _fetch_abandoned(objects: ObjectStore, report: RestoreReport) -> set[str]:
+def _fetch_abandoned_keys(objects: ObjectStore, report: RestoreReport) -> set[str]:
     try:
         body = layout.from_json(objects.get(cold.ABANDONED), require_checksum=True)
     except FileNotFoundError:
@@ -143,20 +147,20 @@ def _fetch_abandoned(objects: ObjectStore, report: RestoreReport) -> set[str]:
     return set(body["keys"])
 
 
-def _without_superseded(uploads: list[Body], abandoned: set[str]) -> list[Body]:
+def _drop_superseded_uploads(uploads: list[Body], abandoned_keys: set[str]) -> list[Body]:
     """Drops an earlier owner's abandoned segments from the first offset that was archived again. Oldest first."""
-    kept = []
-    rewritten: dict[tuple[str, int], int] = {}  # the lowest offset of the later uploads, by topic ID and partition
+    valid_uploads = []
+    rewrite_starts: dict[tuple[str, int], int] = {}  # the lowest offset of the later uploads, by topic ID and partition
     for body in reversed(uploads):
         segment = segment_from_json(body["segment"])
         partition = (body["topic"], body["partition"])
-        start = rewritten.get(partition, segment.end)
-        if segment.key not in abandoned:
-            rewritten[partition] = min(start, segment.base)
+        start = rewrite_starts.get(partition, segment.end)
+        if segment.key not in abandoned_keys:
+            rewrite_starts[partition] = min(start, segment.base)
         elif start < segment.end:
             continue
-        kept.append(body)
-    return kept[::-1]
+        valid_uploads.append(body)
+    return valid_uploads[::-1]
 
 
 def _write_topic(root: Path, topic: Body, uploads: list[Body]) -> None:
@@ -174,12 +178,12 @@ def _write_topic(root: Path, topic: Body, uploads: list[Body]) -> None:
         files.make_dirs(folder)
         end = topic["offsets"][str(partition)][0]
         # After a trim, the remainder of a segment may not have been archived yet. The original then takes its place.
-        end = max((one.base for one in segments.values() if one.base <= end < one.end), default=end)
+        end = max((segment.base for segment in segments.values() if segment.base <= end < segment.end), default=end)
         topic["offsets"][str(partition)] = [end, end]
         # The inputs of a compaction overlap its output until they are deleted. The newest of equal ranges wins.
-        candidates = [Candidate(one, "sidecar", True) for one in reversed(segments.values())]
-        for each in build_chain(candidates, end, lambda _: True):
-            segment, end = each.segment, each.segment.end
+        candidates = [Candidate(segment, "sidecar", True) for segment in reversed(segments.values())]
+        for candidate in build_chain(candidates, end, lambda _: True):
+            segment, end = candidate.segment, candidate.segment.end
             if segment.key is not None:
                 path = folder / f"{segment.uuid}{layout.NOTE}"
                 sidecars.write_sidecar(path, topic["id"], partition, segment, [segment], [])

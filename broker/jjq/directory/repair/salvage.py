@@ -26,65 +26,73 @@ def salvage_closed(files: PartitionFiles, segment: Segment, prefix_max_ts: int) 
     """Returns the replacements for a closed segment. `prefix_max_ts` is the maximum timestamp before it."""
     path = files.directory / layout.data_name(segment)
     if not path.exists():
-        return _copy(files, segment, None, [], prefix_max_ts)
-    wreck = DamagedFile(path)
+        return _copy_messages(files, segment, None, [], prefix_max_ts)
+    file = DamagedFile(path)
     schema = files.metadata.physical(segment.schema_version)
     if segment.kind == "arrow":
-        pieces = wreck.sealed_pieces(schema, segment.base, segment.rows, segment.appended_at)
+        messages = file.sealed_pieces(schema, segment.base, segment.rows, segment.appended_at)
     else:
-        pieces = wreck.stream_pieces(
+        messages = file.stream_pieces(
             schema, bytes.fromhex(files.topic.id), files.partition, segment.base, segment.end, segment.length or None
         )
-    return _copy(files, segment, wreck, pieces, prefix_max_ts)
+    return _copy_messages(files, segment, file, messages, prefix_max_ts)
 
 
 def salvage_active(files: PartitionFiles, row: PartitionRow, uuid: str) -> tuple[Segment, list[Segment]]:
     """Returns the known extent of a damaged active file, and its replacements."""
     path, index_path = stream_paths(files.directory, uuid)
     index = read_index(index_path)
-    wreck = DamagedFile(path) if path.exists() else None
-    pieces: list[Piece] = []
-    if wreck is not None:
+    file = DamagedFile(path) if path.exists() else None
+    messages: list[Piece] = []
+    if file is not None:
         high, stop = (MAX_OFFSET, None) if index.closing is None else (index.closing.base, index.closing.position)
         schema = files.metadata.physical(row.active_schema)
-        pieces = wreck.stream_pieces(schema, bytes.fromhex(row.topic_id), row.partition, row.end_offset, high, stop)
-    end = max([row.end_offset, index.end, *(piece.end for piece in pieces)])
-    appended_at = max([0, *(entry.appended_at for entry in index.entries), *(piece.appended_at for piece in pieces)])
-    active = Segment(
+        messages = file.stream_pieces(schema, bytes.fromhex(row.topic_id), row.partition, row.end_offset, high, stop)
+    end = max([row.end_offset, index.end, *(message.end for message in messages)])
+    appended_at = max(
+        [0, *(entry.appended_at for entry in index.entries), *(message.appended_at for message in messages)]
+    )
+    segment = Segment(
         uuid, "arrows", row.end_offset, end, 0, 0, 0, row.active_schema, NO_TS, NO_TS, row.prefix_max_ts, appended_at
     )
-    return active, _copy(files, active, wreck, pieces, row.prefix_max_ts)
+    return segment, _copy_messages(files, segment, file, messages, row.prefix_max_ts)
 
 
-def _copy(
-    files: PartitionFiles, segment: Segment, wreck: DamagedFile | None, pieces: Sequence[Piece], prefix: int
+def _copy_messages(
+    files: PartitionFiles, segment: Segment, file: DamagedFile | None, messages: Sequence[Piece], prefix_max_ts: int
 ) -> list[Segment]:
-    rows: list[Segment] = []
+    replacements: list[Segment] = []
     outputs: list[SegmentWriter] = []
-    at = segment.base
+    next_offset = segment.base
 
     def lose_until(end: int) -> None:
-        nonlocal prefix
-        if end > at:
-            prefix = max(prefix, segment.prefix_max_ts)  # a lost record may have had the maximum timestamp
-            rows.append(lost_segment(at, end, segment.schema_version, prefix, segment.appended_at))
+        nonlocal prefix_max_ts
+        if end > next_offset:
+            prefix_max_ts = max(
+                prefix_max_ts, segment.prefix_max_ts
+            )  # a lost record may have had the maximum timestamp
+            replacements.append(
+                lost_segment(next_offset, end, segment.schema_version, prefix_max_ts, segment.appended_at)
+            )
 
-    def scan(run: Sequence[Piece], part: Segment) -> Batches:
-        assert wreck is not None
-        return ((piece.base, wreck.read(piece, files.metadata.physical(part.schema_version))) for piece in run)
+    def scan(run: Sequence[Piece], run_segment: Segment) -> Batches:
+        assert file is not None
+        return (
+            (message.base, file.read(message, files.metadata.physical(run_segment.schema_version))) for message in run
+        )
 
     try:
-        for run in runs(pieces):
+        for run in runs(messages):
             lose_until(run[0].base)
-            part = replace(segment, base=max(at, run[0].base), end=run[-1].end)
-            outputs.append(files.writer(part, prefix, segment.level))
-            outputs[-1].write([part], partial(scan, run))
-            rows += outputs[-1].segments
-            at, prefix = part.end, rows[-1].prefix_max_ts
+            run_segment = replace(segment, base=max(next_offset, run[0].base), end=run[-1].end)
+            outputs.append(files.writer(run_segment, prefix_max_ts, segment.level))
+            outputs[-1].write([run_segment], partial(scan, run))
+            replacements += outputs[-1].segments
+            next_offset, prefix_max_ts = run_segment.end, replacements[-1].prefix_max_ts
         lose_until(segment.end)
     except BaseException:
         with contextlib.suppress(OSError):
             for output in outputs:
                 output.discard()
         raise
-    return rows
+    return replacements

@@ -33,7 +33,7 @@ KNOWN = (
     "synced_position",
     "opened_at",
     "failed",
-    "_known",
+    "_entry_count",
 )
 
 

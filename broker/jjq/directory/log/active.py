@@ -72,7 +72,7 @@ class ActiveFile:
         self._identities = files.identity(fd), files.identity(index_fd)
         self._links = platform.descriptor_link(fd), platform.descriptor_link(index_fd)
         self._resolved_paths: tuple[str, ...] | None = None  # the last resolved paths that a stat has confirmed
-        self._known = 0  # entries read so far
+        self._entry_count = 0  # entries read so far
         self._index_size = 0  # bytes at the last refresh
         self.base = 0
         self.head_length = 0
@@ -127,7 +127,7 @@ class ActiveFile:
             raise
         active = cls(directory, uuid, fd, index_fd)
         active._apply_packed_entries(packed_entry)
-        active._known = 1
+        active._entry_count = 1
         active._size = active.length
         return active
 
@@ -169,7 +169,7 @@ class ActiveFile:
         """Leave evidence of the last message's index entry, unless another process has written since. Needs no lock."""
         if self.rows and not self.closed and not self.failed:
             with contextlib.suppress(OSError):
-                if self.index_path.stat().st_size <= self._known * ENTRY_SIZE:
+                if self.index_path.stat().st_size <= self._entry_count * ENTRY_SIZE:
                     last_write.save(self.path, self.length, self.appended_at)
 
     @property
@@ -191,10 +191,12 @@ class ActiveFile:
         self._size = files.size(self._fd)
         self._index_size = files.size(self._index_fd)
         entry_count = self._index_size // ENTRY_SIZE
-        if entry_count > self._known:
-            entries = files.pread(self._index_fd, (entry_count - self._known) * ENTRY_SIZE, self._known * ENTRY_SIZE)
+        if entry_count > self._entry_count:
+            entries = files.pread(
+                self._index_fd, (entry_count - self._entry_count) * ENTRY_SIZE, self._entry_count * ENTRY_SIZE
+            )
             if not entries or not fmt.entries_valid(entries):  # truncated just now, or damaged
-                position = (self._known + len(fmt.valid_prefix(entries))) * ENTRY_SIZE
+                position = (self._entry_count + len(fmt.valid_prefix(entries))) * ENTRY_SIZE
                 raise DamagedSegment(
                     f"{self.index_path}: the index is damaged at byte {position}; run `jjq repair`",
                     path=str(self.index_path),
@@ -202,10 +204,10 @@ class ActiveFile:
                     lost=None,
                 )
             self._apply_packed_entries(entries)
-            self._known = entry_count
-        if not self._known:
+            self._entry_count = entry_count
+        if not self._entry_count:
             raise empty_index(self.index_path)
-        if entry_count < self._known:
+        if entry_count < self._entry_count:
             raise DamagedSegment(
                 f"{self.index_path}: the index was truncated at byte {self._index_size}; run `jjq repair`",
                 path=str(self.index_path),
@@ -263,14 +265,14 @@ class ActiveFile:
 
         This handles only the common case. After False, call `refresh_locked` to find the cause.
         """
-        known_size = self._known * ENTRY_SIZE
+        known_size = self._entry_count * ENTRY_SIZE
         size = files.size(self._index_fd)
         if size != known_size:
             entries = files.peek(self._index_fd, _CATCH_UP_BYTES, known_size)
             if len(entries) != size - known_size or not fmt.entries_valid(entries):
                 return False
             self._apply_packed_entries(entries)
-            self._known = size // ENTRY_SIZE
+            self._entry_count = size // ENTRY_SIZE
         return size > 0 and not self.closed and not self.failed and self._has_clean_end_locked()
 
     def _has_clean_end_locked(self) -> bool:
@@ -374,7 +376,7 @@ class ActiveFile:
         if sync:
             yield from self._sync_data_steps()
         if on_entries is not None:
-            on_entries(self._known * ENTRY_SIZE, packed_entries)
+            on_entries(self._entry_count * ENTRY_SIZE, packed_entries)
         self._write_entries(b"".join(packed_entries), buffers if position - start <= MAX_BYTES else None)
         self.end = offset
         self.length = position
@@ -385,7 +387,7 @@ class ActiveFile:
         if sync:
             self.synced_offset = offset
             self.synced_position = position
-        self._known += len(packed_entries)  # last, so that an interrupt causes the entries to be reread
+        self._entry_count += len(packed_entries)  # last, so that an interrupt causes the entries to be reread
         return first_offset
 
     def append_value_locked(
@@ -432,12 +434,12 @@ class ActiveFile:
         if sync:
             self.synced_offset = offset + 1
             self.synced_position = position + length
-        self._known += 1  # last, as above
+        self._entry_count += 1  # last, as above
         return offset, ts
 
     def _write_entries(self, entries: bytes, messages: Sequence[Any] | None) -> None:
         """Extend the index, and hand the messages to any observer. With None, it reads the change from the file."""
-        position = self._known * ENTRY_SIZE
+        position = self._entry_count * ENTRY_SIZE
         if (observer := self._observers.get(self.uuid)) is None:
             files.pwrite(self._index_fd, entries, position)
             return
@@ -500,8 +502,8 @@ class ActiveFile:
 
         A marker byte replaces any partial entry.
         """
-        files.set_size(self._index_fd, self._known * ENTRY_SIZE)
-        files.set_size(self._index_fd, self._known * ENTRY_SIZE + len(_FAILURE_MARKER))
+        files.set_size(self._index_fd, self._entry_count * ENTRY_SIZE)
+        files.set_size(self._index_fd, self._entry_count * ENTRY_SIZE + len(_FAILURE_MARKER))
 
     def close_locked(self, reason: str) -> None:
         run(self.close_steps(reason))
@@ -527,7 +529,7 @@ class ActiveFile:
         After a failed sync, the kernel treats the unwritten pages as clean. Write the entries again, so that the next
         sync includes them.
         """
-        entries = files.pread(self._index_fd, self._known * ENTRY_SIZE, 0)
+        entries = files.pread(self._index_fd, self._entry_count * ENTRY_SIZE, 0)
         try:
             yield [*other_fds, self._index_fd]
         except OSError:
@@ -560,10 +562,10 @@ class ActiveFile:
         packed_entry = fmt.pack_entry(entry)
         self._write_entries(packed_entry, () if entry.kind == SYNC else None)
         self._apply_packed_entries(packed_entry)
-        self._known += 1
+        self._entry_count += 1
 
     def _entry_ending_at(self, end: int) -> Entry:
-        entries = fmt.unpack_entries(files.pread(self._index_fd, self._known * ENTRY_SIZE, 0))
+        entries = fmt.unpack_entries(files.pread(self._index_fd, self._entry_count * ENTRY_SIZE, 0))
         return next(entry for entry in reversed(entries) if entry.kind != CLOSE and entry.end <= end)
 
     def settle_steps(self) -> Steps[None]:
@@ -574,8 +576,8 @@ class ActiveFile:
     def highest_visible_locked(self) -> int:
         """The highest end that readers may have seen. It exceeds `end` if a failed sync discarded records."""
         # Only the final CLOSE entry can lower the end.
-        first_index = max(0, self._known - 2)
-        entries = files.pread(self._index_fd, (self._known - first_index) * ENTRY_SIZE, first_index * ENTRY_SIZE)
+        first_index = max(0, self._entry_count - 2)
+        entries = files.pread(self._index_fd, (self._entry_count - first_index) * ENTRY_SIZE, first_index * ENTRY_SIZE)
         return max(entry.end for entry in fmt.iter_entries(entries))
 
     def segment(self, schema_version: int) -> Segment:

@@ -111,7 +111,7 @@ def check_active(
     return ActiveEnd(totals.end, totals.position, last_entry.kind == CLOSE, entries is not None)
 
 
-class Checked:
+class StreamTotals:
     """Running totals over the checked entries of a stream file."""
 
     def __init__(self, head: Entry) -> None:
@@ -131,7 +131,7 @@ def check_stream(
     topic: bytes,
     partition: int,
     tick: Tick = ignore_bytes,
-) -> Checked:
+) -> StreamTotals:
     """Check the first `count` index entries against their messages."""
     head = reader.entries(0, 1)[0]
     stream = mapped(reader.path)
@@ -144,7 +144,7 @@ def check_stream(
         )
     if bytes(stream[: head.length]) != fmt.stream_head(schema) or fmt.crc32c(stream[: head.length]) != head.file_crc:
         raise damaged(reader.path, 0, (base_offset, base_offset), "the file header does not match the topic's schema")
-    totals = Checked(head)
+    totals = StreamTotals(head)
     last_entry = reader.entries(count - 1, count)[0]
     # A failed sync discards the records of the last entries, and their data may not be on disk.
     visible_end = last_entry.base if last_entry.kind == CLOSE else last_entry.end
@@ -169,7 +169,7 @@ def check_stream(
 
 
 def _check_entry(
-    reader: StreamReader, entry: Entry, stream: pa.Buffer, totals: Checked, topic: bytes, partition: int
+    reader: StreamReader, entry: Entry, stream: pa.Buffer, totals: StreamTotals, topic: bytes, partition: int
 ) -> None:
     try:
         message, field = message_at(stream, entry.position)

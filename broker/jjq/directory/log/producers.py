@@ -30,7 +30,7 @@ from jjq.model import SWAP
 Recent = dict[int, list[ProducerBatch]]  # by producer
 
 
-class Screened(NamedTuple):
+class Screening(NamedTuple):
     """The requests to append, the resent ones with their originals, and the producers' batches after the append."""
 
     new: list[Request]
@@ -51,7 +51,7 @@ class Producers:
         self._lineage = -1
         self._scanned_to = 0
 
-    def screen_steps(self, active: ActiveFile, requests: Sequence[Request], now: int) -> Steps[Screened]:
+    def screen_steps(self, active: ActiveFile, requests: Sequence[Request], now: int) -> Steps[Screening]:
         """Check requests in the order in which they would be appended, and settle the refused ones."""
         if self._file_id != active.uuid and not self._is_enrolled():
             yield CatalogWrite(self._catalog, lambda tx: tx.run("add_sequenced", **self._key))
@@ -78,9 +78,9 @@ class Producers:
                 updated_batches[sequenced.producer] = [*recent_batches, batch][-REMEMBERED:]
             new_requests.append(request)
             offset += request.rows
-        return Screened(new_requests, resent_requests, updated_batches, active.end)
+        return Screening(new_requests, resent_requests, updated_batches, active.end)
 
-    def settle(self, screening: Screened, written_requests: Sequence[Request]) -> None:
+    def settle(self, screening: Screening, written_requests: Sequence[Request]) -> None:
         """Answer the resent requests after an append. If that was partial, the next check reads the file."""
         failed_requests = screening.new[len(written_requests) :]
         end = screening.start + sum(request.rows for request in written_requests)

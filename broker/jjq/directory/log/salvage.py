@@ -24,7 +24,7 @@ _MAX_METADATA_BYTES = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class IntactMessage:
     """An intact message with offsets `[base, base + rows)` at bytes `[position, position + length)`."""
 
     base: int
@@ -50,7 +50,7 @@ class DamagedFile:
     def __len__(self) -> int:
         return len(self.data)
 
-    def read(self, message: Piece, schema: pa.Schema) -> pa.RecordBatch:
+    def read(self, message: IntactMessage, schema: pa.Schema) -> pa.RecordBatch:
         return pa.ipc.read_record_batch(self.data.slice(message.position, message.length), schema)
 
     def _find_next_position(self, start: int) -> int:
@@ -71,7 +71,7 @@ class DamagedFile:
         start = position + flatbuffers.PREFIX
         return self._bytes[position : start + flatbuffers.metadata_length(self._bytes[position:start])]
 
-    def stream_pieces(
+    def stream_messages(
         self,
         schema: pa.Schema,
         topic: bytes,
@@ -79,10 +79,10 @@ class DamagedFile:
         low: int = 0,
         high: int = _MAX_OFFSET,
         stop: int | None = None,
-    ) -> list[Piece]:
+    ) -> list[IntactMessage]:
         """The intact messages of a stream file within offsets `[low, high)` and the first `stop` bytes, in order."""
         stop = len(self.data) if stop is None else min(stop, len(self.data))
-        messages: list[Piece] = []
+        messages: list[IntactMessage] = []
         next_offset = low
         position = self._find_next_position(0)
         while 0 <= position < stop:
@@ -90,7 +90,7 @@ class DamagedFile:
             with contextlib.suppress(flatbuffers.NotAMessage):
                 buffer, field = message_at(self.data, position)
                 step = len(buffer)
-                message = Piece(field.base, field.rows, position, step, field.appended_at)
+                message = IntactMessage(field.base, field.rows, position, step, field.appended_at)
                 fits = next_offset <= message.base < message.end <= high and position + step <= stop
                 if fits and (field.topic, field.partition) == (topic, partition) and self._can_decode(message, schema):
                     messages.append(message)
@@ -98,9 +98,9 @@ class DamagedFile:
             position = self._find_next_position(position + step)
         return messages
 
-    def sealed_pieces(self, schema: pa.Schema, base_offset: int, rows: int, appended_at: int) -> list[Piece]:
+    def sealed_messages(self, schema: pa.Schema, base_offset: int, rows: int, appended_at: int) -> list[IntactMessage]:
         """The intact batches of a sealed file that starts at offset `base_offset`, in order."""
-        messages: list[Piece] = []
+        messages: list[IntactMessage] = []
         next_offset = base_offset
         position = self._find_next_position(0)
         while position >= 0:
@@ -110,7 +110,7 @@ class DamagedFile:
                 field = fmt.check_sealed(head, len(schema))
                 # The head is intact, so skip its body even if that is damaged: user data may look like a message.
                 step = len(head) + flatbuffers.body_length(head)
-                message = Piece(base_offset + field.first_row, field.rows, position, step, appended_at)
+                message = IntactMessage(base_offset + field.first_row, field.rows, position, step, appended_at)
                 fits = next_offset <= message.base < message.end <= base_offset + rows
                 if fits and self._columns_valid(head, field, position, schema) and self._can_decode(message, schema):
                     messages.append(message)
@@ -129,7 +129,7 @@ class DamagedFile:
             for (start, end), crc in zip(ranges, field.column_crcs, strict=True)
         )
 
-    def _can_decode(self, message: Piece, schema: pa.Schema) -> bool:
+    def _can_decode(self, message: IntactMessage, schema: pa.Schema) -> bool:
         try:
             batch = self.read(message, schema)
             return batch.num_rows == message.rows and find_damage(batch) is None
@@ -154,9 +154,9 @@ class DamagedFile:
         return False
 
 
-def runs(messages: Sequence[Piece]) -> Iterator[list[Piece]]:
+def runs(messages: Sequence[IntactMessage]) -> Iterator[list[IntactMessage]]:
     """Group messages with consecutive offsets."""
-    run: list[Piece] = []
+    run: list[IntactMessage] = []
     for message in messages:
         if run and run[-1].end != message.base:
             yield run

@@ -72,7 +72,7 @@ class _Push:
         if self.error is None or getattr(error, "outcome", None) == "unknown":
             self.error = error
 
-    def fail_part(self, log: PartitionLog, error: JjqError) -> None:
+    def fail_partition(self, log: PartitionLog, error: JjqError) -> None:
         error_copy = copy.copy(error)  # each thread needs its own traceback
         error_copy.__cause__ = error.__cause__
         self.fail(error_copy)
@@ -187,7 +187,7 @@ class _GroupWrite:
         pushes = []
         for push in (push for push in self._pushes if push.error is None and log in push.parts):
             if active is None:
-                push.fail_part(log, self._failures[log])
+                push.fail_partition(log, self._failures[log])
             elif log.has_more_partitions_locked(push.partition_count):
                 push.error = MorePartitions()
             else:
@@ -200,7 +200,7 @@ class _GroupWrite:
             yield from log.append_steps(requests, self._encodings[log], active, now)
         except (OSError, JjqError) as error:
             for push in pushes:
-                push.fail_part(log, _translate_error(error, "append to", log))
+                push.fail_partition(log, _translate_error(error, "append to", log))
             return
         log.schedule_sync()
         for push in pushes:

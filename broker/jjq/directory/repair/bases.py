@@ -59,4 +59,4 @@ def intact_batches(files: PartitionFiles, snapshot: TableSnapshot) -> Iterator[p
     if (path := files.path(snapshot.file)).exists():
         file = DamagedFile(path)
         schema = files.metadata.physical(snapshot.file.schema_version)
-        yield from (file.read(message, schema) for message in file.sealed_pieces(schema, 0, snapshot.rows, 0))
+        yield from (file.read(message, schema) for message in file.sealed_messages(schema, 0, snapshot.rows, 0))

@@ -125,7 +125,7 @@ def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partitio
             close_entry.appended_at,
         )
         return Candidate(segment, "stream", len(file) >= segment.length, floor=floor_ts)
-    messages = file.stream_pieces(physical(topic.schemas[version]), bytes.fromhex(topic.row.id), partition)
+    messages = file.stream_messages(physical(topic.schemas[version]), bytes.fromhex(topic.row.id), partition)
     base_offsets = [open_entry.base] if open_entry is not None else []
     base_offsets += [entry.base for entry in batches] + [message.base for message in messages]
     end = max([index.end, *(message.end for message in messages)]) if close_entry is None else index.end

@@ -32,7 +32,7 @@ Lineages = Sequence[tuple[int, int]]  # (number, start offset)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Restored:
+class RebuiltPartition:
     """The rebuilt state of one partition."""
 
     row: PartitionRow
@@ -41,7 +41,7 @@ class Restored:
 
 
 def restore_topic(
-    catalog: Catalog, topic: TopicRow, schemas: Mapping[int, pa.Schema | None], partitions: Sequence[Restored]
+    catalog: Catalog, topic: TopicRow, schemas: Mapping[int, pa.Schema | None], partitions: Sequence[RebuiltPartition]
 ) -> None:
     """Adds a topic with its schemas, partitions, segments and lineages."""
     with catalog.driver.write(durable=True) as tx:

@@ -38,7 +38,7 @@ from jjq.directory.repair.candidates import (
 )
 from jjq.directory.repair.catalog_rows import (
     KnownBatch,
-    Restored,
+    RebuiltPartition,
     restore_garbage,
     restore_topic,
     restore_writer,
@@ -330,7 +330,7 @@ class Rebuild:
 
     # Partitions
 
-    def _rebuild_partition(self, topic: RecoveredTopic, partition: int) -> Restored:
+    def _rebuild_partition(self, topic: RecoveredTopic, partition: int) -> RebuiltPartition:
         partition_id = (topic.row.id, partition)
         directory = self._directory(partition_id)
         files.make_dirs(directory)
@@ -398,7 +398,7 @@ class Rebuild:
             self._boot_id if active is None else "",
             prefix_max_ts,
         )
-        return Restored(row, segments, lineages)
+        return RebuiltPartition(row, segments, lineages)
 
     def _report_missing_active(self, topic: RecoveredTopic, partition: int, end: int) -> None:
         """Reports an active file that is missing along with its index, so that the size of the loss is unknown.

@@ -12,7 +12,7 @@ from functools import partial
 
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
 from jjq.directory import layout
-from jjq.directory.log.salvage import DamagedFile, Piece, read_index, runs
+from jjq.directory.log.salvage import DamagedFile, IntactMessage, read_index, runs
 from jjq.directory.repair.candidates import lost_segment
 from jjq.directory.segments import PartitionFiles
 from jjq.format.codec import NO_TS
@@ -30,9 +30,9 @@ def salvage_closed(files: PartitionFiles, segment: Segment, prefix_max_ts: int) 
     file = DamagedFile(path)
     schema = files.metadata.physical(segment.schema_version)
     if segment.kind == "arrow":
-        messages = file.sealed_pieces(schema, segment.base, segment.rows, segment.appended_at)
+        messages = file.sealed_messages(schema, segment.base, segment.rows, segment.appended_at)
     else:
-        messages = file.stream_pieces(
+        messages = file.stream_messages(
             schema, bytes.fromhex(files.topic.id), files.partition, segment.base, segment.end, segment.length or None
         )
     return _copy_messages(files, segment, file, messages, prefix_max_ts)
@@ -43,11 +43,11 @@ def salvage_active(files: PartitionFiles, row: PartitionRow, uuid: str) -> tuple
     path, index_path = stream_paths(files.directory, uuid)
     index = read_index(index_path)
     file = DamagedFile(path) if path.exists() else None
-    messages: list[Piece] = []
+    messages: list[IntactMessage] = []
     if file is not None:
         high, stop = (MAX_OFFSET, None) if index.closing is None else (index.closing.base, index.closing.position)
         schema = files.metadata.physical(row.active_schema)
-        messages = file.stream_pieces(schema, bytes.fromhex(row.topic_id), row.partition, row.end_offset, high, stop)
+        messages = file.stream_messages(schema, bytes.fromhex(row.topic_id), row.partition, row.end_offset, high, stop)
     end = max([row.end_offset, index.end, *(message.end for message in messages)])
     appended_at = max(
         [0, *(entry.appended_at for entry in index.entries), *(message.appended_at for message in messages)]
@@ -59,7 +59,11 @@ def salvage_active(files: PartitionFiles, row: PartitionRow, uuid: str) -> tuple
 
 
 def _copy_messages(
-    files: PartitionFiles, segment: Segment, file: DamagedFile | None, messages: Sequence[Piece], prefix_max_ts: int
+    files: PartitionFiles,
+    segment: Segment,
+    file: DamagedFile | None,
+    messages: Sequence[IntactMessage],
+    prefix_max_ts: int,
 ) -> list[Segment]:
     replacements: list[Segment] = []
     outputs: list[SegmentWriter] = []
@@ -75,7 +79,7 @@ def _copy_messages(
                 lost_segment(next_offset, end, segment.schema_version, prefix_max_ts, segment.appended_at)
             )
 
-    def scan(run: Sequence[Piece], run_segment: Segment) -> Batches:
+    def scan(run: Sequence[IntactMessage], run_segment: Segment) -> Batches:
         assert file is not None
         return (
             (message.base, file.read(message, files.metadata.physical(run_segment.schema_version))) for message in run

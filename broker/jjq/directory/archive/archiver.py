@@ -421,9 +421,8 @@ class Archiver:
 
     def _evict(self, jobs: list[_EvictionJob]) -> None:
         """Removes the local files whose objects are intact."""
-        for job, fault in zip(
-            jobs, list(self._objects.map(_find_object_fault, jobs, lambda job: job.size)), strict=True
-        ):
+        faults = list(self._objects.map(_find_object_fault, jobs, lambda job: job.size))
+        for job, fault in zip(jobs, faults, strict=True):
             with self._report_errors(job.label):
                 if fault is None:
                     job.note()

@@ -43,9 +43,8 @@ def to_evict(local_files: Sequence[File], config: TopicConfig, now: int) -> list
     excess_bytes = 0 if max_bytes is None else sum(file.length for file in local_files) - max_bytes
     evictable_files = []
     for file in local_files:
-        if file.key is not None and (
-            max_bytes == 0 or excess_bytes > 0 or (max_age_us is not None and file.appended_at < now - max_age_us)
-        ):
+        is_too_old = max_age_us is not None and file.appended_at < now - max_age_us
+        if file.key is not None and (max_bytes == 0 or excess_bytes > 0 or is_too_old):
             evictable_files.append(file)
             excess_bytes -= file.length
     return evictable_files

@@ -68,13 +68,14 @@ def recreate_awaited(catalog: Catalog, topic: TopicRow, topic_file: Mapping[str,
             f"{'channel' if consumer['is_channel'] else 'subscriber'} {consumer['name']} of topic {topic.name}"
         )
     for name in topic_file.get("awaited_groups", ()):
+        offsets = [
+            GroupOffset(topic.id, topic.name, partition, *position, b"")
+            for partition, position in start_positions.items()
+        ]
         catalog.groups.commit(
             name,
             None,
-            [
-                GroupOffset(topic.id, topic.name, partition, *position, b"")
-                for partition, position in start_positions.items()
-            ],
+            offsets,
         )
         descriptions.append(f"group {name} of topic {topic.name}")
     return descriptions

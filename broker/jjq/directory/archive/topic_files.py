@@ -69,9 +69,8 @@ class TopicFiles:
             if topic_id not in current_crcs or saved_crcs.get(topic_id) != current_crcs[topic_id]
         }
         if changed_ids:
-            self._catalog.set_meta(
-                SAVED_TOPICS, json.dumps(saved_crcs | dict.fromkeys(changed_ids))
-            )  # unknown until finished
+            # The checksums of the changed files are unknown until their uploads finish.
+            self._catalog.set_meta(SAVED_TOPICS, json.dumps(saved_crcs | dict.fromkeys(changed_ids)))
             # A name's new holder goes first, so that an interruption never leaves the name without a topic.
             new_holder_ids = {
                 topic_id for topic_id in changed_ids & self.incoming if not is_hidden(topics[topic_id].name)

@@ -160,9 +160,8 @@ class Contents:
             index = path.with_suffix(layout.INDEX)
             previous_row = self._previous_catalog.segment(name) if self._previous_catalog else None
             # A store that was restored from this backup has appended to the backup's active file.
-            if name == self._previous_active_ids.get((row.topic_id, row.partition)) or (
-                previous_row and previous_row[2] != segment
-            ):
+            previous_active_id = self._previous_active_ids.get((row.topic_id, row.partition))
+            if name == previous_active_id or (previous_row and previous_row[2] != segment):
                 name = uuid.uuid4().hex
                 replace_segment(self._catalog, row.topic_id, row.partition, segment, [replace(segment, uuid=name)])
             self.data[_file_key(row, name, layout.STREAM)] = DataFile(path, segment.length, segment.crc, label)
@@ -181,9 +180,8 @@ class Contents:
         else:
             index = DataFile(path, index_sizes[row.active], None, label)
             final_entry = last_entry(path, index.length)
-            has_more = final_entry.kind != CLOSE and lacks_entries(
-                path.with_suffix(layout.STREAM), final_entry.end_position
-            )
+            stream_path = path.with_suffix(layout.STREAM)
+            has_more = final_entry.kind != CLOSE and lacks_entries(stream_path, final_entry.end_position)
             if has_more and _size(path) == index.length:  # otherwise they were appended after the capture
                 raise damaged_source(path)
         name = self._find_unchanged_copy(row, final_entry) or uuid.uuid4().hex

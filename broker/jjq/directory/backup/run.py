@@ -115,9 +115,9 @@ def _copy_store(
         }
         for key, length in missing_sizes.items():
             meter.label = contents.data[key].label
-            if (fingerprint := fingerprint_by_key.get(key, ())) in key_by_fingerprint and target.link(
-                key, contents.data[key], key_by_fingerprint[fingerprint]
-            ):
+            fingerprint = fingerprint_by_key.get(key, ())
+            duplicate_key = key_by_fingerprint.get(fingerprint)
+            if duplicate_key is not None and target.link(key, contents.data[key], duplicate_key):
                 meter.advance(length)
                 continue
             target.copy(key, contents.data[key], meter.advance)

@@ -42,9 +42,8 @@ class LiveFiles:
         self._open_stream = open_stream
         self._mutex = threading.Lock()
         self._readers: dict[int, StreamReader] = {}
-        self._checked_entries: dict[
-            int, Entry
-        ] = {}  # by partition, an entry that was followed by only one unindexed write
+        # By partition, an entry that was followed by only one unindexed write.
+        self._checked_entries: dict[int, Entry] = {}
 
     @contextlib.contextmanager
     def reader(self, row: PartitionRow) -> Iterator[StreamReader]:

@@ -165,9 +165,8 @@ class PeerSync:
     def answer(self) -> Answer | None:
         """The unconfirmed answer to this process's request, if any. Raises OSError."""
         answer_bytes = files.peek(self.fd, ANSWER.size + 4, _slot_position(self._slot))
-        if len(answer_bytes) < ANSWER.size + 4 or crc32c(answer_bytes[:-4]) != int.from_bytes(
-            answer_bytes[-4:], "little"
-        ):
+        stored_crc = int.from_bytes(answer_bytes[-4:], "little")
+        if len(answer_bytes) < ANSWER.size + 4 or crc32c(answer_bytes[:-4]) != stored_crc:
             return None
         answer = Answer._make(ANSWER.unpack_from(answer_bytes))
         return answer if self._has_pending_request and answer.number == self._request_number else None

@@ -138,9 +138,8 @@ def append_to_free(
                         locks.push(push_locks.pop_all())
                         locked_pushes[write] = push
             if locked_pushes:
-                _GroupWrite(
-                    [*locked_pushes.values()], [log for push in locked_pushes.values() for log in push.parts]
-                ).write_locked()
+                locked_logs = [log for push in locked_pushes.values() for log in push.parts]
+                _GroupWrite([*locked_pushes.values()], locked_logs).write_locked()
         finished_writes.update(locked_pushes)
         for write, push in locked_pushes.items():
             with write.keeping_error():

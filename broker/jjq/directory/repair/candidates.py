@@ -153,11 +153,8 @@ def stream_candidate(directory: Path, uuid: str, topic: RecoveredTopic, partitio
     # A file that is intact to its end can become active again. Otherwise its intact parts are salvaged.
     first_run = next(runs(messages), [])
     head_length = len(stream_head(physical(topic.schemas[version])))
-    is_intact = bool(first_run) and (first_run[0].base, first_run[0].position, first_run[-1].end) == (
-        segment.base,
-        head_length,
-        end,
-    )
+    full_extent = (segment.base, head_length, end)
+    is_intact = bool(first_run) and (first_run[0].base, first_run[0].position, first_run[-1].end) == full_extent
     return Candidate(segment, "stream", index.whole, close_entry is None and is_intact, floor_ts)
 
 

@@ -97,17 +97,15 @@ def _move_to_successor(tx: Statements, old_id: str, topic: TopicRow, pipes: Sequ
         return
     for channel_id, partition, fetched_offset, leased_offset in tx.rows("channel_positions_in_topic", topic_id=old_id):
         first_offset = fetched_offset if leased_offset is None else min(fetched_offset, leased_offset)
-        if (
-            position := translate(topic, old_id, partition, first_offset)
-        ).offset != first_offset or not position.is_exact:
+        position = translate(topic, old_id, partition, first_offset)
+        if position.offset != first_offset or not position.is_exact:
             parameters = {"channel_id": channel_id, "partition": partition}
             tx.run("drop_partition_leases", **parameters)
             tx.run("rewind_channel", **parameters, offset=_resume_offset(topic, old_id, partition, first_offset))
     tx.run("move_channels", **ids)
     for channel_id, _, stored_offset in tx.rows("revival_positions", topic_id=old_id):
-        moved_offset = _resume_offset(topic, old_id, 0, stored_offset & ~REVIVAL_GUARD) | (
-            stored_offset & REVIVAL_GUARD
-        )
+        guard_bit = stored_offset & REVIVAL_GUARD
+        moved_offset = _resume_offset(topic, old_id, 0, stored_offset & ~REVIVAL_GUARD) | guard_bit
         tx.run("set_channel_dead", channel_id=channel_id, dead_topic_id=topic.id, dead_next=moved_offset)
     for pipe in (pipe for pipe in pipes if pipe.source_id == old_id):
         for partition, offset in tx.rows("pipe_offsets", id=pipe.id):

@@ -182,9 +182,8 @@ class Rebuild:
             else max(schema_counts, key=lambda schema: schema_counts[schema], default=None)
         )
         for schema in sorted(schema_counts, key=len):
-            if (_is_later_schema(schema, known_schema) and schema != known_schema) or (
-                topic.learned and _is_later_schema(known_schema, schema)
-            ):
+            is_newer = _is_later_schema(schema, known_schema) and schema != known_schema
+            if is_newer or (topic.learned and _is_later_schema(known_schema, schema)):
                 _add_schema(topic, schema)
         if not topic.schemas:
             topic.schemas[1] = None
@@ -351,9 +350,8 @@ class Rebuild:
         has_start = any(
             candidate.segment.base == start and self._exists(directory, candidate.segment) for candidate in candidates
         )
-        if (
-            snapshot := find_base(directory, topic, partition, self._older_catalogs, start, exact=has_start)
-        ) is not None:
+        snapshot = find_base(directory, topic, partition, self._older_catalogs, start, exact=has_start)
+        if snapshot is not None:
             self._base_snapshots.append(snapshot)
             start = snapshot.end
         elif topic.row.config.get("history_us") and start > emptied_at(topic.row, partition):
@@ -447,18 +445,12 @@ class Rebuild:
         replaced_ids = {uuid for candidate in chain for uuid in candidate.replaces}
         # A replaced file may itself have replaced files that still exist.
         while (
-            more_ids := {
-                uuid
-                for candidate in candidates
-                if candidate.segment.uuid in replaced_ids
-                for uuid in candidate.replaces
-            }
+            more_ids := {uuid for file in candidates if file.segment.uuid in replaced_ids for uuid in file.replaces}
             - replaced_ids
         ):
             replaced_ids |= more_ids
-        obsolete_ids = replaced_ids | {
-            candidate.segment.uuid for candidate in candidates if candidate.segment.end <= start
-        }
+        expired_ids = {candidate.segment.uuid for candidate in candidates if candidate.segment.end <= start}
+        obsolete_ids = replaced_ids | expired_ids
         keys = [
             f"{layout.partition_key(*partition_id)}/{uuid}{suffix}"
             for uuid in sorted(obsolete_ids - used_ids)

@@ -42,9 +42,8 @@ class Repair:
         self._report = storage.report
         self._meter = ProgressMeter(progress, total=self._catalog.stored_bytes())
         self._bucket_is_down = False
-        self._end_positions: dict[
-            tuple[str, int], tuple[int, int]
-        ] = {}  # (end offset, lineage) by topic ID and partition
+        # The end offset and lineage, by topic ID and partition.
+        self._end_positions: dict[tuple[str, int], tuple[int, int]] = {}
 
     def run(self) -> None:
         topics = self._catalog.topics()

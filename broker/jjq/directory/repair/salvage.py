@@ -72,9 +72,8 @@ def _copy_messages(
     def lose_until(end: int) -> None:
         nonlocal prefix_max_ts
         if end > next_offset:
-            prefix_max_ts = max(
-                prefix_max_ts, segment.prefix_max_ts
-            )  # a lost record may have had the maximum timestamp
+            # A lost record may have had the maximum timestamp.
+            prefix_max_ts = max(prefix_max_ts, segment.prefix_max_ts)
             replacements.append(
                 lost_segment(next_offset, end, segment.schema_version, prefix_max_ts, segment.appended_at)
             )

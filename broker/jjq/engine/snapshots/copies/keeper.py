@@ -45,7 +45,7 @@ _MAX_TABLES = 1024  # beyond this, the counts of tables without copies are forgo
 _WAIT_S = 30.0
 _POLL_S = 0.1
 _FOLLOW_S = 5.0  # following ends this long after the last lookup or the last new record
-_FOLLOW_SHARE = 0.1  # of a core
+_FOLLOW_SHARE = 0.25  # of a core
 _log = logging.getLogger("jjq.topic")
 
 

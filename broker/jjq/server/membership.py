@@ -24,10 +24,7 @@ def member_of(
         return
     broker_id = uuid.uuid4().hex
     started_at = store_time_us(store)
-    urls = {}
-    for protocol, port in ports.items():
-        host = settings.advertised_host_of(protocol.name)
-        urls[protocol.name] = protocol.url(host, protocol.advertised_port(settings, port), tls=settings.tls)
+    urls = {protocol.name: settings.advertised_url(protocol, port) for protocol, port in ports.items()}
 
     def describe() -> BrokerInfo:
         clients = sum(each.session_count for each in servers)

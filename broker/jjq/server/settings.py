@@ -22,7 +22,7 @@ from jjq.config import MAX_PARTITIONS
 from jjq.directory import layout
 from jjq.errors import InvalidArgument
 from jjq.model import check_name
-from jjq.server.protocols import ProtocolSettings, check_ports, setting
+from jjq.server.protocols import Protocol, ProtocolSettings, check_ports, setting
 from jjq.store import Store, open_store
 from jjq.system import files
 
@@ -141,6 +141,10 @@ class ServerSettings(ProtocolSettings):
     def advertised_host_of(self, protocol: str) -> str:
         """A listener with a host setting of its own is for another network, so `advertise_host` does not apply to it."""
         return getattr(self, f"advertise_{protocol}_host", self.advertise_host) or self._own_host
+
+    def advertised_url(self, protocol: Protocol, bound_port: int) -> str:
+        host = self.advertised_host_of(protocol.name)
+        return protocol.url(host, protocol.advertised_port(self, bound_port), tls=self.tls)
 
     @property
     def _own_host(self) -> str:

@@ -3,6 +3,7 @@
 import socket
 import ssl
 
+import httpx
 import pytest
 from confluent_kafka import KafkaException
 
@@ -34,6 +35,13 @@ def test_each_listener_advertises_its_own_address_for_the_same_node(serve):
     for key_type in (0, 1):
         coordinator = wire.call("FindCoordinator", key="name", key_type=key_type)
         assert (coordinator.node_id, coordinator.host, coordinator.port) == (node_id, "localhost", 7)
+
+
+def test_statistics_of_a_directory_list_both_addresses(serve):
+    port = free_port()
+    broker = serve(http=True, http_port=0, second_kafka_port=port, advertise_second_kafka_host="localhost")
+    urls = httpx.get(f"{broker.http}/api/stats", trust_env=False).json()["broker"]["urls"]
+    assert urls == {"kafka": f"kafka://{broker.address}", "second_kafka": f"kafka://localhost:{port}"}
 
 
 def test_second_listener_needs_the_same_tokens(serve, tmp_path):

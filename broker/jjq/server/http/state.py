@@ -27,7 +27,6 @@ from jjq.server.operations.internals import cluster_of, reaches_bucket, store_id
 from jjq.server.operations.topics import TopicHandles
 from jjq.server.protocols import PROTOCOLS, ProtocolServer
 from jjq.server.settings import ServerSettings
-from jjq.server.tcp import TcpServer
 from jjq.store import Store
 
 _SEARCHES = 4
@@ -118,13 +117,12 @@ class HttpState:
 
     def tcp_urls(self) -> dict[str, str]:
         """The advertised addresses of this broker's Kafka and NSQ ports, by protocol."""
-        settings = self.settings
-        peers: Mapping[str, object] = self.peers
-        return {
-            each.name: each.url(settings.advertised_host, each.advertised_port(settings, peer.port), tls=settings.tls)
-            for each in PROTOCOLS
-            if isinstance(peer := peers.get(each.name), TcpServer)
-        }
+        urls = {}
+        for protocol in PROTOCOLS:
+            port = getattr(self.peers.get(protocol.name), "port", None)
+            if port is not None:
+                urls[protocol.name] = self.settings.advertised_url(protocol, port)
+        return urls
 
     async def store_stats(self) -> dict[str, Any]:
         """Return recent store statistics. Concurrent requests share one computation."""

@@ -107,9 +107,11 @@ class SecondListener:
         peers: Mapping[str, ProtocolServer],
     ) -> None:
         self._server = cast(KafkaServer, peers["kafka"])
+        self.port = 0
 
     def start(self) -> int:
-        return self._server.start_second_listener()
+        self.port = self._server.start_second_listener()
+        return self.port
 
     def stop(self, grace: float) -> None:
         """The Kafka server's own `stop` closes both ports."""

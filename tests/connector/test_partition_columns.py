@@ -7,10 +7,13 @@ from datetime import UTC, date, datetime, timedelta
 import pyarrow as pa
 import pytest
 from pyspark.sql import types as t
+from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from jjq.plans.partition_values import PartitionColumn, distinct_values, matching_values
 from jjq.server.auth.tokens import TokenFile
+from pyspark_jjq.adapter import real_time
+from pyspark_jjq.adapter.properties import properties_of, settings_of
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY, SESSION_MODE
 from tests.support.adapter_requests import ID, NAME, Adapter
 from tests.support.connector_broker import broker
@@ -221,6 +224,50 @@ def test_token_for_one_topic_streams_without_declaring_and_cannot_erase_the_tabl
     with pytest.raises(jjq.InvalidArgument):
         backfill(address, token=admin_token)
     assert rows(store) == [(7, 1), (8, 2)]
+
+
+def check_backfill_needs_columns(store, where, **options):
+    with pytest.raises(jjq.InvalidArgument):
+        backfill(where, **options)
+    backfill(where, partitionedBy="n", **options)
+    assert rows(store) == [(1, 1), (8, 2)]
+
+
+def test_streams_table_is_protected_after_its_writer_is_reset(store):
+    micro_batch(sink(store), [LOADED])
+    assert store.reset_writer("spark:query")
+    check_backfill_needs_columns(store, store)
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_real_time_streams_table_is_protected(store, exists):
+    if exists:
+        store.create_topic("t", schema=SCHEMA)
+    schema = from_arrow_schema(LOADED.schema).jsonValue()
+    task = real_time.sink({"format": True, "options": dict(sink(store).options), "schema": schema, "batch": 0})
+    task.begin(0)
+    task.write(LOADED.schema.serialize().to_pybytes() + LOADED.serialize().to_pybytes())
+    check_backfill_needs_columns(store, store)
+    topic = store.topic("t")
+    assert settings_of(properties_of(topic))["properties"] == dict(topic.config.properties)  # as in SHOW CREATE TABLE
+
+
+@pytest.mark.embedded
+@pytest.mark.slow
+@pytest.mark.parametrize("writer_id", [None, "loader"])
+def test_streams_table_is_protected_from_a_token_that_cannot_list_its_job(store, request, writer_id):
+    micro_batch(sink(store, writerId=writer_id), [LOADED])
+    assert store.retire_job(writer_id or "spark:query")
+    token, _ = TokenFile(store.path / "tokens.json").create("admin", read=("t",), write=("t",), admin=("t",))
+    address = {"broker": request.getfixturevalue("broker")["broker"]}
+    check_backfill_needs_columns(store, address, token=token)
+
+
+def test_dynamic_overwrite_replaces_the_unpartitioned_table_of_a_batch_writer(store):
+    save(sink(store, writerId="loader", batchId=0), LOADED)
+    assert store.reset_writer("loader")
+    backfill(store)
+    assert rows(store) == [(1, 1)]
 
 
 @pytest.mark.parametrize("key", ["id", None])

@@ -24,6 +24,7 @@ from pyspark_jjq.real_time.source import Source
 from pyspark_jjq.session_tables import to_read
 from pyspark_jjq.stores import open_store
 from pyspark_jjq.write.destination import destination
+from pyspark_jjq.write.stream_targets import protect_real_time_target
 from pyspark_jjq.write.writer import sink_options, store_for_stream, warn_if_new
 
 _MICRO_BATCH_READS = (
@@ -81,7 +82,9 @@ def sink(request: WriteRequest) -> Sink:
     check_defaults(request, schema)
     target = destination(options, schema, streaming=True)
     if "format" in request:
-        store_for_stream(target, request["batch"])  # creates a missing topic
+        store = store_for_stream(target, request["batch"])  # creates a missing topic
+        if target.wanted is not None and not options.partitioned_by:
+            protect_real_time_target(store, store.topic(str(options.topic)))
     elif request["aggregates"]:  # Spark requires update mode even of a query that only appends
         check_update_mode(target)
     target.warn()

@@ -103,15 +103,22 @@ def undeclared_columns(options: SinkOptions, schema: pa.Schema | None, topic: To
     return property_text(columns)
 
 
-def declare_columns(store: Store, name: str, text: str) -> None:
-    """Store the partition columns that a write has named. A failure only warns, because its rows are committed."""
-    if (store.id, name) in _forbidden_topics:
+def set_property(store: Store, topic_name: str, property_name: str, text: str) -> None:
+    """Set a topic's property. Once this has raised Forbidden for a topic, later calls for it do nothing."""
+    if (store.id, topic_name) in _forbidden_topics:
         return
     try:
-        store.alter_topic(name, properties={PARTITIONED_BY: text})
+        store.alter_topic(topic_name, properties={property_name: text})
+    except Forbidden:
+        _forbidden_topics.add((store.id, topic_name))
+        raise
+
+
+def declare_columns(store: Store, name: str, text: str) -> None:
+    """Store the partition columns that a write has named. A failure only warns, because its rows are committed."""
+    try:
+        set_property(store, name, PARTITIONED_BY, text)
     except JjqError as error:
-        if isinstance(error, Forbidden):
-            _forbidden_topics.add((store.id, name))
         log.warning(
             "the partition columns %s of table %r were not stored (%s). Name them in every dynamic overwrite, or "
             "declare them with %s",

@@ -20,15 +20,15 @@ def checking_nan(
     tables: Iterable[pa.Table], schema: pa.Schema, read_old: Callable[[list[str]], Iterable[pa.RecordBatch]]
 ) -> Iterator[pa.Table]:
     """Warns of columns that had NaN, and now have nulls but no NaN."""
-    floats = {field.name for field in schema if pa.types.is_floating(field.type)}
-    with_nulls = set[str]()
-    with_nan = set[str]()
+    float_columns = {field.name for field in schema if pa.types.is_floating(field.type)}
+    null_columns = set[str]()
+    nan_columns = set[str]()
     for table in tables:
-        names = floats.intersection(table.schema.names)
-        with_nulls.update(name for name in names if table[name].null_count)
-        with_nan.update(name for name in names if _has_nan(table[name]))
+        names = float_columns.intersection(table.schema.names)
+        null_columns.update(name for name in names if table[name].null_count)
+        nan_columns.update(name for name in names if _has_nan(table[name]))
         yield table
-    if not (suspects := sorted(with_nulls - with_nan)):
+    if not (suspects := sorted(null_columns - nan_columns)):
         return
     with contextlib.suppress(Forbidden, DataLoss):
         for name in sorted({name for batch in read_old(suspects) for name in suspects if _has_nan(batch[name])}):
@@ -44,16 +44,16 @@ def _has_nan(column: pa.Array | pa.ChunkedArray) -> bool:
 
 
 @contextlib.contextmanager
-def checking_columns(draft: Topic, find: Callable[[str], Topic]) -> Iterator[None]:
+def checking_columns(draft: Topic, open_topic: Callable[[str], Topic]) -> Iterator[None]:
     """After a swap, warns of columns that have lost all values, as when a stale handle has read the rows."""
-    lost = set[str]()
+    lost_columns = set[str]()
     with contextlib.suppress(JjqError):  # the old topic may be missing or unreadable
-        old = find(visible_name(draft.name))
-        if old.row.schema_version > 1 and any(each.end for each in draft.offsets()):
-            blank = _all_null(draft, {*old.select(None).names} & {*draft.select(None).names})
-            lost = blank - _all_null(old, blank)
+        old_topic = open_topic(visible_name(draft.name))
+        if old_topic.row.schema_version > 1 and any(offsets.end for offsets in draft.offsets()):
+            null_columns = _find_null_columns(draft, {*old_topic.select(None).names} & {*draft.select(None).names})
+            lost_columns = null_columns - _find_null_columns(old_topic, null_columns)
     yield
-    for name in sorted(lost):
+    for name in sorted(lost_columns):
         _log.warning(
             "column %r of topic %r had values, but has only nulls in the draft; if that is a mistake, call "
             "revert_topic, and next time read the rows after draft_topic",
@@ -62,7 +62,7 @@ def checking_columns(draft: Topic, find: Callable[[str], Topic]) -> Iterator[Non
         )
 
 
-def _all_null(topic: Topic, names: set[str]) -> set[str]:
+def _find_null_columns(topic: Topic, names: set[str]) -> set[str]:
     if names:
         with topic.read(columns=sorted(names)) as batches:
             for batch in batches:

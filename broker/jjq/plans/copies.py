@@ -49,13 +49,13 @@ class Records(NamedTuple):
 
     def plan(self, where: Filter | None = None) -> list[Divided]:
         """The partitions that have records, with at most one piece for each segment."""
-        parts = plan_pieces(self._scan(()), LogAccess(self.topic, False), where, math.inf)
-        return [part for part in parts if part.pieces]
+        tasks = plan_pieces(self._build_scan(()), LogAccess(self.topic, False), where, math.inf)
+        return [task for task in tasks if task.pieces]
 
-    def _scan(self, names: Iterable[str]) -> Scan:
-        wanted = dict.fromkeys((*names, "_partition"))
-        columns = [name for name in wanted if name not in METADATA_TYPES]
-        metadata = [name for name in wanted if name in METADATA_TYPES]
+    def _build_scan(self, names: Iterable[str]) -> Scan:
+        unique_names = dict.fromkeys((*names, "_partition"))
+        columns = [name for name in unique_names if name not in METADATA_TYPES]
+        metadata = [name for name in unique_names if name in METADATA_TYPES]
         return Scan(
             self.topic,
             columns=columns,
@@ -68,19 +68,19 @@ class Records(NamedTuple):
 
     def read(self, names: Iterable[str], where: Filter | None = None) -> Iterator[pa.RecordBatch]:
         """At least these columns and metadata columns. `where` only skips the files that have no match."""
-        scan = self._scan(names)
+        scan = self._build_scan(names)
         log = LogAccess(self.topic, self.skips_loss)
-        parts = self.plan(where) if self.parts is None else self.parts
-        done = 0
-        total = sum(part.rows_in(piece) for part in parts for piece in part.pieces)
-        for batch in read_parts(log, [part.only(part.pieces) for part in parts], *scan.selection(), SEALED_BATCH_BYTES):
+        tasks = self.plan(where) if self.parts is None else self.parts
+        rows_read = 0
+        total_rows = sum(task.rows_in(log_slice) for task in tasks for log_slice in task.pieces)
+        for batch in read_parts(log, [task.only(task.pieces) for task in tasks], *scan.selection(), SEALED_BATCH_BYTES):
             yield batch
-            done += len(batch)
-            self.progress(done, total, counted(done, "row"))
+            rows_read += len(batch)
+            self.progress(rows_read, total_rows, counted(rows_read, "row"))
 
-    def read_whole(self, also: Iterable[str] = ()) -> Iterator[pa.RecordBatch]:
-        """Everything that a copy needs."""
-        return self.read((*self.topic.select(None).names, *CARRIED, *also))
+    def read_whole(self, extra_columns: Iterable[str] = ()) -> Iterator[pa.RecordBatch]:
+        """Read all columns, and the metadata that a copy needs."""
+        return self.read((*self.topic.select(None).names, *CARRIED, *extra_columns))
 
     def matching(self, where: Filter, names: Sequence[str] = ()) -> Iterator[pa.RecordBatch]:
         batches = self.read((*where.stored.values(), *names), where)
@@ -97,8 +97,10 @@ def filter_of(predicate: Predicate) -> Filter:
 
 def matches(where: Filter, batch: pa.RecordBatch) -> pa.Array:
     """Whether the condition is true for each row. `where.stored` must have all of its columns."""
-    named = batch.select(list(where.stored.values())).rename_columns(list(where.stored)) if where.stored else batch
-    return where.predicate.mask(named).fill_null(False)
+    filter_columns = (
+        batch.select(list(where.stored.values())).rename_columns(list(where.stored)) if where.stored else batch
+    )
+    return where.predicate.mask(filter_columns).fill_null(False)
 
 
 def stage_records(
@@ -114,24 +116,26 @@ def stage_records(
     with contextlib.ExitStack() as stack:
         stage = stack.enter_context(new_stage())
         size = 0
-        previous = None
+        previous_partition = None
         for partition, rows in (run for batch in batches for run in by_partition(batch)):
-            if partition != previous and size > _STAGE_BYTES:  # a stage buffers rows for each of its partitions
+            if (
+                partition != previous_partition and size > _STAGE_BYTES
+            ):  # a stage buffers rows for each of its partitions
                 files += stage.finish()
                 stage = stack.enter_context(new_stage())
                 size = 0
-            given = {name: rows[name] for name in rows.schema.names if rows[name].null_count < len(rows)}
+            non_null_columns = {name: rows[name] for name in rows.schema.names if rows[name].null_count < len(rows)}
             stage.write(
                 topic,
                 rows.select([name for name in rows.schema.names if name not in METADATA_TYPES]),
                 partition=None if topic.key else partition,
-                keys=None if topic.key else given.get("_key"),
-                headers=given.get("_headers"),
-                timestamps=given.get("_timestamp") if keeps_times else None,
+                keys=None if topic.key else non_null_columns.get("_key"),
+                headers=non_null_columns.get("_headers"),
+                timestamps=non_null_columns.get("_timestamp") if keeps_times else None,
                 merge_schema=merge_schema,
             )
             size = size + rows.nbytes
-            previous = partition
+            previous_partition = partition
         files += stage.finish()
 
 

@@ -55,63 +55,65 @@ class Correction:
         """Parses a condition. One that new rows must meet cannot use the metadata that their commit assigns."""
         if not isinstance(where, str):
             raise InvalidArgument(f"where must be SQL text, such as 'total > 100', not {type(where).__name__}")
-        given = () if self.topic.key else tuple(field.name for field in SYSTEM_FIELDS)
-        schema = output_schema(self.topic.select(None), given if for_new_rows else tuple(METADATA_TYPES))
+        writable_metadata = () if self.topic.key else tuple(field.name for field in SYSTEM_FIELDS)
+        schema = output_schema(self.topic.select(None), writable_metadata if for_new_rows else tuple(METADATA_TYPES))
         predicate = parse_where(where, {field.name: field for field in schema}, strict=True, exact=True)
         return filter_of(predicate)
 
-    def _rows(self, progress: Progress = no_progress) -> Records:
+    def _records(self, progress: Progress = no_progress) -> Records:
         return Records.at(self.topic, self.point, progress)
 
     def count(self, where: Filter, progress: Progress = no_progress) -> int:
         with losing_as_conflict(self.topic.name), removal_as_conflict(self.store, self.point):
-            return sum(map(len, self._rows(progress).matching(where)))
+            return sum(map(len, self._records(progress).matching(where)))
 
     def delete(self, where: Filter, progress: Progress = no_progress, batch: WriterBatch | None = None) -> int:
         """Returns the number of deleted rows."""
         check_offsets_unmoved(self.topic.row, where)
 
         def attempt(point: ReadPoint) -> int:
-            current = self if point is self.point else Correction(self.store, topic_at(self.store, point), point)
-            return current._delete(where, progress, batch)
+            correction = self if point is self.point else Correction(self.store, topic_at(self.store, point), point)
+            return correction._delete(where, progress, batch)
 
         # After another correction, the same offsets may belong to other rows.
         may_repeat = not (self.topic.key or self._provenance.is_strict or "_offset" in where.stored.values())
-        compared = where.predicate if may_repeat else None
-        return repeating(self.store, self.point, compared, attempt, accepts_appends=True)
+        rebase_predicate = where.predicate if may_repeat else None
+        return repeating(self.store, self.point, rebase_predicate, attempt, accepts_appends=True)
 
     def _delete(self, where: Filter, progress: Progress, batch: WriterBatch | None) -> int:
-        if not self.topic.key and not self._rows().has_match(where):
+        if not self.topic.key and not self._records().has_match(where):
             if batch is not None:
                 Append().commit(self.store, [], batch)
             return 0
-        copied = Provenance(read_at=replace(self.point, removed=None))  # the copy is read after any trim so far
+        provenance = Provenance(read_at=replace(self.point, removed=None))  # the copy is read after any trim so far
         if self.topic.key:
-            return self._delete_keys(where, copied, batch)
-        check_may_overwrite(self.topic, self.point, copied)
+            return self._delete_keys(where, provenance, batch)
+        check_may_overwrite(self.topic, self.point, provenance)
         mode = "overwrite" if where.predicate == ALL_ROWS else correcting(self.store)
 
-        plan = Swap.begin(self.store, self.topic.name, mode, copied.read_at)
+        plan = Swap.begin(self.store, self.topic.name, mode, provenance.read_at)
         with plan.aborting(self.store, files := list[StagedFile]()):
             if where.predicate == ALL_ROWS:
-                removed = self.count(where, progress)
+                removed_count = self.count(where, progress)
             else:
-                removed = copy_remaining(
-                    self.store, plan.draft, self._rows(progress), where, files, plan.tally(self.store)
+                removed_count = copy_remaining(
+                    self.store, plan.draft, self._records(progress), where, files, plan.tally(self.store)
                 )
-            replace(plan, change=Change("delete", removed)).commit(self.store, files, batch)
-        return removed
+            replace(plan, change=Change("delete", removed_count)).commit(self.store, files, batch)
+        return removed_count
 
-    def _delete_keys(self, where: Filter, rows: Provenance, batch: WriterBatch | None) -> int:
-        removed = plan_overwrite(self.store, self.topic, where.predicate, rows).commit(self.store, [], batch).rows
-        if removed and where.predicate == ALL_ROWS and self.topic.config.sequence_by:
+    def _delete_keys(self, where: Filter, provenance: Provenance, batch: WriterBatch | None) -> int:
+        removed_count = (
+            plan_overwrite(self.store, self.topic, where.predicate, provenance).commit(self.store, [], batch).rows
+        )
+        if removed_count and where.predicate == ALL_ROWS and self.topic.config.sequence_by:
             _log.warning(
                 "the deletes in topic %r hide later rows of their keys with a lower %r; to accept any value "
                 "again, run TRUNCATE TABLE in Spark SQL",
                 self.topic.name,
                 self.topic.config.sequence_by,
             )
-        return removed
+        return removed_count
 
     def overwrite(
         self,
@@ -127,35 +129,38 @@ class Correction:
         With `is_lazy`, the rows are still being computed, perhaps from this topic.
         """
         name = self.topic.name
-        may_be_overtaken = is_lazy and not self.topic.key and where.predicate != ALL_ROWS
-        with losing_as_conflict(name), holding(self.store, name) if may_be_overtaken else contextlib.nullcontext():
+        needs_hold = is_lazy and not self.topic.key and where.predicate != ALL_ROWS
+        with losing_as_conflict(name), holding(self.store, name) if needs_hold else contextlib.nullcontext():
             self._overwrite(tables, where, key, progress, is_lazy)
 
     def _overwrite(
         self, tables: Iterable[pa.Table], where: Filter, key: str | None, progress: Progress, is_lazy: bool
     ) -> None:
-        # a load of other rows may replace it
         store = self.store
-        topic = self.topic.pinned()
+        topic = self.topic.pinned()  # a load of other rows may replace it
         may_read_later = is_lazy and self._provenance.source != "itself"  # otherwise their read point is known
         check_may_overwrite(topic, self.point, self._provenance)
         warn_of_unknown_trim(topic, self.point)
-        remaining = with_all_columns(topic, tables)
+        new_tables = with_all_columns(topic, tables)
         if self._provenance.source == "itself":
-            remaining = checking_nan(remaining, topic.select(None), lambda names: self._rows().matching(where, names))
-        first = list(itertools.islice(remaining, 1))
+            new_tables = checking_nan(
+                new_tables, topic.select(None), lambda names: self._records().matching(where, names)
+            )
+        first_tables = list(itertools.islice(new_tables, 1))
         provenance = (
-            self._provenance_of(first[0], key)
-            if first
+            self._provenance_of(first_tables[0], key)
+            if first_tables
             else Provenance(read_at=self.point, is_strict=self._provenance.is_strict)
         )
 
         def records() -> Iterator[pa.Table]:
-            checked = {provenance}
-            for table in itertools.chain(first, remaining):
-                if (own := self._provenance_of(table, key)) not in checked:  # files can differ in their columns
-                    check_losses(topic, where.predicate, own)
-                    checked.add(own)
+            checked_provenances = {provenance}
+            for table in itertools.chain(first_tables, new_tables):
+                if (
+                    table_provenance := self._provenance_of(table, key)
+                ) not in checked_provenances:  # files can differ in their columns
+                    check_losses(topic, where.predicate, table_provenance)
+                    checked_provenances.add(table_provenance)
                 yield self._as_records(table, key)
 
         plan = plan_overwrite(store, self.topic, where.predicate, replace(provenance, may_read_later=may_read_later))
@@ -172,8 +177,8 @@ class Correction:
         topic = self.topic
         names = table.schema.names
         check_arrays(names, table.columns)
-        given = {name: table[name] for name in names if name in METADATA_TYPES}
-        carried = {"keys": None if topic.key else given.get("_key"), "headers": given.get("_headers")}
-        user = table.drop_columns(list(given))
-        records = prepare(topic, user, key=key, timestamps=given.get("_timestamp"), is_copy=True, **carried)
-        return records.append_column("_partition", given["_partition"]) if "_partition" in given else records
+        metadata = {name: table[name] for name in names if name in METADATA_TYPES}
+        options = {"keys": None if topic.key else metadata.get("_key"), "headers": metadata.get("_headers")}
+        user_table = table.drop_columns(list(metadata))
+        records = prepare(topic, user_table, key=key, timestamps=metadata.get("_timestamp"), is_copy=True, **options)
+        return records.append_column("_partition", metadata["_partition"]) if "_partition" in metadata else records

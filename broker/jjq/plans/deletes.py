@@ -36,52 +36,55 @@ def note_superseded(point: ReadPoint) -> None:
     _superseded[point.topic_id] = point
 
 
-def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, kept: Sequence[pa.Array]) -> pa.Table:
-    """Return a delete for each row at `point` that matches `where`, unless its record key is among `kept`."""
+def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, written_keys: Sequence[pa.Array]) -> pa.Table:
+    """Return a delete for each row at `point` that matches `where`, unless its record key is among `written_keys`."""
     try:
         with advising_a_copy():
-            table = _matching_keys(topic, point, where)
+            table = _read_matching_keys(topic, point, where)
     except DataLoss as error:
         if last_emptied(topic._log.row()) == point.emptied_at:
             raise
         raise Precondition.NOT_EMPTIED.failed(topic.name) from error
-    wanted = pa.chunked_array(kept, pa.binary()).cast(pa.large_binary()).combine_chunks()
-    gone = table.filter(pc.invert(pc.is_in(table["_key"].cast(pa.large_binary()), wanted))).drop_columns("_key")
-    return gone.append_column(DELETED, pa.repeat(True, len(gone)))
+    keys = pa.chunked_array(written_keys, pa.binary()).cast(pa.large_binary()).combine_chunks()
+    deletes = table.filter(pc.invert(pc.is_in(table["_key"].cast(pa.large_binary()), keys))).drop_columns("_key")
+    return deletes.append_column(DELETED, pa.repeat(True, len(deletes)))
 
 
-def _matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.Table:
+def _read_matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.Table:
     """Returns the key and sequence columns of the rows that match `where` at a read point.
 
     A delete carries its row's sequence value, and wins the tie.
     """
     names = list(filter(None, (*(topic.key or ()), topic.config.sequence_by)))
-    used = dict.fromkeys((*names, "_key", *sorted(path[0] for path in paths(where))))
-    columns = [name for name in used if name not in METADATA_TYPES]
-    metadata = [name for name in used if name in METADATA_TYPES]
+    needed_names = dict.fromkeys((*names, "_key", *sorted(path[0] for path in paths(where))))
+    columns = [name for name in needed_names if name not in METADATA_TYPES]
+    metadata = [name for name in needed_names if name in METADATA_TYPES]
     offsets = topic.offsets()
     if any(bounds.start > point.places[bounds.partition][0] for bounds in offsets):
         was_emptied = last_emptied(topic.row) != point.emptied_at
         raise (Precondition.NOT_EMPTIED if was_emptied else Precondition.HISTORY_KEPT).failed(topic.name)
     snapshots = topic.table_snapshots() if any(bounds.start for bounds in offsets) else []
-    bases = {snapshot.partition for snapshot in snapshots if snapshot.is_base}
-    starts = {bounds.partition: _first_current(point, bounds, bounds.partition in bases) for bounds in offsets}
-    scan = Scan(topic, starts, point.ends, columns, metadata, current=True)
+    base_partitions = {snapshot.partition for snapshot in snapshots if snapshot.is_base}
+    start_offsets = {
+        bounds.partition: _first_current_offset(point, bounds, bounds.partition in base_partitions)
+        for bounds in offsets
+    }
+    scan = Scan(topic, start_offsets, point.ends, columns, metadata, current=True)
     log = LogAccess(topic, False)
-    parts = planning.retry_for_new_bases(topic, lambda: planning.plan(scan, log))
-    stored = {path[0]: path[0] for path in paths(where)}
-    if stored:  # look up keys, and skip batches without a match
-        parts = [part.only(part.pieces) for part in divide(topic, parts, Filter(where, stored), math.inf)]
-    scanned = output_schema(*scan.selection())
-    schema = pa.schema([scanned.field(name) for name in (*names, "_key")])
-    rows = read_parts(log, parts, *scan.selection(), BATCH_BYTES)
-    matching = [batch.select(schema.names).filter(where.mask(batch)) for batch in rows]
-    return pa.Table.from_batches(matching, schema)
+    tasks = planning.retry_for_new_bases(topic, lambda: planning.plan(scan, log))
+    stored_names = {path[0]: path[0] for path in paths(where)}
+    if stored_names:  # look up keys, and skip batches without a match
+        tasks = [task.only(task.pieces) for task in divide(topic, tasks, Filter(where, stored_names), math.inf)]
+    scan_schema = output_schema(*scan.selection())
+    schema = pa.schema([scan_schema.field(name) for name in (*names, "_key")])
+    rows = read_parts(log, tasks, *scan.selection(), BATCH_BYTES)
+    matching_batches = [batch.select(schema.names).filter(where.mask(batch)) for batch in rows]
+    return pa.Table.from_batches(matching_batches, schema)
 
 
-def _first_current(point: ReadPoint, now: PartitionOffsets, has_base: bool) -> int | str:
-    if (earlier := _superseded.get(point.topic_id)) is not None:
-        end, lineage = earlier.places[now.partition]
-        if lineage == now.lineage and now.start <= end <= point.places[now.partition][0]:
+def _first_current_offset(point: ReadPoint, offsets: PartitionOffsets, has_base: bool) -> int | str:
+    if (superseded_point := _superseded.get(point.topic_id)) is not None:
+        end, lineage = superseded_point.places[offsets.partition]
+        if lineage == offsets.lineage and offsets.start <= end <= point.places[offsets.partition][0]:
             return end
-    return "earliest" if has_base else now.start  # expired rows need no deletes, so they are no data loss here
+    return "earliest" if has_base else offsets.start  # expired rows need no deletes, so they are no data loss here

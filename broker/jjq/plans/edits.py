@@ -38,10 +38,10 @@ from jjq.plans.repeating import losing_as_conflict
 from jjq.plans.target import WriteStore, topic_at
 from jjq.scans.latest import partition_runs
 
-# the first columns of a scratch topic; the others have numbers
+# These are the first columns of a scratch topic. The others are numbered.
 _OFFSET = "offset"
 _IS_DELETE = "is_delete"
-_FIXED = ("_key", "_timestamp", "_partition", "_offset")
+_IMMUTABLE_COLUMNS = ("_key", "_timestamp", "_partition", "_offset")
 
 
 @dataclass(frozen=True)
@@ -64,13 +64,13 @@ class EditRecords(WritePlan):
         with losing_as_conflict(topic.name):
             check_may_overwrite(topic, point, Provenance("itself"))
         columns = output_schema(topic.select(None), metadata)
-        numbered = (field.with_name(f"c{number}").with_nullable(True) for number, field in enumerate(columns))
+        numbered_fields = (field.with_name(f"c{number}").with_nullable(True) for number, field in enumerate(columns))
         try:
             scratch = store.draft_topic(
                 topic.name,
                 mode=CORRECT if store.backend.features().continues else "replace",
                 partitions=topic.partitions,
-                schema=pa.schema([(_OFFSET, pa.int64()), (_IS_DELETE, pa.bool_()), *numbered]),
+                schema=pa.schema([(_OFFSET, pa.int64()), (_IS_DELETE, pa.bool_()), *numbered_fields]),
                 compression=topic.config.compression,
                 max_record_bytes=MAX_RECORD_BYTES,
             )
@@ -82,17 +82,19 @@ class EditRecords(WritePlan):
     def hidden_topic(self) -> str | None:
         return self.scratch
 
-    def stage_edits(self, stage: Stage, find: Callable[[str], Topic], edits: Sequence[pa.Array]) -> Admitted:
+    def stage_edits(self, stage: Stage, open_topic: Callable[[str], Topic], edits: Sequence[pa.Array]) -> Admitted:
         """`edits` has the records' partitions and offsets, whether they are deleted, and their new `columns`.
 
-        The commit must get the edits of each partition in the order of their offsets. `find` opens a topic.
+        The commit must get the edits of each partition in the order of their offsets. `open_topic` opens a topic.
         """
         if self.scratch is not None:
-            scratch = find(self.scratch)
+            scratch = open_topic(self.scratch)
             for partition, rows in by_partition(pa.record_batch(edits, ["_partition", *scratch.select(None).names])):
                 if partition is not None and "_offset" in self.selected_by:
-                    first = pc.min(rows[_OFFSET]).as_py()
-                    check_selected_unmoved(find(self.read_at.topic).row, self.selected_by, partition, first)
+                    first_offset = pc.min(rows[_OFFSET]).as_py()
+                    check_selected_unmoved(
+                        open_topic(self.read_at.topic).row, self.selected_by, partition, first_offset
+                    )
                 stage.write(scratch, rows.drop_columns("_partition"), partition=partition)
         return Admitted(edit_counts=[len(edits[0])])
 
@@ -105,22 +107,22 @@ class EditRecords(WritePlan):
     ) -> Commit:
         point = self.read_at
         topic = topic_at(store, self.read_at)
-        if edits := sum(Admitted.joined(admitted).edit_counts):
+        if edit_count := sum(Admitted.joined(admitted).edit_counts):
             if self.refusal is not None:  # a repeat may update the rows that its first commit appended
                 return skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), self.refusal)
-            done = self._swap(store, topic, files, batch, edits)
+            commit = self._swap(store, topic, files, batch, edit_count)
         elif files or batch:
-            done = Overwrite(point, Provenance("itself"), ALL_ROWS, matches_nothing=True).commit(store, files, batch)
+            commit = Overwrite(point, Provenance("itself"), ALL_ROWS, matches_nothing=True).commit(store, files, batch)
         else:
-            done = Commit()
+            commit = Commit()
         self.abort(store)  # deletes the scratch topic
-        return done
+        return commit
 
     def _swap(
-        self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None, edits: int
+        self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None, edit_count: int
     ) -> Commit:
         @functools.cache
-        def edited() -> list[int]:
+        def commit_edits() -> list[int]:
             return list(store.commit([file for file in files if is_hidden(file.topic)]).positions[str(self.scratch)])
 
         def copy_and_swap(plan: Swap) -> Commit:
@@ -129,22 +131,24 @@ class EditRecords(WritePlan):
                 check_may_overwrite(topic, self.read_at, Provenance("itself"))
                 if topic.schema_version != self.schema_version:
                     raise Precondition.SAME_DEFINITION.failed(topic.name)
-                self._copy(store, plan, Records.at(topic, self.read_at), edited(), copies)
+                self._copy_to_draft(store, plan, Records.at(topic, self.read_at), commit_edits(), copies)
                 return plan.commit(store, [*copies, *(file for file in files if not is_hidden(file.topic))], batch)
 
-        first = Swap.begin(store, topic.name, correcting(store), self.read_at)
-        with first.aborting(store):
-            return replace(first, change=Change(self.operation, edits)).repeating(store, copy_and_swap)
+        first_plan = Swap.begin(store, topic.name, correcting(store), self.read_at)
+        with first_plan.aborting(store):
+            return replace(first_plan, change=Change(self.operation, edit_count)).repeating(store, copy_and_swap)
 
-    def _copy(
+    def _copy_to_draft(
         self, store: WriteStore, plan: Swap, records: Records, partitions: list[int], copies: list[StagedFile]
     ) -> None:
         topic = records.topic
         scratch = store.topic(str(self.scratch))
         tally = plan.tally(store)
-        pending: dict[int | None, _Edits] = {partition: _Edits(scratch, partition) for partition in partitions}
+        pending_edits: dict[int | None, _PendingEdits] = {
+            partition: _PendingEdits(scratch, partition) for partition in partitions
+        }
 
-        def changed() -> Iterator[Offsets]:
+        def changed_offsets() -> Iterator[Offsets]:
             with scratch.read(columns=[_OFFSET, _IS_DELETE], metadata=["_partition"], partitions=partitions) as batches:
                 for partition, rows in (run for batch in filter(len, batches) for run in partition_runs(batch)):
                     tally.note(partition, rows[_OFFSET], rows[_OFFSET].filter(rows[_IS_DELETE]))
@@ -152,36 +156,44 @@ class EditRecords(WritePlan):
 
         if is_compacted(topic):
             _check_deletes(records, scratch)
-        rewrite = functools.partial(self._edited, pending)
-        send = functools.partial(tally.send, records)
-        copy_records(store, plan.draft, records, copies, changed(), rewrite, before_fill=send)
-        if any(edits.peek() for edits in pending.values()):
+        rewrite = functools.partial(self._read_edited_records, pending_edits)
+        send_tally = functools.partial(tally.send, records)
+        copy_records(store, plan.draft, records, copies, changed_offsets(), rewrite, before_fill=send_tally)
+        if any(edits.peek() for edits in pending_edits.values()):
             raise Precondition.NOT_TRIMMED.failed(topic.name)
 
-    def _edited(self, pending: Mapping[int | None, _Edits], changed: Records) -> Iterator[pa.RecordBatch]:
+    def _read_edited_records(
+        self, pending_edits: Mapping[int | None, _PendingEdits], old_records: Records
+    ) -> Iterator[pa.RecordBatch]:
         """Yield the records with their updates, and without the deleted ones. One batch of each side is in memory."""
-        for batch in changed.read_whole(["_offset"]):
+        for batch in old_records.read_whole(["_offset"]):
             for partition, records in by_partition(batch):
-                left = records
-                while partition in pending and len(left) and (due := pending[partition].take(left["_offset"][-1])):
-                    count = pc.less_equal(left["_offset"], due[_OFFSET][-1]).true_count
-                    yield remaining(*self._apply(left[:count], due))
-                    left = left[count:]
-                if len(left):
-                    yield left
+                rows = records
+                while (
+                    partition in pending_edits
+                    and len(rows)
+                    and (edits := pending_edits[partition].take(rows["_offset"][-1]))
+                ):
+                    count = pc.less_equal(rows["_offset"], edits[_OFFSET][-1]).true_count
+                    yield remaining(*self._apply_edits(rows[:count], edits))
+                    rows = rows[count:]
+                if len(rows):
+                    yield rows
 
-    def _apply(self, records: pa.RecordBatch, edits: pa.RecordBatch) -> Marked:
-        found = pc.index_in(records["_offset"], edits[_OFFSET])
-        if len(found) - found.null_count < len(edits):  # compaction has removed an edited record
+    def _apply_edits(self, records: pa.RecordBatch, edits: pa.RecordBatch) -> Marked:
+        edit_indices = pc.index_in(records["_offset"], edits[_OFFSET])
+        if len(edit_indices) - edit_indices.null_count < len(edits):  # compaction has removed an edited record
             raise Precondition.NOT_TRIMMED.failed(self.read_at.topic)
-        is_delete = edits[_IS_DELETE].take(found)
+        is_delete = edits[_IS_DELETE].take(edit_indices)
         if is_delete.false_count:
-            chosen = pc.if_else(is_delete.fill_null(True), pc.arange(0, len(records)), pc.add(found, len(records)))
+            value_indices = pc.if_else(
+                is_delete.fill_null(True), pc.arange(0, len(records)), pc.add(edit_indices, len(records))
+            )
             for name, values in zip(self.columns.names, edits.columns[2:], strict=True):
                 index = records.schema.get_field_index(name)
                 field = records.schema.field(index)
-                column = pa.concat_arrays([records[name], as_version(values, field)]).take(chosen)
-                if name in _FIXED and not column.equals(records[name]):
+                column = pa.concat_arrays([records[name], as_version(values, field)]).take(value_indices)
+                if name in _IMMUTABLE_COLUMNS and not column.equals(records[name]):
                     raise InvalidArgument(
                         f"an update cannot change the {name[1:]} of a record of topic {self.read_at.topic!r}, so nothing "
                         "was written; delete the record and insert another"
@@ -197,47 +209,49 @@ def _check_deletes(records: Records, scratch: Topic) -> None:
         return
 
     @functools.cache
-    def deleted(partition: int) -> pa.ChunkedArray:
+    def deleted_offsets(partition: int) -> pa.ChunkedArray:
         return deletes[_OFFSET].filter(pc.equal(deletes["_partition"], partition))
 
-    def marked() -> Iterator[Marked]:
+    def label_records() -> Iterator[Marked]:
         for batch in records.read(["_key", "_offset"]):
             for partition, rows in partition_runs(batch):
-                yield rows, pc.if_else(pc.is_in(rows["_offset"], deleted(partition)), REMOVED, KEPT)
+                yield rows, pc.if_else(pc.is_in(rows["_offset"], deleted_offsets(partition)), REMOVED, KEPT)
 
-    keys = pa.chunked_array([rows["_key"].filter(pc.equal(marks, REMOVED)) for rows, marks in marked()], pa.binary())
-    check_current(records.topic, marked(), keys.drop_null().unique(), ())
+    keys = pa.chunked_array(
+        [rows["_key"].filter(pc.equal(actions, REMOVED)) for rows, actions in label_records()], pa.binary()
+    )
+    check_current(records.topic, label_records(), keys.drop_null().unique(), ())
 
 
-class _Edits:
+class _PendingEdits:
     """The edits of one partition that the copy has not reached."""
 
     def __init__(self, scratch: Topic, partition: int) -> None:
-        self._batches = self._read(scratch, partition)
-        self._held: pa.RecordBatch | None = None
+        self._batches = self._read_edits(scratch, partition)
+        self._buffered_batch: pa.RecordBatch | None = None
 
     @staticmethod
-    def _read(scratch: Topic, partition: int) -> Iterator[pa.RecordBatch]:
-        last = pa.array([-1])
+    def _read_edits(scratch: Topic, partition: int) -> Iterator[pa.RecordBatch]:
+        last_offset = pa.array([-1])
         with scratch.read(partitions=[partition]) as batches:
             for batch in filter(len, batches):
-                offsets = pa.concat_arrays([last, batch[_OFFSET]])
+                offsets = pa.concat_arrays([last_offset, batch[_OFFSET]])
                 if pc.less(offsets[:-1], offsets[1:]).false_count:
                     raise InvalidArgument(
                         f"the statement changes a record of partition {partition} twice or out of order, so nothing "
                         "was written; let each row match only once"
                     )
-                last = offsets[-1:]
+                last_offset = offsets[-1:]
                 yield batch
 
     def peek(self) -> pa.RecordBatch | None:
-        self._held = self._held or next(self._batches, None)
-        return self._held
+        self._buffered_batch = self._buffered_batch or next(self._batches, None)
+        return self._buffered_batch
 
     def take(self, last_offset: pa.Scalar) -> pa.RecordBatch | None:
         """Remove the next edits up to an offset, but at most one batch."""
-        if (held := self.peek()) is None:
+        if (batch := self.peek()) is None:
             return None
-        count = pc.less_equal(held[_OFFSET], last_offset).true_count
-        self._held = held[count:] or next(self._batches, None)  # the last edit of a partition ends its read
-        return held[:count]
+        count = pc.less_equal(batch[_OFFSET], last_offset).true_count
+        self._buffered_batch = batch[count:] or next(self._batches, None)  # the last edit of a partition ends its read
+        return batch[:count]

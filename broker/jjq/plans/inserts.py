@@ -19,39 +19,41 @@ _SCAN_ROWS = 1 << 22  # compared at once, because each comparison hashes all ins
 _CHANGE = pa.struct({"key": pa.large_binary(), "deleted": pa.bool_()})
 
 
-def inserts_and_deletes(keys: pa.ChunkedArray, deleted: pa.ChunkedArray, inserted: pa.Array | None) -> pa.Array:
-    """What `new_keys` needs to know about some rows. Without `inserted`, none of them is an update."""
-    columns = [keys.cast(pa.large_binary()).combine_chunks(), deleted.combine_chunks()]
+def inserts_and_deletes(keys: pa.ChunkedArray, is_delete: pa.ChunkedArray, is_insert: pa.Array | None) -> pa.Array:
+    """Return the key and deletion flag of each insert or delete. Without `is_insert`, no row is an update."""
+    columns = [keys.cast(pa.large_binary()).combine_chunks(), is_delete.combine_chunks()]
     changes = pa.StructArray.from_arrays(columns, fields=list(_CHANGE))
-    return changes if inserted is None else changes.filter(pc.or_(inserted, columns[1]))
+    return changes if is_insert is None else changes.filter(pc.or_(is_insert, columns[1]))
 
 
 def new_keys(changes: Sequence[pa.Array]) -> pa.ChunkedArray:
     """The keys that a write inserts without also deleting their rows."""
-    keys, deleted = pa.chunked_array(changes, _CHANGE).flatten()
-    inserted = keys.filter(pc.invert(deleted))
-    return inserted.filter(pc.invert(pc.is_in(inserted, keys.filter(deleted))))
+    keys, is_delete = pa.chunked_array(changes, _CHANGE).flatten()
+    inserted_keys = keys.filter(pc.invert(is_delete))
+    return inserted_keys.filter(pc.invert(pc.is_in(inserted_keys, keys.filter(is_delete))))
 
 
 def find_collision(
-    topic: Topic, point: ReadPoint, inserted: pa.ChunkedArray, replaced: Predicate = NEVER
+    topic: Topic, point: ReadPoint, inserted_keys: pa.ChunkedArray, replaced: Predicate = NEVER
 ) -> str | None:
     """Return an inserted key that had a row at `point`, other than a `replaced` one.
 
     Only current rows are compared. If one has changed since `point`, the commit fails for that reason.
     """
-    if not len(inserted):
+    if not len(inserted_keys):
         return None
-    ends = pa.array(point.ends.values(), pa.int64())
-    current = _current_rows(topic, inserted, sorted({path[0] for path in paths(replaced)}))
-    for rows in _in_chunks(batch.filter(pc.invert(replaced.mask(batch).fill_null(False))) for batch in current):
-        old = rows["_key"].filter(pc.less(rows["_offset"], ends.take(rows["_partition"]))).cast(pa.large_binary())
-        if (i := pc.index(pc.is_in(old, inserted), True).as_py()) >= 0:
-            return str(old[i].as_py().decode(errors="backslashreplace"))
+    end_offsets = pa.array(point.ends.values(), pa.int64())
+    batches = _read_current_rows(topic, inserted_keys, sorted({path[0] for path in paths(replaced)}))
+    for rows in _group_into_tables(batch.filter(pc.invert(replaced.mask(batch).fill_null(False))) for batch in batches):
+        old_keys = (
+            rows["_key"].filter(pc.less(rows["_offset"], end_offsets.take(rows["_partition"]))).cast(pa.large_binary())
+        )
+        if (index := pc.index(pc.is_in(old_keys, inserted_keys), True).as_py()) >= 0:
+            return str(old_keys[index].as_py().decode(errors="backslashreplace"))
     return None
 
 
-def _current_rows(topic: Topic, keys: pa.ChunkedArray, columns: list[str]) -> Any:
+def _read_current_rows(topic: Topic, keys: pa.ChunkedArray, columns: list[str]) -> Any:
     metadata = ("_partition", "_offset", "_key")
     if len(keys) > _LOOKUP_KEYS:
         return topic.read(columns=columns, metadata=metadata, on_data_loss="skip", latest_by_key=True)
@@ -60,14 +62,14 @@ def _current_rows(topic: Topic, keys: pa.ChunkedArray, columns: list[str]) -> An
     )
 
 
-def _in_chunks(batches: Iterable[pa.RecordBatch]) -> Iterable[pa.Table]:
-    held = []
-    count = 0
+def _group_into_tables(batches: Iterable[pa.RecordBatch]) -> Iterable[pa.Table]:
+    buffered_batches = []
+    row_count = 0
     for batch in batches:
-        held.append(batch)
-        if (count := count + len(batch)) >= _SCAN_ROWS:
-            yield pa.Table.from_batches(held)
-            held = []
-            count = 0
-    if held:
-        yield pa.Table.from_batches(held)
+        buffered_batches.append(batch)
+        if (row_count := row_count + len(batch)) >= _SCAN_ROWS:
+            yield pa.Table.from_batches(buffered_batches)
+            buffered_batches = []
+            row_count = 0
+    if buffered_batches:
+        yield pa.Table.from_batches(buffered_batches)

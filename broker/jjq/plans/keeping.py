@@ -22,7 +22,7 @@ from jjq.scans.dividing import Divided
 
 Offsets = tuple[int, pa.Array]  # a partition, and ascending offsets in it
 Item = TypeVar("Item")
-# so that no request to a broker runs for long
+# These limits keep each request to a broker short.
 _REQUEST_PARTS = 2000
 _REQUEST_BYTES = 8 << 30
 _log = logging.getLogger("jjq.topic")
@@ -33,7 +33,7 @@ def copy_records(
     draft: str,
     records: Records,
     files: list[StagedFile],
-    changed: Iterable[Offsets] = (),
+    changed_offsets: Iterable[Offsets] = (),
     rewrite: Callable[[Records], Iterable[pa.RecordBatch]] = Records.read_whole,
     *,
     keeps_age: bool = True,
@@ -41,50 +41,62 @@ def copy_records(
 ) -> None:
     """Copy records to an empty draft. The caller then commits `files`, which gets whatever is still only staged.
 
-    `rewrite` gets at least the segments with a `changed` offset, in several calls but in order within each partition.
+    `rewrite` gets at least the segments with a `changed_offsets` offset, in several calls but in order within each partition.
     `before_fill` gets the number of copied rows by partition, while the draft is still empty.
     """
-    parts = records.plan()
+    tasks = records.plan()
     target = store.topic(draft)
-    can_keep = store.backend.features().keeps_segments and not records.current
-    keeps_age = keeps_age and can_keep and store.backend.features().keeps_ages
+    can_reuse = store.backend.features().keeps_segments and not records.current
+    keeps_age = keeps_age and can_reuse and store.backend.features().keeps_ages
     if not keeps_age and target.config.retention_us is not None:
         _log.warning(
             "the records of topic %r are copied, so their retention starts again; `jjq topic trim` removes them earlier",
             visible_name(draft),
         )
-    touched = _touched(parts, changed) if can_keep else {piece for part in parts for piece in part.pieces}
-    done = 0
-    total = sum(part.rows_in(piece) for part in parts for piece in part.pieces if piece in touched)
+    changed_slices = (
+        _find_changed_slices(tasks, changed_offsets)
+        if can_reuse
+        else {log_slice for task in tasks for log_slice in task.pieces}
+    )
+    rows_done = 0
+    total_rows = sum(
+        task.rows_in(log_slice) for task in tasks for log_slice in task.pieces if log_slice in changed_slices
+    )
 
-    def report(rows: int, *_: object) -> None:
-        records.progress(done + rows, total, counted(done + rows, "row"))
+    def report_progress(rows: int, *_: object) -> None:
+        records.progress(rows_done + rows, total_rows, counted(rows_done + rows, "row"))
 
-    ordered = list[StagedFile | Slice]()
-    staged = len(files)
-    origins = dict[str, int]()
+    draft_files = list[StagedFile | Slice]()
+    initial_file_count = len(files)
+    source_ends = dict[str, int]()
     group = functools.partial(age_group, target.config if keeps_age else None)
-    for kept, runs in passes([part.pieces for part in parts], lambda piece: group(piece) if piece in touched else None):
-        ordered += kept
-        if chosen := [replace(part, pieces=run) for part, run in zip(parts, runs, strict=True) if run]:
-            first = len(files)
-            stage_records(store.stage, target, rewrite(records._replace(parts=chosen, progress=report)), files)
-            ordered += files[first:]
-            ends = {run[-1].partition: run[-1].end for run in runs if run}
-            origins |= {file.uuid: ends[file.partition] for file in files[first:] if file.partition in ends}
-            done += sum(part.rows_in(piece) for part in chosen for piece in part.pieces)
+    for reused_slices, runs in passes(
+        [task.pieces for task in tasks], lambda log_slice: group(log_slice) if log_slice in changed_slices else None
+    ):
+        draft_files += reused_slices
+        if run_tasks := [replace(task, pieces=run) for task, run in zip(tasks, runs, strict=True) if run]:
+            first_index = len(files)
+            stage_records(
+                store.stage, target, rewrite(records._replace(parts=run_tasks, progress=report_progress)), files
+            )
+            draft_files += files[first_index:]
+            end_offsets = {run[-1].partition: run[-1].end for run in runs if run}
+            source_ends |= {
+                file.uuid: end_offsets[file.partition] for file in files[first_index:] if file.partition in end_offsets
+            }
+            rows_done += sum(task.rows_in(log_slice) for task in run_tasks for log_slice in task.pieces)
     if before_fill is not None:
-        copied = Counter[int]()
-        for item in ordered:
-            copied[item.partition] += item.end - item.start if isinstance(item, Slice) else item.rows
-        before_fill(copied)
-    if len(ordered) > len(files) - staged or (keeps_age and ordered):
-        for request in _requests(ordered):
-            store.backend.fill_draft(target.id, records.topic.id, request, origins if keeps_age else None)
-        del files[staged:]
+        row_counts = Counter[int]()
+        for file in draft_files:
+            row_counts[file.partition] += file.end - file.start if isinstance(file, Slice) else file.rows
+        before_fill(row_counts)
+    if len(draft_files) > len(files) - initial_file_count or (keeps_age and draft_files):
+        for request in _requests(draft_files):
+            store.backend.fill_draft(target.id, records.topic.id, request, source_ends if keeps_age else None)
+        del files[initial_file_count:]
 
 
-def age_group(config: TopicConfig | None, piece: Slice) -> int:
+def age_group(config: TopicConfig | None, log_slice: Slice) -> int:
     """Only neighbours in one group may be rewritten together, because a file has the age of its newest record.
 
     `config` is None if the records do not keep their age.
@@ -92,9 +104,9 @@ def age_group(config: TopicConfig | None, piece: Slice) -> int:
     if config is None:
         return 0
     limits = config.retention_us, config.retention_bytes, config.retention_segments, config.history_us
-    if any(limits) or config.local_retention_us or piece.segment is None:  # a broker does not describe its segments
-        return piece.start
-    return piece.segment.appended_at // DAY_US
+    if any(limits) or config.local_retention_us or log_slice.segment is None:  # a broker does not describe its segments
+        return log_slice.start
+    return log_slice.segment.appended_at // DAY_US
 
 
 def passes(
@@ -106,47 +118,49 @@ def passes(
     """
 
     def steps(items: Sequence[Item]) -> Iterator[tuple[list[Item], list[Item]]]:
-        kept: list[Item] = []
+        reused_items: list[Item] = []
         for key, run in itertools.groupby(items, group):
             if key is None:
-                kept = list(run)
+                reused_items = list(run)
             else:
-                yield kept, list(run)
-                kept = []
-        yield kept, []
+                yield reused_items, list(run)
+                reused_items = []
+        yield reused_items, []
 
     for step in itertools.zip_longest(*map(steps, partitions), fillvalue=(list[Item](), list[Item]())):
-        yield [item for kept, _ in step for item in kept], [run for _, run in step]
+        yield [item for reused_items, _ in step for item in reused_items], [run for _, run in step]
 
 
-def _touched(parts: Sequence[Divided], changed: Iterable[Offsets]) -> set[Slice]:
-    """The pieces that have one of the offsets, and those of bases, which are not segments."""
-    touched = {piece for part in parts for piece in part.pieces if piece.start < part.log_start}
-    by_partition = {part.part.rows.partition: part.pieces for part in parts}
-    for partition, offsets in changed:
-        pieces = by_partition.get(partition, ())
-        at = 0
-        while at < len(offsets):
-            index = bisect.bisect_right(pieces, offsets[at].as_py(), key=lambda piece: piece.end)
-            if index == len(pieces):
+def _find_changed_slices(tasks: Sequence[Divided], changed_offsets: Iterable[Offsets]) -> set[Slice]:
+    """Return the slices that have one of the offsets, and those of base snapshots, which are not segments."""
+    changed_slices = {log_slice for task in tasks for log_slice in task.pieces if log_slice.start < task.log_start}
+    slices_by_partition = {task.part.rows.partition: task.pieces for task in tasks}
+    for partition, offsets in changed_offsets:
+        slices = slices_by_partition.get(partition, ())
+        position = 0
+        while position < len(offsets):
+            index = bisect.bisect_right(slices, offsets[position].as_py(), key=lambda log_slice: log_slice.end)
+            if index == len(slices):
                 break
-            touched.add(pieces[index])
-            at = bisect.bisect_left(offsets, pieces[index].end, at, key=lambda offset: offset.as_py())
-    return touched
+            changed_slices.add(slices[index])
+            position = bisect.bisect_left(offsets, slices[index].end, position, key=lambda offset: offset.as_py())
+    return changed_slices
 
 
-def _requests(ordered: Sequence[StagedFile | Slice]) -> Iterator[list[StagedFile | Slice]]:
-    """The partitions take turns, because a pack is copied only if one request has all of its parts."""
-    by_partition: dict[int, list[StagedFile | Slice]] = {}
-    for part in ordered:
-        by_partition.setdefault(part.partition, []).append(part)
+def _requests(draft_files: Sequence[StagedFile | Slice]) -> Iterator[list[StagedFile | Slice]]:
+    """Split files into requests. Partitions alternate, because a pack is copied only if one request has all of it."""
+    files_by_partition: dict[int, list[StagedFile | Slice]] = {}
+    for file in draft_files:
+        files_by_partition.setdefault(file.partition, []).append(file)
     request = list[StagedFile | Slice]()
     size = 0
-    for part in (part for turn in itertools.zip_longest(*by_partition.values()) for part in turn if part is not None):
+    for file in (
+        file for layer in itertools.zip_longest(*files_by_partition.values()) for file in layer if file is not None
+    ):
         if len(request) == _REQUEST_PARTS or size > _REQUEST_BYTES:
             yield request
             request = []
             size = 0
-        request.append(part)
-        size += part.bytes if isinstance(part, Slice) else 0
+        request.append(file)
+        size += file.bytes if isinstance(file, Slice) else 0
     yield request

@@ -22,15 +22,15 @@ from jjq.plans.provenance import Provenance
 _log = logging.getLogger("jjq.topic")
 
 
-def check_losses(topic: Topic, where: Predicate, rows: Provenance, *, keeps_key: bool = True) -> None:
+def check_losses(topic: Topic, where: Predicate, provenance: Provenance, *, keeps_key: bool = True) -> None:
     """`where` selects the replaced rows. `keeps_key` says whether a keyed topic still declares a key afterwards."""
-    if is_compacted(topic) and "_key" not in rows.metadata:
+    if is_compacted(topic) and "_key" not in provenance.metadata:
         raise missing_record_keys(topic.name)
-    if "_headers" not in rows.metadata and topic.describe().get("has_objects"):
-        _check_objects(topic, where, rows)
-    if rows.source == "unknown":
+    if "_headers" not in provenance.metadata and topic.describe().get("has_objects"):
+        _check_objects(topic, where, provenance)
+    if provenance.source == "unknown":
         warn_of_unknown_read(topic.row.origin, topic.name)
-    if rows.source != "itself":
+    if provenance.source != "itself":
         return
     if topic.key and not keeps_key:
         _log.warning(
@@ -38,13 +38,13 @@ def check_losses(topic: Topic, where: Predicate, rows: Provenance, *, keeps_key:
             topic.name,
             ",".join(topic.key),
         )
-    if lost := _lost_metadata(topic, where, rows):
+    if lost_metadata := _lost_metadata(topic, where, provenance):
         _log.warning(
             "topic %r is rewritten from itself, so its rows lose their %s. store.overwrite_topic keeps them if the rows "
             "have the columns %s. To only remove rows, use DELETE or store.delete_rows",
             topic.name,
-            ", ".join(lost.values()),
-            ", ".join(lost),
+            ", ".join(lost_metadata.values()),
+            ", ".join(lost_metadata),
         )
 
 
@@ -64,7 +64,7 @@ def missing_record_keys(name: str) -> InvalidArgument:
 
 
 @functools.cache
-def warn_of_unknown_read(origin: str, name: str) -> None:
+def warn_of_unknown_read(table_id: str, name: str) -> None:
     """Warns once for each process and table."""
     _log.warning(
         "if the rows that overwrite topic %r were read from it, jjq cannot tell when, so the overwrite "
@@ -74,10 +74,10 @@ def warn_of_unknown_read(origin: str, name: str) -> None:
     )
 
 
-def _check_objects(topic: Topic, where: Predicate, rows: Provenance) -> None:
-    if any(any(digests_in(batch["_headers"])) for batch in _replaced(topic, where, rows, ["_headers"])):
+def _check_objects(topic: Topic, where: Predicate, provenance: Provenance) -> None:
+    if any(any(digests_in(batch["_headers"])) for batch in _read_replaced_rows(topic, where, provenance, ["_headers"])):
         problem = f"rows of topic {topic.name!r} have large objects, which this overwrite detaches"
-        if rows.source != "elsewhere":
+        if provenance.source != "elsewhere":
             hint = Hint(
                 "also read the metadata column _headers, or add that column with nulls to drop the objects",
                 spark="DELETE, UPDATE and MERGE in the SQL catalog keep them. To drop the objects, write to a new "
@@ -85,7 +85,7 @@ def _check_objects(topic: Topic, where: Predicate, rows: Provenance) -> None:
             )
             raise InvalidArgument(f"{problem}, so nothing was written", hint=hint, topic=topic.name)
         _log.warning("%s; `jjq topic restore` undoes the overwrite", problem)
-    elif topic.key and rows.source == "itself":  # only the current rows have been checked
+    elif topic.key and provenance.source == "itself":  # only the current rows have been checked
         _log.warning(
             "if this overwrite reads earlier rows of topic %r, as with TIMESTAMP AS OF, they return without their large "
             "objects; store.restore_topic keeps them",
@@ -93,34 +93,34 @@ def _check_objects(topic: Topic, where: Predicate, rows: Provenance) -> None:
         )
 
 
-def _lost_metadata(topic: Topic, where: Predicate, rows: Provenance) -> dict[str, str]:
+def _lost_metadata(topic: Topic, where: Predicate, provenance: Provenance) -> dict[str, str]:
     """Describe each metadata column that has values in the replaced rows, but not in the new ones."""
-    words = {"_timestamp": "timestamps", "_key": "record keys", "_headers": "headers"}
-    derived = {"_key", *["_timestamp"] * (topic.config.timestamps == "broker")} if topic.key else set()
-    absent = sorted(words.keys() - rows.metadata - derived)
-    lost = set[str]()
-    for batch in _replaced(topic, where, rows, absent) if absent else ():
-        lost.update(name for name in absent if _has_values(batch[name]))
-        if len(lost) == len(absent):
+    descriptions = {"_timestamp": "timestamps", "_key": "record keys", "_headers": "headers"}
+    derived_columns = {"_key", *["_timestamp"] * (topic.config.timestamps == "broker")} if topic.key else set()
+    absent_columns = sorted(descriptions.keys() - provenance.metadata - derived_columns)
+    lost_columns = set[str]()
+    for batch in _read_replaced_rows(topic, where, provenance, absent_columns) if absent_columns else ():
+        lost_columns.update(name for name in absent_columns if _has_values(batch[name]))
+        if len(lost_columns) == len(absent_columns):
             break
-    return {name: word for name, word in words.items() if name in lost}
+    return {name: description for name, description in descriptions.items() if name in lost_columns}
 
 
 def _has_values(column: pa.Array) -> bool:
     return bool(len(pc.list_flatten(column)) if pa.types.is_list(column.type) else column.null_count < len(column))
 
 
-def _replaced(topic: Topic, where: Predicate, rows: Provenance, names: list[str]) -> Iterator[pa.RecordBatch]:
+def _read_replaced_rows(
+    topic: Topic, where: Predicate, provenance: Provenance, names: list[str]
+) -> Iterator[pa.RecordBatch]:
     """Read some metadata columns of the replaced rows. Unreadable rows are left out, so that they can be replaced."""
     with contextlib.suppress(Forbidden):
         try:
-            yield from Records.at(topic, rows.read_at or ReadPoint.of(topic)).matching(filter_of(where), names)
+            yield from Records.at(topic, provenance.read_at or ReadPoint.of(topic)).matching(filter_of(where), names)
         except (DataLoss, DamagedSegment):
-            used = {*names, *filter_of(where).stored}
-            columns = sorted(used - METADATA_TYPES.keys())
-            metadata = sorted(used & METADATA_TYPES.keys())
-            remaining = topic.read(
-                columns=columns, metadata=metadata, on_data_loss="skip", latest_by_key=bool(topic.key)
-            )
-            with remaining:
-                yield from (batch.filter(where.mask(batch)) for batch in remaining)
+            needed_names = {*names, *filter_of(where).stored}
+            columns = sorted(needed_names - METADATA_TYPES.keys())
+            metadata = sorted(needed_names & METADATA_TYPES.keys())
+            reader = topic.read(columns=columns, metadata=metadata, on_data_loss="skip", latest_by_key=bool(topic.key))
+            with reader:
+                yield from (batch.filter(where.mask(batch)) for batch in reader)

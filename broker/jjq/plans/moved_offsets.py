@@ -10,30 +10,34 @@ from jjq.filters.pruning import Filter
 from jjq.format.statistics import Bounds
 from jjq.model import TopicRow
 
-_POSITION = {"_topic", "_partition", "_offset"}
+_POSITION_COLUMNS = {"_topic", "_partition", "_offset"}
 
 
 def check_offsets_unmoved(topic: TopicRow, where: Filter) -> None:
     """Raises InvalidArgument if some branch of a condition selects an offset that has moved, and tests nothing else."""
-    if (found := topic.swap.continuation) is None or not any(found.piped_floors):
+    if (continuation := topic.swap.continuation) is None or not any(continuation.piped_floors):
         return
-    for branch in _branches(where.predicate):
-        for partition, floor in enumerate(found.piped_floors):
-            moved = {"_partition": Bounds(partition, partition, 0, 1), "_offset": Bounds(0, floor - 1, 0, floor)}
-            if floor and "_offset" in _columns(branch, where) and _selects(branch, where, moved):
-                raise _moved(topic, partition, floor)
+    for branch in _or_branches(where.predicate):
+        for partition, floor in enumerate(continuation.piped_floors):
+            moved_bounds = {"_partition": Bounds(partition, partition, 0, 1), "_offset": Bounds(0, floor - 1, 0, floor)}
+            if (
+                floor
+                and "_offset" in _tested_columns(branch, where)
+                and _may_select_by_position(branch, where, moved_bounds)
+            ):
+                raise _moved_offsets_error(topic, partition, floor)
 
 
 def check_selected_unmoved(topic: TopicRow, columns: Collection[str], partition: int, offset: int) -> None:
     """Like `check_offsets_unmoved`, for a record that another engine has selected by testing these columns."""
     continuation = topic.swap.continuation
     floors = continuation.piped_floors if continuation else ()
-    is_by_position = "_offset" in columns and set(columns) <= _POSITION
+    is_by_position = "_offset" in columns and set(columns) <= _POSITION_COLUMNS
     if is_by_position and partition < len(floors) and offset < floors[partition]:
-        raise _moved(topic, partition, floors[partition])
+        raise _moved_offsets_error(topic, partition, floors[partition])
 
 
-def _moved(topic: TopicRow, partition: int, floor: int) -> InvalidArgument:
+def _moved_offsets_error(topic: TopicRow, partition: int, floor: int) -> InvalidArgument:
     return InvalidArgument(
         f"a correction or revert has moved the records before offset {floor} of partition {partition} of topic "
         f"{topic.name!r}, so the _source_offset of a pipe's row may name another record, and nothing was "
@@ -45,27 +49,27 @@ def _moved(topic: TopicRow, partition: int, floor: int) -> InvalidArgument:
     )
 
 
-def _branches(predicate: Predicate) -> Iterator[Predicate]:
+def _or_branches(predicate: Predicate) -> Iterator[Predicate]:
     if isinstance(predicate, Junction) and (not predicate.every or len(predicate.parts) == 1):
-        for part in predicate.parts:
-            yield from _branches(part)
+        for term in predicate.parts:
+            yield from _or_branches(term)
     else:
         yield predicate
 
 
-def _columns(predicate: Predicate, where: Filter) -> set[str]:
+def _tested_columns(predicate: Predicate, where: Filter) -> set[str]:
     return {where.stored[path[0]] for path in paths(predicate)}
 
 
-def _selects(predicate: Predicate, where: Filter, moved: dict[str, Bounds]) -> bool:
+def _may_select_by_position(predicate: Predicate, where: Filter, moved_bounds: dict[str, Bounds]) -> bool:
     """Whether a position within these bounds may be enough to make a predicate true."""
     if isinstance(predicate, Junction):
         combine = all if predicate.every else any
-        return combine(_selects(part, where, moved) for part in predicate.parts)
-    columns = _columns(predicate, where)
-    if not columns <= _POSITION:
+        return combine(_may_select_by_position(term, where, moved_bounds) for term in predicate.parts)
+    columns = _tested_columns(predicate, where)
+    if not columns <= _POSITION_COLUMNS:
         return False
     if len(columns) > 1:
         return True
-    bounds = moved.get(columns.pop())
+    bounds = moved_bounds.get(columns.pop())
     return bounds is None or predicate.may_hold(bounds)

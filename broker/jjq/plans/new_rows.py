@@ -33,7 +33,7 @@ def tables_of(topic: Topic, rows: Any) -> Iterator[pa.Table]:
                 {"value": pa.array([None if row is None else topic.plain(row) for row in rows], pa.binary())}
             )
         elif rows:
-            yield _from_list(rows, topic.schema)
+            yield _table_from_list(rows, topic.schema)
     elif isinstance(rows, pa.RecordBatchReader):
         yield from map(to_table, rows)
     else:
@@ -46,15 +46,15 @@ def is_in_memory(rows: Any) -> bool:
     return isinstance(rows, list | tuple | pa.Table | pa.RecordBatch) or is_polars or is_pandas(rows)
 
 
-def _from_list(rows: list[Any], schema: pa.Schema) -> pa.Table:
+def _table_from_list(rows: list[Any], schema: pa.Schema) -> pa.Table:
     """The result has the columns and metadata columns that any row names."""
-    given = {name for row in rows for name in as_mapping(row) or ()}
-    metadata = [pa.field(name, kind) for name, kind in METADATA_TYPES.items() if name in given]
-    if "_headers" in given:
+    given_names = {name for row in rows for name in as_mapping(row) or ()}
+    metadata = [pa.field(name, kind) for name, kind in METADATA_TYPES.items() if name in given_names]
+    if "_headers" in given_names:
         rows = list(map(_with_stored_headers, rows))
     table = rows_to_table(rows, pa.schema([*schema, *metadata]))
-    named = match_names(list(given), table.schema.names)
-    return table.select([name for name in table.schema.names if name in named])
+    matched_names = match_names(list(given_names), table.schema.names)
+    return table.select([name for name in table.schema.names if name in matched_names])
 
 
 def _with_stored_headers(row: Any) -> Any:
@@ -66,12 +66,12 @@ def _with_stored_headers(row: Any) -> Any:
 
 def with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Table]:
     """Raises SchemaMismatch if a table lacks some column, as when it was added after the rows were read."""
-    own = [name for name in topic.select(None).names if not (topic.key and name == DELETED)]
+    required_names = [name for name in topic.select(None).names if not (topic.key and name == DELETED)]
     for table in filter(len, tables):
-        given = match_names(table.schema.names, own)
-        if missing := [name for name in own if name not in given]:
+        given_names = match_names(table.schema.names, required_names)
+        if missing_names := [name for name in required_names if name not in given_names]:
             raise SchemaMismatch(
-                f"the rows lack {', '.join(map(short_repr, missing))}, so overwriting topic {topic.name!r} would erase "
+                f"the rows lack {', '.join(map(short_repr, missing_names))}, so overwriting topic {topic.name!r} would erase "
                 "those values; give every column, with nulls if that is intended"
             )
         yield table
@@ -81,18 +81,18 @@ def checking_times(
     topic: Topic, batches: Iterable[pa.RecordBatch], *, are_sorted_later: bool
 ) -> Iterator[pa.RecordBatch]:
     """Checks the timestamps that new records bring to a topic with broker timestamps."""
-    last: dict[int | None, int] = {}
+    last_times: dict[int | None, int] = {}
     is_ordered = True
     for batch in filter(len, batches):
         for partition, rows in by_partition(batch):
             times = rows["_timestamp"].cast(pa.int64())
-            if (latest := pc.max(times).as_py()) > topic._source.now_us() + _CLOCK_SKEW_US:
+            if (max_time := pc.max(times).as_py()) > topic._source.now_us() + _CLOCK_SKEW_US:
                 raise InvalidArgument(
-                    f"the _timestamp {iso(latest)} is in the future, and later records of topic {topic.name!r} could "
+                    f"the _timestamp {iso(max_time)} is in the future, and later records of topic {topic.name!r} could "
                     "have no earlier one; leave the column out"
                 )
-            is_ordered &= times[0].as_py() >= last.get(partition, 0) and pc.cumulative_max(times).equals(times)
-            last[partition] = latest
+            is_ordered &= times[0].as_py() >= last_times.get(partition, 0) and pc.cumulative_max(times).equals(times)
+            last_times[partition] = max_time
         yield batch
     if not (is_ordered or are_sorted_later):
         _log.warning(

@@ -29,34 +29,39 @@ def commit_overwrite(
     if not store.backend.features().detects_overlaps:
         _log.warning("the broker cannot detect two overwrites of topic %r at one time; upgrade it", topic.name)
         return commit(point)
-    compared = point.ends
+    validated_end_offsets = point.ends
     while True:
         try:
-            return commit(as_overwrite(point, compared))
+            return commit(as_overwrite(point, validated_end_offsets))
         except CommitConflict as error:
-            if not (spans := error.details.pop("spans", None)) or _has_match(topic, spans, where):
+            if not (ranges := error.details.pop("spans", None)) or _has_match(topic, ranges, where):
                 raise
-            compared |= {partition: end for partition, _, end in spans}
+            validated_end_offsets |= {partition: end for partition, _, end in ranges}
 
 
-def as_overwrite(point: ReadPoint, compared: Mapping[int, int]) -> OverwritePoint:
-    return OverwritePoint(point.topic_id, point.topic, point.places, point.emptied_at, tuple(compared.values()))
+def as_overwrite(point: ReadPoint, validated_end_offsets: Mapping[int, int]) -> OverwritePoint:
+    return OverwritePoint(
+        point.topic_id, point.topic, point.places, point.emptied_at, tuple(validated_end_offsets.values())
+    )
 
 
 def has_later_match(topic: Topic, point: ReadPoint, where: Predicate) -> bool:
-    spans = [(at.partition, max(at.start, point.ends.get(at.partition, 0)), at.end) for at in topic.offsets()]
-    spans = [(partition, start, end) for partition, start, end in spans if start < end]
-    return bool(spans) and _has_match(topic, spans, where)
+    ranges = [
+        (offsets.partition, max(offsets.start, point.ends.get(offsets.partition, 0)), offsets.end)
+        for offsets in topic.offsets()
+    ]
+    ranges = [(partition, start, end) for partition, start, end in ranges if start < end]
+    return bool(ranges) and _has_match(topic, ranges, where)
 
 
-def _has_match(topic: Topic, spans: Sequence[Sequence[int]], where: Predicate) -> bool:
-    starts = {p: start for p, start, _ in spans}
-    ends = {p: end for p, _, end in spans}
-    used = {"_partition", *(path[0] for path in paths(where))}  # a keyed topic's rows always have DELETED
-    columns = sorted(used - METADATA_TYPES.keys())
-    metadata = sorted(used & METADATA_TYPES.keys())
+def _has_match(topic: Topic, ranges: Sequence[Sequence[int]], where: Predicate) -> bool:
+    start_offsets = {partition: start for partition, start, _ in ranges}
+    end_offsets = {partition: end for partition, _, end in ranges}
+    needed_names = {"_partition", *(path[0] for path in paths(where))}  # a keyed topic's rows always have DELETED
+    columns = sorted(needed_names - METADATA_TYPES.keys())
+    metadata = sorted(needed_names & METADATA_TYPES.keys())
     try:
-        with topic.read(starts, ends, columns, metadata, partitions=list(starts)) as records:
+        with topic.read(start_offsets, end_offsets, columns, metadata, partitions=list(start_offsets)) as records:
             rows = (batch.filter(pc.invert(batch[DELETED])) for batch in records) if topic.key else records
             return any(where.mask(batch).true_count for batch in rows)
     except DataLoss as error:

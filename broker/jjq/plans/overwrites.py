@@ -44,78 +44,95 @@ _log = logging.getLogger("jjq.topic")
 
 
 def plan_overwrite(
-    store: WriteStore, topic: Topic, where: Predicate | None = None, rows: Provenance = _NO_ROWS, **definition: Any
+    store: WriteStore,
+    topic: Topic,
+    where: Predicate | None = None,
+    provenance: Provenance = _NO_ROWS,
+    **definition: Any,
 ) -> WritePlan:
     """Plan to replace all rows of a topic, or those that match `where`. `definition` is as in `Store.draft_topic`.
 
     The files of a `Swap` are staged for its draft, and those of other plans for the topic.
     """
-    chosen = where or ALL_ROWS
-    return _planning(
+    predicate = where or ALL_ROWS
+    return _plan_with_retries(
         store,
         topic,
-        rows,
-        None if definition else chosen,
-        lambda current, point: _plan(store, current, point, chosen, rows, definition),
+        provenance,
+        None if definition else predicate,
+        lambda current_topic, point: _choose_plan(store, current_topic, point, predicate, provenance, definition),
     )
 
 
-def _rebased(topic: Topic, rows: Provenance, where: Predicate | None) -> Predicate | None:
+def _rebase_predicate(topic: Topic, provenance: Provenance, where: Predicate | None) -> Predicate | None:
     """`where`, if the overwrite may be repeated after corrections of other rows. Its new rows must not depend on those."""
-    is_independent = rows.source != "itself" and not (rows.is_strict or topic.key or is_compacted(topic))
+    is_independent = provenance.source != "itself" and not (provenance.is_strict or topic.key or is_compacted(topic))
     return where if is_independent and where != ALL_ROWS else None
 
 
-def _planning(
+def _plan_with_retries(
     store: WriteStore,
     topic: Topic,
-    rows: Provenance,
+    provenance: Provenance,
     where: Predicate | None,
     run: Callable[[Topic, ReadPoint], Result],
 ) -> Result:
     """Calls `run` with the topic and the read point, and again with a successor if the overwrite may switch to it."""
-    topic, first = latest(topic) if rows.read_at is None else (topic, rows.read_at)
+    topic, first_point = latest(topic) if provenance.read_at is None else (topic, provenance.read_at)
 
     def attempt(point: ReadPoint) -> Result:
-        return run(topic if point is first and not is_hidden(topic.name) else topic_at(store, point), point)
+        return run(topic if point is first_point and not is_hidden(topic.name) else topic_at(store, point), point)
 
-    return repeating(store, first, _rebased(topic, rows, where), attempt)
+    return repeating(store, first_point, _rebase_predicate(topic, provenance, where), attempt)
 
 
-def _plan(
-    store: WriteStore, topic: Topic, point: ReadPoint, where: Predicate, rows: Provenance, definition: Mapping[str, Any]
+def _choose_plan(
+    store: WriteStore,
+    topic: Topic,
+    point: ReadPoint,
+    where: Predicate,
+    provenance: Provenance,
+    definition: Mapping[str, Any],
 ) -> WritePlan:
-    check_may_overwrite(topic, point, rows)
-    check_losses(topic, where, replace(rows, read_at=point))
+    check_may_overwrite(topic, point, provenance)
+    check_losses(topic, where, replace(provenance, read_at=point))
     if topic.key and not definition:
         return ChangeRows(point, where)
-    brings_times = topic.config.timestamps == "broker" and not topic.key and "_timestamp" in rows.metadata
+    brings_times = topic.config.timestamps == "broker" and not topic.key and "_timestamp" in provenance.metadata
     may_append = where != ALL_ROWS and not brings_times and store.backend.features().loads
     if may_append and not Records.at(topic, point).has_match(filter_of(where)):
-        if rows.source == "itself" and not store.backend.features().continues and was_trimmed(topic, point):
+        if provenance.source == "itself" and not store.backend.features().continues and was_trimmed(topic, point):
             raise Precondition.NOT_TRIMMED.failed(topic.name)
-        return Overwrite(point, rows, where, is_compacted=is_compacted(topic), matches_nothing=True)
+        return Overwrite(point, provenance, where, is_compacted=is_compacted(topic), matches_nothing=True)
     mode = "overwrite" if where == ALL_ROWS or definition else correcting(store)
-    plan = replace(Swap.begin(store, topic.name, mode, point, **definition), may_read_later=rows.may_read_later)
-    plan = replace(plan, may_rebase=_rebased(topic, rows, where) is not None)
+    plan = replace(Swap.begin(store, topic.name, mode, point, **definition), may_read_later=provenance.may_read_later)
+    plan = replace(plan, may_rebase=_rebase_predicate(topic, provenance, where) is not None)
     return replace(
-        plan, replaces=where, is_compacted=is_compacted(topic), brings_times=brings_times, is_strict=rows.is_strict
+        plan,
+        replaces=where,
+        is_compacted=is_compacted(topic),
+        brings_times=brings_times,
+        is_strict=provenance.is_strict,
     )
 
 
-def check_may_overwrite(topic: Topic, point: ReadPoint, rows: Provenance) -> None:
+def check_may_overwrite(topic: Topic, point: ReadPoint, provenance: Provenance) -> None:
     """The checks that do not depend on the new rows, so that a writer can run them before it computes those."""
     check_may_change(topic)
     check_same_table(topic, point)
     # A trim conflicts with an overwrite, but retention normally does not. `was_trimmed` cannot tell them apart,
     # because both raise the start offsets. For a topic with retention, the commit therefore makes this check.
-    if rows.source == "itself" and (rows.is_strict or not may_expire(topic.row)) and was_trimmed(topic, point):
+    if (
+        provenance.source == "itself"
+        and (provenance.is_strict or not may_expire(topic.row))
+        and was_trimmed(topic, point)
+    ):
         raise Precondition.NOT_TRIMMED.failed(topic.name)
-    _check_not_redacted(topic, point, rows)
+    _check_not_redacted(topic, point, provenance)
 
 
-def _check_not_redacted(topic: Topic, point: ReadPoint, rows: Provenance) -> None:
-    if rows.source == "itself" and point.redacted_at is not None:
+def _check_not_redacted(topic: Topic, point: ReadPoint, provenance: Provenance) -> None:
+    if provenance.source == "itself" and point.redacted_at is not None:
         topic.refresh()  # once there is a draft, a redaction discards it
         if point.redacted_at != last_redacted(topic.row):
             raise Precondition.NOT_REDACTED.failed(topic.name)
@@ -139,14 +156,18 @@ class Overwrite(WritePlan):
 
     @classmethod
     def of(
-        cls, topic: Topic, rows: Provenance, where: Predicate = ALL_ROWS, columns: Sequence[PartitionColumn | str] = ()
+        cls,
+        topic: Topic,
+        provenance: Provenance,
+        where: Predicate = ALL_ROWS,
+        columns: Sequence[PartitionColumn | str] = (),
     ) -> Overwrite:
         """Leave the choice between appending, changing rows and swapping to the commit."""
-        topic, point = latest(topic) if rows.read_at is None else (topic, rows.read_at)
+        topic, point = latest(topic) if provenance.read_at is None else (topic, provenance.read_at)
         with losing_as_conflict(topic.name):
-            check_may_overwrite(topic, point, rows)
+            check_may_overwrite(topic, point, provenance)
         partitioning = tuple(PartitionColumn(column) if isinstance(column, str) else column for column in columns)
-        return cls(point, replace(rows, read_at=point), where, partitioning, bool(topic.key), is_compacted(topic))
+        return cls(point, replace(provenance, read_at=point), where, partitioning, bool(topic.key), is_compacted(topic))
 
     def holding(self, store: WriteStore) -> Overwrite:
         """The plan for a job that may take long."""
@@ -171,9 +192,9 @@ class Overwrite(WritePlan):
         batch: WriterBatch | None = None,
         admitted: Sequence[Admitted] = (),
     ) -> Commit:
-        done = self._commit(store, files, batch, admitted)
+        commit = self._commit(store, files, batch, admitted)
         self.abort(store)  # ends the hold
-        return done
+        return commit
 
     def _commit(
         self, store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, admitted: Sequence[Admitted]
@@ -187,7 +208,7 @@ class Overwrite(WritePlan):
             return repeating(
                 store,
                 self.read_at,
-                _rebased(topic, self.rows, where),
+                _rebase_predicate(topic, self.rows, where),
                 lambda point: replace(self, read_at=point)._append(store, topic_at(store, point), files, batch),
             )
         try:
@@ -201,19 +222,19 @@ class Overwrite(WritePlan):
         self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None
     ) -> Commit:
         require(store.backend.features().loads, "commit an overwrite that only appends")
-        is_own = self.rows.source == "itself"
-        removed = self.read_at.removed if is_own and store.backend.features().continues else None
+        reads_own_topic = self.rows.source == "itself"
+        removed_count = self.read_at.removed if reads_own_topic and store.backend.features().continues else None
 
-        def commit(point: ReadPoint) -> Commit:
-            return commit_files(store, files, batch, replace(point, removed=removed))
+        def commit_at(point: ReadPoint) -> Commit:
+            return commit_files(store, files, batch, replace(point, removed=removed_count))
 
         _check_not_redacted(topic, self.read_at, self.rows)
         may_repeat = files and self.rows.may_read_later and has_later_match(topic, self.read_at, self.replaces)
-        done = commit_overwrite(store, topic, self.read_at, self.replaces, commit)
-        if may_repeat and not done.duplicate:  # a conflict would fail every load from a reader beside a producer
+        commit = commit_overwrite(store, topic, self.read_at, self.replaces, commit_at)
+        if may_repeat and not commit.duplicate:  # a conflict would fail every load from a reader beside a producer
             _log.warning(
                 "topic %r gained matching records during an overwrite, and they stay; if the new rows were read from "
                 "that topic, they may repeat those records",
                 topic.name,
             )
-        return done
+        return commit

@@ -50,70 +50,76 @@ def copy_remaining(
     files: list[StagedFile],
     tally: Tally,
     appended_keys: Sequence[pa.Array] = (),
-    dated: Sequence[pa.RecordBatch] = (),
+    dated_batches: Sequence[pa.RecordBatch] = (),
 ) -> int:
     """Give the draft the records that do not match, as `copy_records` does. Returns how many match."""
     topic = records.topic
-    searched = records._replace(progress=no_progress)
-    removed = 0
-    pending = _sorted_by_partition(topic, dated)
-    appended: dict[int | None, pa.Table] = {}
+    quiet_records = records._replace(progress=no_progress)
+    removed_count = 0
+    pending_rows = _partition_and_sort(topic, dated_batches)
+    appended_rows: dict[int | None, pa.Table] = {}
     if tally.keeps_offsets:
-        order = "_offset"
-        appended = pending
-        early = _early_rows(searched, where, appended)
-        pending = _take_early_rows(searched, where, early, appended, tally)
-        is_in_order = not early or bool(pending)
-        insertions = _refilled_offsets(pending, tally)
+        order_column = "_offset"
+        appended_rows = pending_rows
+        early_rows = _early_rows_by_partition(quiet_records, where, appended_rows)
+        pending_rows = _take_early_rows(quiet_records, where, early_rows, appended_rows, tally)
+        is_in_order = not early_rows or bool(pending_rows)
+        insertions = _refilled_offsets(pending_rows, tally)
     else:
-        order = "_timestamp"
+        order_column = "_timestamp"
         is_in_order = True
-        insertions = _insertion_points(searched, pending, tally)
+        insertions = _insertion_points(quiet_records, pending_rows, tally)
 
     def removed_offsets() -> Iterator[Offsets]:
-        for partition, offsets in _offsets(searched.matching(where, ["_offset"])):
+        for partition, offsets in _offsets_by_partition(quiet_records.matching(where, ["_offset"])):
             tally.note(partition, offsets, offsets)
             yield partition, offsets
 
-    def marked(batches: Iterable[pa.RecordBatch], new: dict[int | None, pa.Table]) -> Iterable[Marked]:
-        marks = ((batch, pc.if_else(matches(where, batch), REMOVED, KEPT)) for batch in batches)
-        return _merged(marks, new, order) if new else marks
+    def label_records(batches: Iterable[pa.RecordBatch], new_rows: dict[int | None, pa.Table]) -> Iterable[Marked]:
+        labelled_batches = ((batch, pc.if_else(matches(where, batch), REMOVED, KEPT)) for batch in batches)
+        return _merge_new_rows(labelled_batches, new_rows, order_column) if new_rows else labelled_batches
 
-    def rewrite(changed: Records) -> Iterator[pa.RecordBatch]:
-        nonlocal removed
-        for batch, marks in marked(changed.read_whole([order, *where.stored.values()]), pending):
-            removed += pc.equal(marks, REMOVED).true_count
-            yield remaining(batch, marks)
+    def rewrite(old_records: Records) -> Iterator[pa.RecordBatch]:
+        nonlocal removed_count
+        for batch, actions in label_records(
+            old_records.read_whole([order_column, *where.stored.values()]), pending_rows
+        ):
+            removed_count += pc.equal(actions, REMOVED).true_count
+            yield remaining(batch, actions)
 
     if is_compacted(topic):
-        keys = pa.chunked_array([batch["_key"] for batch in searched.matching(where, ["_key"])], pa.binary())
-        new = dict(pending)
-        old = marked(searched.read(["_key", *[order] * bool(new), *where.stored.values()]), new)
-        last = ((batch, pa.repeat(_NEW, len(batch))) for batch in _latest(appended or new))
-        check_current(topic, itertools.chain(old, last), keys.drop_null().unique(), appended_keys)
+        keys = pa.chunked_array([batch["_key"] for batch in quiet_records.matching(where, ["_key"])], pa.binary())
+        new_rows = dict(pending_rows)
+        merged_batches = label_records(
+            quiet_records.read(["_key", *[order_column] * bool(new_rows), *where.stored.values()]), new_rows
+        )
+        last_batches = ((batch, pa.repeat(_NEW, len(batch))) for batch in _trailing_batches(appended_rows or new_rows))
+        check_current(topic, itertools.chain(merged_batches, last_batches), keys.drop_null().unique(), appended_keys)
         if not is_in_order:
-            _check_none_outdated(searched, where, pa.concat_tables(appended.values()))
-    changed = itertools.chain(removed_offsets(), insertions)
-    copy_records(store, draft, records, files, changed, rewrite, before_fill=functools.partial(tally.send, records))
-    if appended or pending:
-        _stage_last(store, store.topic(draft), appended or pending, files, is_in_order)
-    return removed
+            _check_none_outdated(quiet_records, where, pa.concat_tables(appended_rows.values()))
+    changed_offsets = itertools.chain(removed_offsets(), insertions)
+    copy_records(
+        store, draft, records, files, changed_offsets, rewrite, before_fill=functools.partial(tally.send, records)
+    )
+    if appended_rows or pending_rows:
+        _stage_trailing_rows(store, store.topic(draft), appended_rows or pending_rows, files, is_in_order)
+    return removed_count
 
 
-def _stage_last(
+def _stage_trailing_rows(
     store: WriteStore, draft: Topic, rows: dict[int | None, pa.Table], files: list[StagedFile], is_in_order: bool
 ) -> None:
     """Stage the dated rows that follow all records. Unless `is_in_order`, some are older than a remaining record."""
-    stage_records(store.stage, draft, _latest(rows), files)
+    stage_records(store.stage, draft, _trailing_batches(rows), files)
     if is_compacted(draft):  # a time selects its rows by their commit
         return
-    spans = []
+    backdated_ranges = []
     for partition, table in rows.items():
         assert partition is not None
         if len(table):
-            spans.append(Backdated(partition, start=-len(table), end=0))
-    if spans:
-        draft.note_backdated(spans, if_carried=is_in_order)
+            backdated_ranges.append(Backdated(partition, start=-len(table), end=0))
+    if backdated_ranges:
+        draft.note_backdated(backdated_ranges, if_carried=is_in_order)
     if not is_in_order and not store.backend.features().backdated:
         _log.warning(
             "new rows of topic %r go last despite their _timestamp, and this broker is too old to find them by a start "
@@ -122,156 +128,193 @@ def _stage_last(
         )
 
 
-def remaining(batch: pa.RecordBatch, marks: pa.Array) -> pa.RecordBatch:
-    stays = pc.not_equal(marks, REMOVED)
+def remaining(batch: pa.RecordBatch, actions: pa.Array) -> pa.RecordBatch:
+    stays = pc.not_equal(actions, REMOVED)
     return batch.filter(stays) if stays.false_count else batch
 
 
-def _offsets(batches: Iterable[pa.RecordBatch]) -> Iterator[Offsets]:
+def _offsets_by_partition(batches: Iterable[pa.RecordBatch]) -> Iterator[Offsets]:
     return ((partition, rows["_offset"]) for batch in batches for partition, rows in partition_runs(batch))
 
 
 def _take_early_rows(
-    records: Records, where: Filter, early: dict[int, EarlyRows], dated: dict[int | None, pa.Table], tally: Tally
+    records: Records,
+    where: Filter,
+    early_rows: dict[int, EarlyRows],
+    dated_rows: dict[int | None, pa.Table],
+    tally: Tally,
 ) -> dict[int | None, pa.Table]:
-    """Take the rows out of `dated` that go among the records of a topic that keeps its offsets.
+    """Take the rows out of `dated_rows` that go among the records of a topic that keeps its offsets.
 
     In the result, `_offset` is the offset after which each row goes.
     """
-    if not early or not tally.is_only_marked:  # consumers must get all new rows
+    if not early_rows or not tally.is_only_marked:  # consumers must get all new rows
         return {}
-    places = _choose_places(records, where, early)
-    if places is None:
+    insert_offsets = _choose_insert_offsets(records, where, early_rows)
+    if insert_offsets is None:
         return {}
-    placed: dict[int | None, pa.Table] = {}
-    for partition, chosen in places.items():
-        previous = pa.array([offset - 1 for offset in chosen], pa.int64())
-        rows = dated[partition]
-        placed[partition] = rows[: len(chosen)].append_column("_offset", previous)
-        dated[partition] = rows[len(chosen) :]
-    return placed
+    placed_rows: dict[int | None, pa.Table] = {}
+    for partition, offsets in insert_offsets.items():
+        previous_offsets = pa.array([offset - 1 for offset in offsets], pa.int64())
+        rows = dated_rows[partition]
+        placed_rows[partition] = rows[: len(offsets)].append_column("_offset", previous_offsets)
+        dated_rows[partition] = rows[len(offsets) :]
+    return placed_rows
 
 
-def _choose_places(records: Records, where: Filter, early: dict[int, EarlyRows]) -> dict[int, list[int]] | None:
+def _choose_insert_offsets(
+    records: Records, where: Filter, early_rows: dict[int, EarlyRows]
+) -> dict[int, list[int]] | None:
     """Return the offsets for each partition's rows, or None if any lacks room, so that readers then get all rows."""
-    removed = find_removed(records, where)
-    places = {}
-    for partition, rows in early.items():
-        chosen = choose_offsets(rows, removed.get(partition))
-        if chosen is None:
+    removed_records = find_removed(records, where)
+    insert_offsets = {}
+    for partition, rows in early_rows.items():
+        offsets = choose_offsets(rows, removed_records.get(partition))
+        if offsets is None:
             return None
-        places[partition] = chosen
-    return places
+        insert_offsets[partition] = offsets
+    return insert_offsets
 
 
-def _early_rows(records: Records, where: Filter, dated: dict[int | None, pa.Table]) -> dict[int, EarlyRows]:
-    found = {}
-    for part in records.plan() if dated else ():
-        partition = part.part.rows.partition
-        if partition in dated:
-            found[partition] = find_early_rows(records, part, where, dated[partition])
-    return {partition: early for partition, early in found.items() if early.times}
+def _early_rows_by_partition(
+    records: Records, where: Filter, dated_rows: dict[int | None, pa.Table]
+) -> dict[int, EarlyRows]:
+    early_rows = {}
+    for task in records.plan() if dated_rows else ():
+        partition = task.part.rows.partition
+        if partition in dated_rows:
+            early_rows[partition] = find_early_rows(records, task, where, dated_rows[partition])
+    return {partition: rows for partition, rows in early_rows.items() if rows.times}
 
 
-def _refilled_offsets(placed: dict[int | None, pa.Table], tally: Tally) -> Iterator[Offsets]:
+def _refilled_offsets(placed_rows: dict[int | None, pa.Table], tally: Tally) -> Iterator[Offsets]:
     """The offsets of the records before which `_take_early_rows` has placed a row."""
-    for partition, rows in placed.items():
+    for partition, rows in placed_rows.items():
         assert partition is not None
         offsets = pc.add(rows["_offset"].combine_chunks(), 1)
         tally.note_refilled(partition, offsets[0].as_py(), len(offsets))
         yield partition, offsets
 
 
-def _insertion_points(records: Records, pending: dict[int | None, pa.Table], tally: Tally) -> Iterator[Offsets]:
-    """The offsets of the records before which `_merged` may put a pending one."""
-    for part in records.plan() if pending else ():
-        if (new := pending.get(part.part.rows.partition)) is None:
+def _insertion_points(records: Records, pending_rows: dict[int | None, pa.Table], tally: Tally) -> Iterator[Offsets]:
+    """The offsets of the records before which `_merge_new_rows` may put a pending one."""
+    for task in records.plan() if pending_rows else ():
+        if (new_rows := pending_rows.get(task.part.rows.partition)) is None:
             continue
-        first, last = (new["_timestamp"][index].value for index in (0, -1))
-        segments = [piece for piece in part.pieces if piece.start >= part.log_start]  # a base is always rewritten
-        if later := records.topic.reader.within(segments, first + 1, _LAST_US) if segments else ():
-            for batch in records._replace(parts=[replace(part, pieces=later)]).read(["_timestamp", "_offset"]):
+        min_ts, max_ts = (new_rows["_timestamp"][index].value for index in (0, -1))
+        segments = [
+            log_slice for log_slice in task.pieces if log_slice.start >= task.log_start
+        ]  # a base is always rewritten
+        if slices := records.topic.reader.within(segments, min_ts + 1, _LAST_US) if segments else ():
+            for batch in records._replace(parts=[replace(task, pieces=slices)]).read(["_timestamp", "_offset"]):
                 times = batch["_timestamp"].cast(pa.int64())
-                beyond = batch["_offset"].filter(pc.greater(times, last))
-                for partition, offsets in _offsets([batch.filter(pc.greater(times, first))]):
-                    tally.note_inserts(partition, offsets[0].as_py(), (beyond or offsets[-1:])[0].as_py())
+                later_offsets = batch["_offset"].filter(pc.greater(times, max_ts))
+                for partition, offsets in _offsets_by_partition([batch.filter(pc.greater(times, min_ts))]):
+                    tally.note_inserts(partition, offsets[0].as_py(), (later_offsets or offsets[-1:])[0].as_py())
                     yield partition, offsets
-                if beyond:
+                if later_offsets:
                     break
 
 
-def _latest(pending: dict[int | None, pa.Table]) -> Iterator[pa.RecordBatch]:
-    """The records that `_merged` has left, because they follow all others."""
-    for table in pending.values():
+def _trailing_batches(pending_rows: dict[int | None, pa.Table]) -> Iterator[pa.RecordBatch]:
+    """The records that `_merge_new_rows` has left, because they follow all others."""
+    for table in pending_rows.values():
         yield from table.to_batches()
 
 
-def _sorted_by_partition(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dict[int | None, pa.Table]:
-    routed: dict[int, list[pa.RecordBatch]] = {}
-    for given, rows in (run for batch in batches for run in by_partition(batch)):
-        table = pa.Table.from_batches([rows if given is None else rows.drop_columns("_partition")])
-        for partition, part in split(topic, table, None if given is None else topic.check_partition(given), 0):
-            column = pa.repeat(pa.scalar(partition, pa.int32()), len(part))
-            routed.setdefault(partition, []).append(part.append_column("_partition", column))
-    return {partition: pa.Table.from_batches(parts).sort_by("_timestamp") for partition, parts in routed.items()}
+def _partition_and_sort(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dict[int | None, pa.Table]:
+    routed_batches: dict[int, list[pa.RecordBatch]] = {}
+    for given_partition, rows in (run for batch in batches for run in by_partition(batch)):
+        table = pa.Table.from_batches([rows if given_partition is None else rows.drop_columns("_partition")])
+        for partition, batch in split(
+            topic, table, None if given_partition is None else topic.check_partition(given_partition), 0
+        ):
+            column = pa.repeat(pa.scalar(partition, pa.int32()), len(batch))
+            routed_batches.setdefault(partition, []).append(batch.append_column("_partition", column))
+    return {
+        partition: pa.Table.from_batches(batches).sort_by("_timestamp") for partition, batches in routed_batches.items()
+    }
 
 
-def _merged(marked: Iterable[Marked], pending: dict[int | None, pa.Table], column: str) -> Iterator[Marked]:
+def _merge_new_rows(
+    labelled_batches: Iterable[Marked], pending_rows: dict[int | None, pa.Table], column: str
+) -> Iterator[Marked]:
     """Put each pending record before the first one of its partition with a higher value in that column."""
-    for batch, all_marks in marked:
-        for partition, old in by_partition(batch):
-            marks = all_marks.filter(pc.equal(batch["_partition"], partition))
-            reached = pc.cumulative_max(old[column].cast(pa.int64()))
-            new = pending.get(partition)
-            due = 0 if new is None else pc.sum(pc.less(new[column].cast(pa.int64()), reached[-1])).as_py()
-            if new is None or not due:
-                yield old, marks
+    for batch, batch_actions in labelled_batches:
+        for partition, old_rows in by_partition(batch):
+            actions = batch_actions.filter(pc.equal(batch["_partition"], partition))
+            running_max = pc.cumulative_max(old_rows[column].cast(pa.int64()))
+            new_rows = pending_rows.get(partition)
+            due_count = (
+                0 if new_rows is None else pc.sum(pc.less(new_rows[column].cast(pa.int64()), running_max[-1])).as_py()
+            )
+            if new_rows is None or not due_count:
+                yield old_rows, actions
                 continue
-            new, pending[partition] = new[:due].select(old.schema.names).cast(old.schema), new[due:]
-            order = pc.sort_indices(pa.concat_arrays([reached, *new[column].cast(pa.int64()).chunks]))  # stable
-            both = pa.concat_batches([old, *new.to_batches()])
-            yield both.take(order), pa.concat_arrays([marks, pa.repeat(_NEW, due)]).take(order)
+            new_rows, pending_rows[partition] = (
+                new_rows[:due_count].select(old_rows.schema.names).cast(old_rows.schema),
+                new_rows[due_count:],
+            )
+            order = pc.sort_indices(
+                pa.concat_arrays([running_max, *new_rows[column].cast(pa.int64()).chunks])
+            )  # stable
+            all_rows = pa.concat_batches([old_rows, *new_rows.to_batches()])
+            yield all_rows.take(order), pa.concat_arrays([actions, pa.repeat(_NEW, due_count)]).take(order)
 
 
-def check_current(topic: Topic, marked: Iterable[Marked], keys: pa.Array, appended: Sequence[pa.Array]) -> None:
+def check_current(
+    topic: Topic, labelled_batches: Iterable[Marked], keys: pa.Array, appended_keys: Sequence[pa.Array]
+) -> None:
     """Refuse to make an outdated value of one of these keys current.
 
     That happens if a key's last record is removed and an older one ends up last, or if the correction of an older record
     ends up after a last record that stays.
     """
-    seen = []
+    action_tables = []
 
-    def note(record_keys: pa.Array, marks: pa.Array) -> None:
-        before, after = (pc.if_else(pc.equal(marks, absent), None, marks) for absent in (_NEW, REMOVED))
-        seen.append(
-            pa.table({"key": record_keys, "before": before, "after": after}).filter(pc.is_in(record_keys, keys))
+    def collect_actions(record_keys: pa.Array, actions: pa.Array) -> None:
+        old_actions, new_actions = (
+            pc.if_else(pc.equal(actions, skipped_action), None, actions) for skipped_action in (_NEW, REMOVED)
+        )
+        action_tables.append(
+            pa.table({"key": record_keys, "before": old_actions, "after": new_actions}).filter(
+                pc.is_in(record_keys, keys)
+            )
         )
 
-    for batch, marks in marked:
-        note(batch["_key"], marks)
-    for chunk in (*appended, keys[:0]):
-        note(chunk, pa.repeat(_NEW, len(chunk)))
-    last = pa.concat_tables(seen).group_by("key", use_threads=False).aggregate([("before", "last"), ("after", "last")])
+    for batch, actions in labelled_batches:
+        collect_actions(batch["_key"], actions)
+    for chunk in (*appended_keys, keys[:0]):
+        collect_actions(chunk, pa.repeat(_NEW, len(chunk)))
+    last_actions = (
+        pa.concat_tables(action_tables)
+        .group_by("key", use_threads=False)
+        .aggregate([("before", "last"), ("after", "last")])
+    )
     if len(
-        stale := last["key"].filter(pc.xor(pc.equal(last["before_last"], KEPT), pc.equal(last["after_last"], KEPT)))
+        stale_keys := last_actions["key"].filter(
+            pc.xor(pc.equal(last_actions["before_last"], KEPT), pc.equal(last_actions["after_last"], KEPT))
+        )
     ):
-        raise _outdated_value(topic, stale[0].as_py())
+        raise _outdated_value_error(topic, stale_keys[0].as_py())
 
 
-def _check_none_outdated(records: Records, where: Filter, last: pa.Table) -> None:
+def _check_none_outdated(records: Records, where: Filter, trailing_rows: pa.Table) -> None:
     """Refuse rows that go last if they would hide a remaining record of their key with a later timestamp."""
-    newest = last.group_by("_key", use_threads=False).aggregate([("_timestamp", "max")])
-    keys = newest["_key"].combine_chunks()
-    times = newest["_timestamp_max"].combine_chunks().cast(pa.int64())
+    newest_by_key = trailing_rows.group_by("_key", use_threads=False).aggregate([("_timestamp", "max")])
+    keys = newest_by_key["_key"].combine_chunks()
+    times = newest_by_key["_timestamp_max"].combine_chunks().cast(pa.int64())
     for batch in records.read(["_key", "_timestamp", *where.stored.values()]):
-        kept = batch.filter(pc.invert(matches(where, batch)))
-        new_times = times.take(pc.index_in(kept["_key"], keys))
-        hidden = kept["_key"].filter(pc.greater(kept["_timestamp"].cast(pa.int64()), new_times))
-        if len(hidden):
-            raise _outdated_value(records.topic, hidden[0].as_py())
+        remaining_rows = batch.filter(pc.invert(matches(where, batch)))
+        new_times = times.take(pc.index_in(remaining_rows["_key"], keys))
+        hidden_keys = remaining_rows["_key"].filter(
+            pc.greater(remaining_rows["_timestamp"].cast(pa.int64()), new_times)
+        )
+        if len(hidden_keys):
+            raise _outdated_value_error(records.topic, hidden_keys[0].as_py())
 
 
-def _outdated_value(topic: Topic, key: bytes) -> InvalidArgument:
+def _outdated_value_error(topic: Topic, key: bytes) -> InvalidArgument:
     return InvalidArgument(
         f"topic {topic.name!r} is compacted, and an older record of the key {short_repr(key)} would become current, so "
         f"nothing was changed; let the condition match all records of that key, as in _key = X'{key.hex()}'"

@@ -32,8 +32,8 @@ def distinct_values(rows: pa.Table, columns: Sequence[PartitionColumn], is_keyed
     values = pa.table([_values_of(rows, column) for column in columns], names)
     if is_keyed:
         values = values.filter(pc.invert(rows[DELETED].fill_null(False)))
-    distinct = values.group_by(names, use_threads=False).aggregate([])
-    return pa.StructArray.from_arrays([distinct[name].combine_chunks() for name in names], names)
+    distinct_rows = values.group_by(names, use_threads=False).aggregate([])
+    return pa.StructArray.from_arrays([distinct_rows[name].combine_chunks() for name in names], names)
 
 
 def _values_of(rows: pa.Table, column: PartitionColumn) -> pa.ChunkedArray:
@@ -71,9 +71,9 @@ def _any_of(columns: Sequence[Column], combinations: Sequence[tuple[Any, ...]]) 
     """Statistics can prune by the values of each column. Combinations are compared only if some are absent."""
     if not combinations:
         return NEVER
-    distinct = [list(dict.fromkeys(values)) for values in zip(*combinations, strict=True)]
-    terms = list(map(_is_in, columns, distinct))
-    if len(combinations) < math.prod(map(len, distinct)):
+    values_by_column = [list(dict.fromkeys(values)) for values in zip(*combinations, strict=True)]
+    terms = list(map(_is_in, columns, values_by_column))
+    if len(combinations) < math.prod(map(len, values_by_column)):
         terms.append(OneOfRows(tuple(columns), tuple(combinations)))
     return Junction(True, tuple(terms))
 

@@ -30,23 +30,23 @@ def period_starts(values: pa.Array, period: str) -> pa.Array:
     """Round dates or timestamps down to their hour, day, month or year."""
     if pa.types.is_date(values.type):
         return pc.floor_temporal(values, unit=period)
-    without_zone = values.cast(pa.timestamp("us"))  # needs no time zone database
-    return pc.floor_temporal(without_zone, unit=period).cast(values.type)
+    naive_times = values.cast(pa.timestamp("us"))  # needs no time zone database
+    return pc.floor_temporal(naive_times, unit=period).cast(values.type)
 
 
 def period_ranges(column: Column, period: str, starts: Iterable[date]) -> list[Predicate]:
     """Return a condition for each run of consecutive periods, by which statistics can prune."""
-    firsts: list[date] = []
-    lasts: list[date] = []
+    first_values: list[date] = []
+    last_values: list[date] = []
     for start in sorted(starts):
-        if lasts and start - lasts[-1] == start.resolution:
-            lasts.pop()
+        if last_values and start - last_values[-1] == start.resolution:
+            last_values.pop()
         else:
-            firsts.append(start)
-        lasts.append(_last_value(start, period))
+            first_values.append(start)
+        last_values.append(_last_value(start, period))
     return [
         Junction(True, (Compare(column, "greater_equal", first), Compare(column, "less_equal", last)))
-        for first, last in zip(firsts, lasts, strict=True)
+        for first, last in zip(first_values, last_values, strict=True)
     ]
 
 

@@ -80,8 +80,8 @@ class Admitted(NamedTuple):
     edit_counts: Sequence[int] = ()  # from `EditRecords.stage_edits`
 
     @classmethod
-    def joined(cls, parts: Sequence[Admitted]) -> Admitted:
-        return cls(*([item for items in field for item in items] for field in zip(*parts, strict=True)))
+    def joined(cls, admissions: Sequence[Admitted]) -> Admitted:
+        return cls(*([item for items in field for item in items] for field in zip(*admissions, strict=True)))
 
 
 class WritePlan(abc.ABC):
@@ -104,10 +104,10 @@ class WritePlan(abc.ABC):
         files = list[StagedFile]()
         admitted = list[Admitted]()
         with self.aborting(store, files):
-            stage_records(store.stage, topic, self._admitting(topic, records, admitted), files)
+            stage_records(store.stage, topic, self._admit_tables(topic, records, admitted), files)
             return self.commit(store, files, None, admitted)
 
-    def _admitting(
+    def _admit_tables(
         self, topic: Topic, records: Iterable[pa.Table], admitted: list[Admitted]
     ) -> Iterator[pa.RecordBatch]:
         for table in records:
@@ -183,10 +183,10 @@ class ChangeRows(WritePlan):
         if self.replaces is not None:
             check_within(rows, self.replaces)
             return Admitted(keys.chunks)
-        deleted = rows[DELETED].fill_null(False)
-        if not self.may_delete and pc.any(deleted).as_py():
+        is_delete = rows[DELETED].fill_null(False)
+        if not self.may_delete and pc.any(is_delete).as_py():
             raise InvalidArgument(f"a topic with the property {APPEND_ONLY} takes no deletes; set it to false first")
-        return Admitted(changes=[inserts_and_deletes(keys, deleted, inserted)])
+        return Admitted(changes=[inserts_and_deletes(keys, is_delete, inserted)])
 
     def commit(
         self,
@@ -202,29 +202,31 @@ class ChangeRows(WritePlan):
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
         point = self.read_at or ReadPoint.of(topic)
         rows = Admitted.joined(admitted)
-        if (error := self._collision(topic, point, rows)) is not None:
+        if (error := self._find_collision_error(topic, point, rows)) is not None:
             return skip_if_repeated(store, files, batch, point, error)
         if self.replaces is None:
             return commit_files(store, files, batch, point, self.change)
-        deletes = _stage(store, topic, find_deletes(topic, point, self.replaces, rows.keys), batch)
+        deletes = _stage_rows(store, topic, find_deletes(topic, point, self.replaces, rows.keys), batch)
         change = Change("overwrite" if files else "delete", sum(file.rows for file in deletes))
-        commit = functools.partial(commit_files, store, [*files, *deletes], batch, change=change)
+        commit_at = functools.partial(commit_files, store, [*files, *deletes], batch, change=change)
         with self.aborting(store, deletes):
             is_load = files and self.read_at is not None
-            done = commit_overwrite(store, topic, point, self.replaces, commit) if is_load else commit(self.read_at)
-        if self.read_at is None and self.replaces == ALL_ROWS and not done.duplicate:
+            commit = (
+                commit_overwrite(store, topic, point, self.replaces, commit_at) if is_load else commit_at(self.read_at)
+            )
+        if self.read_at is None and self.replaces == ALL_ROWS and not commit.duplicate:
             note_superseded(point)
-        return done
+        return commit
 
-    def _collision(self, topic: Topic, point: ReadPoint, rows: Admitted) -> InvalidArgument | None:
+    def _find_collision_error(self, topic: Topic, point: ReadPoint, rows: Admitted) -> InvalidArgument | None:
         if self.replaces == ALL_ROWS:
             return None
         if self.replaces is None:
             key = find_collision(topic, point, new_keys(rows.changes))
             advice = "match that row and update it" if self.may_delete else f"set the property {APPEND_ONLY} to false"
         else:
-            written = pa.chunked_array(rows.keys, pa.binary()).cast(pa.large_binary())
-            key = find_collision(topic, point, written, self.replaces)
+            written_keys = pa.chunked_array(rows.keys, pa.binary()).cast(pa.large_binary())
+            key = find_collision(topic, point, written_keys, self.replaces)
             advice = "include that row in the condition"
         if key is None:
             return None
@@ -259,19 +261,19 @@ class Swap(WritePlan):
         cls, store: WriteStore, name: str, mode: str, read_at: ReadPoint | None = None, **definition: Any
     ) -> Swap:
         """Create the draft; see `Store.draft_topic`."""
-        old = None
+        old_topic = None
         if mode != "create":
             with contextlib.suppress(TopicNotFound):
-                check_may_change(old := store.topic(name))
+                check_may_change(old_topic := store.topic(name))
         plan = cls(store.draft_topic(name, mode=mode, **definition).name, read_at, continues=mode == CORRECT)
         with plan.aborting(store):
             # The swap notices later trims. A correction's swap also tells earlier ones from retention.
             if (
-                old is not None
+                old_topic is not None
                 and read_at is not None
-                and not (plan.continues and may_expire(old.row))
-                and old.id == read_at.topic_id  # otherwise the commit reports the replacement
-                and was_trimmed(old.pinned(), read_at)
+                and not (plan.continues and may_expire(old_topic.row))
+                and old_topic.id == read_at.topic_id  # otherwise the commit reports the replacement
+                and was_trimmed(old_topic.pinned(), read_at)
             ):
                 raise Precondition.NOT_TRIMMED.failed(name)
         return plan
@@ -295,12 +297,12 @@ class Swap(WritePlan):
         files = list[StagedFile]()
         admitted = list[Admitted]()
         with self.aborting(store, files):
-            rows, is_partial = self._admitting(topic, records, admitted), self.replaces != ALL_ROWS
+            rows, is_partial = self._admit_tables(topic, records, admitted), self.replaces != ALL_ROWS
             if self.brings_times:
                 rows = checking_times(topic, rows, are_sorted_later=is_partial)
-            dated = list(rows) if self.brings_times and is_partial else []
+            dated_batches = list(rows) if self.brings_times and is_partial else []
             stage_records(store.stage, store.topic(self.draft), rows, files)
-            return self._finish(store, files, None, () if dated else admitted, dated, progress)
+            return self._copy_and_commit(store, files, None, () if dated_batches else admitted, dated_batches, progress)
 
     def commit(
         self,
@@ -309,23 +311,23 @@ class Swap(WritePlan):
         batch: WriterBatch | None = None,
         admitted: Sequence[Admitted] = (),
     ) -> Commit:
-        return self._finish(store, files, batch, admitted, (), no_progress)
+        return self._copy_and_commit(store, files, batch, admitted, (), no_progress)
 
-    def _finish(
+    def _copy_and_commit(
         self,
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None,
         admitted: Sequence[Admitted],
-        dated: Sequence[pa.RecordBatch],
+        dated_batches: Sequence[pa.RecordBatch],
         progress: Progress,
     ) -> Commit:
         def copy_and_swap(plan: Swap) -> Commit:
-            if (point := plan.read_at) is not None and (conflict := plan._later_match(store)):
-                done = skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), conflict)
+            if (point := plan.read_at) is not None and (conflict := plan._find_append_conflict(store)):
+                commit = skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), conflict)
                 plan.abort(store)
-                return done
-            copies, change = plan._copy(store, admitted, dated, progress)
+                return commit
+            copies, change = plan._copy_remaining(store, admitted, dated_batches, progress)
             with Append().aborting(store, copies):
                 return plan._swap(store, [*copies, *files], change, batch)
 
@@ -346,14 +348,14 @@ class Swap(WritePlan):
                 return run(self)
             plan = replace(self, draft=Swap.begin(store, name, CORRECT, point).draft, read_at=point)
             with plan.aborting(store):
-                done = run(plan)
+                outcome = run(plan)
             self.abort(store)
-            return done
+            return outcome
 
         where = self.replaces if self.continues and self.may_rebase else None
         return repeating(store, self.read_at, where, attempt, self.draft)
 
-    def _later_match(self, store: WriteStore) -> CommitConflict | None:
+    def _find_append_conflict(self, store: WriteStore) -> CommitConflict | None:
         """The conflict with a record that could be both among the finished new rows and carried over."""
         if self.continues and self.may_read_later and (point := self.read_at) is not None:
             topic = topic_at(store, point)
@@ -361,42 +363,52 @@ class Swap(WritePlan):
                 return Precondition.NO_NEW_RECORDS.failed(topic.name)
         return None
 
-    def _copy(
-        self, store: WriteStore, admitted: Sequence[Admitted], dated: Sequence[pa.RecordBatch], progress: Progress
+    def _copy_remaining(
+        self,
+        store: WriteStore,
+        admitted: Sequence[Admitted],
+        dated_batches: Sequence[pa.RecordBatch],
+        progress: Progress,
     ) -> tuple[list[StagedFile], Change | None]:
-        """`dated` holds new records that are not staged yet, because they are sorted among the copies by timestamp."""
+        """`dated_batches` holds new records that are not staged yet, because they are sorted among the copies by timestamp."""
         copies: list[StagedFile] = []
         with Append().aborting(store, copies):  # the draft may hold the new rows
             if self.read_at is not None and self.replaces != ALL_ROWS:
                 records = Records.at(topic_at(store, self.read_at), self.read_at, progress)
                 keys = Admitted.joined(admitted).keys
-                removed = copy_remaining(
-                    store, self.draft, records, filter_of(self.replaces), copies, self.tally(store), keys, dated
+                removed_count = copy_remaining(
+                    store, self.draft, records, filter_of(self.replaces), copies, self.tally(store), keys, dated_batches
                 )
-                return copies, Change("overwrite", removed)
+                return copies, Change("overwrite", removed_count)
         return copies, self.change
 
     def _swap(
         self, store: WriteStore, files: Sequence[StagedFile], change: Change | None, batch: WriterBatch | None = None
     ) -> Commit:
         # A correction has committed its copies. Its new rows must follow the records that the swap carries over.
-        in_swap = [file for file in files if self.continues or not is_hidden(file.topic)]
-        filled = store.commit([] if self.continues else [file for file in files if is_hidden(file.topic)])
+        swap_files = [file for file in files if self.continues or not is_hidden(file.topic)]
+        draft_commit = store.commit([] if self.continues else [file for file in files if is_hidden(file.topic)])
         draft = store.topic(self.draft)
-        expected = None
-        spans = filled.positions.get(self.draft, {})
+        expected_offsets = None
+        ranges = draft_commit.positions.get(self.draft, {})
         if self.read_at is not None:
-            offsets = tuple(PartitionOffsets(p, 0, *place) for p, place in enumerate(self.read_at.places))
-            expected = TopicOffsets(self.read_at.topic_id, self.read_at.topic, offsets)
+            offsets = tuple(
+                PartitionOffsets(partition, 0, *position) for partition, position in enumerate(self.read_at.places)
+            )
+            expected_offsets = TopicOffsets(self.read_at.topic_id, self.read_at.topic, offsets)
         topic = store.swap_topic(
-            self.draft, expected=expected, staged=in_swap, change=change, **(batch.ids if batch else {})
+            self.draft, expected=expected_offsets, staged=swap_files, change=change, **(batch.ids if batch else {})
         )
         if topic.id != draft.id:
             return Commit(duplicate=True)
         if self.read_at is not None:  # with the copies
             with contextlib.suppress(JjqError):  # the swap has succeeded
-                spans = {at.partition: (at.start, at.end) for at in topic.offsets() if at.start < at.end}
-        return Commit({topic.name: spans}, transaction=filled.transaction)
+                ranges = {
+                    extent.partition: (extent.start, extent.end)
+                    for extent in topic.offsets()
+                    if extent.start < extent.end
+                }
+        return Commit({topic.name: ranges}, transaction=draft_commit.transaction)
 
 
 def correcting(store: WriteStore) -> str:
@@ -415,9 +427,9 @@ def plan_append(topic: Topic) -> Append | ChangeRows:
 def check_within(rows: pa.Table, where: Predicate) -> None:
     """A new row outside the condition would replace a row that the write does not name, or be added by each repeat."""
     for batch in rows.to_batches() if where != ALL_ROWS else ():
-        if (i := pc.index(where.mask(batch).fill_null(False), False).as_py()) >= 0:
+        if (index := pc.index(where.mask(batch).fill_null(False), False).as_py()) >= 0:
             names = sorted({path[0] for path in paths(where)})
-            values = ", ".join(f"{name} {short_repr(str(batch[name][i]))}" for name in names)
+            values = ", ".join(f"{name} {short_repr(str(batch[name][index]))}" for name in names)
             raise InvalidArgument(
                 f"a new row ({values}) does not match the condition of the overwrite, so nothing was written; filter "
                 "the new rows by that condition, or widen it"
@@ -429,13 +441,13 @@ def skip_if_repeated(
 ) -> Commit:
     """Raise `error` unless the batch is a repeat, which may collide with the rows of its own first commit."""
     if batch is not None:
-        stale = replace(point, emptied_at=point.emptied_at + 1)
+        stale_point = replace(point, emptied_at=point.emptied_at + 1)
         with contextlib.suppress(CommitConflict):  # the store recognises a repeat first, and this point never holds
-            return commit_files(store, files, batch, stale)
+            return commit_files(store, files, batch, stale_point)
     raise error
 
 
-def _stage(store: WriteStore, topic: Topic, rows: pa.Table, batch: WriterBatch | None) -> list[StagedFile]:
+def _stage_rows(store: WriteStore, topic: Topic, rows: pa.Table, batch: WriterBatch | None) -> list[StagedFile]:
     if not len(rows):
         return []
     with store.stage(owner=batch.owner if batch else None, inline_bytes=DATABASE_BYTES) as stage:

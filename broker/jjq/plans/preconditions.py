@@ -62,8 +62,8 @@ def discarded_draft(topic: str) -> CommitConflict:
 
 def may_copy_again(error: BaseException) -> bool:
     """Whether a correction that failed like this may succeed with the same new rows; see `repeating.py`."""
-    repeatable = Precondition.SAME_TOPIC, Precondition.NO_NEW_RECORDS, Precondition.SAME_READERS
-    return any(precondition.has_failed(error) for precondition in repeatable)
+    preconditions = Precondition.SAME_TOPIC, Precondition.NO_NEW_RECORDS, Precondition.SAME_READERS
+    return any(precondition.has_failed(error) for precondition in preconditions)
 
 
 def check_same_table(topic: Topic, point: ReadPoint) -> None:

@@ -38,7 +38,7 @@ def read_point_of(rows: Any, topic: Topic) -> ReadPoint | None:
     if not (type(rows).__name__ == "DuckDBPyRelation" and hasattr(type(rows), "materialize")):  # added in DuckDB 2
         return None
     ((text,),) = rows.query(_VARIABLE, f"SELECT getvariable('{_VARIABLE}')").fetchall()
-    if (found := json.loads(text or "{}").get(topic.row.origin)) is None:
+    if (saved_point := json.loads(text or "{}").get(topic.row.origin)) is None:
         return None
-    point, removed = found
-    return replace(ReadPoint.from_json(point), removed=removed)
+    point_json, removed_count = saved_point
+    return replace(ReadPoint.from_json(point_json), removed=removed_count)

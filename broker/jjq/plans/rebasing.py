@@ -20,7 +20,7 @@ def rebase(
     topic: Topic,
     points: Sequence[ReadPoint],
     where: Predicate,
-    now: ReadPoint | None = None,
+    current_point: ReadPoint | None = None,
     *,
     accepts_appends: bool = False,
 ) -> ReadPoint | None:
@@ -31,48 +31,52 @@ def rebase(
     if topic.key or not points:  # the commit of a keyed topic compares the keys itself
         return None
     with contextlib.suppress(TopicDeleted, DataLoss, OffsetOutOfRange, SchemaMismatch):
-        now = now or ReadPoint.of(topic)
-        if all(_is_unchanged(topic, point, now, where, accepts_appends) for point in points):
-            return now
+        current_point = current_point or ReadPoint.of(topic)
+        if all(_is_unchanged(topic, point, current_point, where, accepts_appends) for point in points):
+            return current_point
     return None
 
 
-def _is_unchanged(topic: Topic, point: ReadPoint, now: ReadPoint, where: Predicate, accepts_appends: bool) -> bool:
-    old = topic.pinned(point.topic_id)
-    old.refresh()
+def _is_unchanged(
+    topic: Topic, point: ReadPoint, current_point: ReadPoint, where: Predicate, accepts_appends: bool
+) -> bool:
+    old_topic = topic.pinned(point.topic_id)
+    old_topic.refresh()
     # The new rows may have been computed from any of the erased ones.
-    is_redacted = max(last_redacted(old.row), last_redacted(topic.row)) > (point.redacted_at or 0)
-    if old.key or is_redacted or last_emptied(old.row) != point.emptied_at or was_trimmed(old, point):
+    is_redacted = max(last_redacted(old_topic.row), last_redacted(topic.row)) > (point.redacted_at or 0)
+    if old_topic.key or is_redacted or last_emptied(old_topic.row) != point.emptied_at or was_trimmed(old_topic, point):
         return False
-    types = [{field.name: field.type for field in source.select(None)} for source in (old, topic)]
+    types = [{field.name: field.type for field in source.select(None)} for source in (old_topic, topic)]
     if any(types[0].get(path[0]) != types[1].get(path[0]) for path in paths(where)):
         return False
-    return point == now or _same_rows(_matching(old, point, where), _matching(topic, now, where), accepts_appends)
+    return point == current_point or _same_rows(
+        _read_matches(old_topic, point, where), _read_matches(topic, current_point, where), accepts_appends
+    )
 
 
-def _matching(topic: Topic, point: ReadPoint, where: Predicate) -> Iterator[pa.Table]:
+def _read_matches(topic: Topic, point: ReadPoint, where: Predicate) -> Iterator[pa.Table]:
     """Yield the matching rows, in tables of one partition each."""
     for batch in Records.at(topic, point).matching(filter_of(where), (*topic.select(None).names, *CARRIED)):
         for _, rows in by_partition(batch):
             yield pa.table(rows)
 
 
-def _same_rows(before: Iterator[pa.Table], after: Iterator[pa.Table], accepts_appends: bool) -> bool:
+def _same_rows(old_tables: Iterator[pa.Table], new_tables: Iterator[pa.Table], accepts_appends: bool) -> bool:
     """The two sides may be divided differently. A column that was added in between must be null."""
-    old = next(before, None)
-    new = next(after, None)
-    while old and new:
-        if accepts_appends and new["_partition"][0] != old["_partition"][0]:
-            new = next(after, None)
+    old_rows = next(old_tables, None)
+    new_rows = next(new_tables, None)
+    while old_rows and new_rows:
+        if accepts_appends and new_rows["_partition"][0] != old_rows["_partition"][0]:
+            new_rows = next(new_tables, None)
             continue
-        count = min(len(old), len(new))
-        if not all(map(_same_values, conform(old[:count], new.schema).columns, new[:count].columns)):
+        count = min(len(old_rows), len(new_rows))
+        if not all(map(_same_values, conform(old_rows[:count], new_rows.schema).columns, new_rows[:count].columns)):
             return False
-        old = old[count:] or next(before, None)
-        new = new[count:] or next(after, None)
-    return not old and (accepts_appends or not new)
+        old_rows = old_rows[count:] or next(old_tables, None)
+        new_rows = new_rows[count:] or next(new_tables, None)
+    return not old_rows and (accepts_appends or not new_rows)
 
 
-def _same_values(old: pa.ChunkedArray, new: pa.ChunkedArray) -> bool:
+def _same_values(old_column: pa.ChunkedArray, new_column: pa.ChunkedArray) -> bool:
     """Unlike Arrow's `equals`, this counts NaN as equal to itself."""
-    return bool(old.equals(new) or repr(old.to_pylist()) == repr(new.to_pylist()))
+    return bool(old_column.equals(new_column) or repr(old_column.to_pylist()) == repr(new_column.to_pylist()))

@@ -89,10 +89,10 @@ def repeating(
             with losing_as_conflict(draft or point.topic), removal_as_conflict(store, point):
                 return attempt(point)
         except CommitConflict as error:
-            later = _next_point(store, point, where, error, accepts_appends)
-            if later is None or not _exists(store, draft):
+            next_point = _next_point(store, point, where, error, accepts_appends)
+            if next_point is None or not _draft_exists(store, draft):
                 raise
-            point = later
+            point = next_point
     with losing_as_conflict(draft or point.topic), removal_as_conflict(store, point):
         return attempt(point)
 
@@ -105,20 +105,20 @@ def _next_point(
     if where is None or not may_copy_again(error) or not store.backend.features().marks:
         return None
     with contextlib.suppress(TopicNotFound, TopicDeleted):
-        old = store.topic_by_id(point.topic_id)
-        topic, now = latest(old)
-        is_same = (old.partitions, old.schema_version, old.config) == (
+        old_topic = store.topic_by_id(point.topic_id)
+        topic, current_point = latest(old_topic)
+        is_same = (old_topic.partitions, old_topic.schema_version, old_topic.config) == (
             topic.partitions,
             topic.schema_version,
             topic.config,
         )
-        if is_same and now != point:
-            return rebase(topic.pinned(), [point], where, now, accepts_appends=accepts_appends)
+        if is_same and current_point != point:
+            return rebase(topic.pinned(), [point], where, current_point, accepts_appends=accepts_appends)
     return None
 
 
-def _exists(store: WriteStore, draft: str | None) -> bool:
-    """A redaction or erasure discards drafts."""
+def _draft_exists(store: WriteStore, draft: str | None) -> bool:
+    """Return False if the draft has been discarded, as by a redaction or erasure."""
     with contextlib.suppress(TopicNotFound):
         return draft is None or bool(store.topic(draft))
     return False

@@ -38,7 +38,7 @@ from jjq.start import At, parse
 
 _CHUNK_BYTES = 64 << 20  # each comparison with the changed keys visits all of them
 _LOOKUP_KEYS = 1000  # more keys are found by a scan
-_STRUCTURE = ("key", "sequence_by", "cleanup_policy", "timestamps")
+_STRUCTURAL_SETTINGS = ("key", "sequence_by", "cleanup_policy", "timestamps")
 LIMITS = ("retention_us", "retention_bytes", "retention_segments", "history_us")
 _log = logging.getLogger("jjq.topic")
 
@@ -52,21 +52,21 @@ class Restore:
         self._topic = correction.topic
         self._point = correction.point
         self._operation = "revert" if is_revert else "restore"
-        self._when = _parse(self._topic, time, version)
-        self._removed: int | None = None  # the rows that `run` removes, unless it replaces all
-        past = self._locate()
-        self.source = past.topic
-        self.ends = past.ends
-        self._places = past.places
+        self._target = _parse_target(self._topic, time, version)
+        self._removed_count: int | None = None  # the rows that `run` removes, unless it replaces all
+        past_state = self._locate_target()
+        self.source = past_state.topic
+        self.ends = past_state.ends
+        self._end_positions = past_state.places
         self._config = self._earlier_config()
-        if isinstance(self._when, At):
-            _check_time(self._topic, past, self._when.us)
-        elif isinstance(self._when, ReadPoint) and not is_revert:
-            warn_of_unknown_trim(self.source, self._when)
+        if isinstance(self._target, At):
+            _check_time(self._topic, past_state, self._target.us)
+        elif isinstance(self._target, ReadPoint) and not is_revert:
+            warn_of_unknown_trim(self.source, self._target)
 
-    def _locate(self) -> Past[Topic]:
-        state = f"version {self._when}" if isinstance(self._when, int) else "that state"
-        return locate(self._topic, self._when).require(f"restored to {state}")
+    def _locate_target(self) -> Past[Topic]:
+        state = f"version {self._target}" if isinstance(self._target, int) else "that state"
+        return locate(self._topic, self._target).require(f"restored to {state}")
 
     @property
     def changes_nothing(self) -> bool:
@@ -80,17 +80,20 @@ class Restore:
     @functools.cached_property
     def forgotten_deletes(self) -> int:
         """The deletes that a base keeps for their sequence. Their keys are erased, so they cannot be copied."""
-        if not self.source.config.sequence_by or not (bases := self.source._bases()):
+        if not self.source.config.sequence_by or not (snapshots := self.source._bases()):
             return 0
-        ends = {p: (bases[p].end if p in bases else 0, lineage) for p, (_, lineage) in self._places.items()}
-        records = Records(self.source, ends, skips_loss=self._reverts_incomplete_base)
-        return sum(base.rows for base in bases.values()) - sum(map(len, records.read(())))
+        end_positions = {
+            partition: (snapshots[partition].end if partition in snapshots else 0, lineage)
+            for partition, (_, lineage) in self._end_positions.items()
+        }
+        records = Records(self.source, end_positions, skips_loss=self._reverts_incomplete_base)
+        return sum(snapshot.rows for snapshot in snapshots.values()) - sum(map(len, records.read(())))
 
     @functools.cached_property
     def _reverts_incomplete_base(self) -> bool:
         """Whether a revert copies a base that lacks lost records. The copy has no way to report those."""
-        bases = self.source._bases().values() if self._operation == "revert" else ()
-        return any(base.intact_from > base.start for base in bases)
+        snapshots = self.source._bases().values() if self._operation == "revert" else ()
+        return any(snapshot.intact_from > snapshot.start for snapshot in snapshots)
 
     @functools.cached_property
     def forgotten(self) -> str:
@@ -105,8 +108,8 @@ class Restore:
                 "a lower sequence can bring such a key back"
             )
         if self.replaces_topic and (source.key or source.config.cleanup_policy == "compact"):
-            starts = table_starts(source.offsets(), source._bases().values())
-            if any(start > emptied_at(source.row, partition) for partition, start in starts.items()):
+            start_offsets = table_starts(source.offsets(), source._bases().values())
+            if any(start > emptied_at(source.row, partition) for partition, start in start_offsets.items()):
                 return (
                     f"{subject} that its oldest records were removed, so reads no longer report that keys are missing"
                 )
@@ -125,13 +128,11 @@ class Restore:
                 self.copy_to(plan.draft, files, progress)
             else:
                 stage_records(store.stage, self._topic, self._reversed_changes(progress), files)
-            if isinstance(self._when, int):
-                self._locate()  # records may have expired before they were copied
-            replace(plan, change=Change(self._operation, self._removed)).commit(store, files)
-        if lowered := self.shortened_retention:
-            _log.warning(
-                "the restore of topic %r lowered %s; `jjq topic alter` changes that", self._topic.name, lowered
-            )
+            if isinstance(self._target, int):
+                self._locate_target()  # records may have expired before they were copied
+            replace(plan, change=Change(self._operation, self._removed_count)).commit(store, files)
+        if limits := self.shortened_retention:
+            _log.warning("the restore of topic %r lowered %s; `jjq topic alter` changes that", self._topic.name, limits)
 
     def warn_of_forgotten(self) -> None:
         if self.forgotten:
@@ -150,22 +151,22 @@ class Restore:
         `split` divides the records into ranges, which are copied in turn.
         """
         if self.source is self._topic:
-            self._removed = sum(self._point.ends.values()) - sum(self.ends.values())
-        records = Records(self.source, self._places, False, progress, skips_loss=self._reverts_incomplete_base)
+            self._removed_count = sum(self._point.ends.values()) - sum(self.ends.values())
+        records = Records(self.source, self._end_positions, False, progress, skips_loss=self._reverts_incomplete_base)
         for record_range in split(records):
             copy_records(self._store, draft, record_range, files, keeps_age=self._operation == "revert")
         self._note_backdated(draft)
-        return Change(self._operation, self._removed)
+        return Change(self._operation, self._removed_count)
 
     def _note_backdated(self, draft: str) -> None:
         """Tells the draft which of the copied rows are backdated."""
-        spans = []
+        backdated_ranges = []
         for partition, start, end in self.source.row.swap.backdated:
             copied_end = self.ends[partition]
             if start < copied_end:
-                spans.append(Backdated(partition, start - copied_end, min(end - copied_end, 0)))
-        if spans:
-            self._store.topic(draft).note_backdated(spans)
+                backdated_ranges.append(Backdated(partition, start - copied_end, min(end - copied_end, 0)))
+        if backdated_ranges:
+            self._store.topic(draft).note_backdated(backdated_ranges)
 
     def _earlier_config(self) -> TopicConfig:
         """The current settings, except for those that a replacement has changed since the source was current."""
@@ -176,14 +177,14 @@ class Restore:
         if self._operation == "revert":  # as if the source itself had returned
             return TopicConfig.from_dict(source.row.config | raised_limits(topic.row, source.row))
         if (source.schema is None) != (topic.schema is None) or any(
-            getattr(source.config, name) != getattr(topic.config, name) for name in _STRUCTURE
+            getattr(source.config, name) != getattr(topic.config, name) for name in _STRUCTURAL_SETTINGS
         ):
             return source.config
-        since = source.row.swap.swapped_at
-        changed = {name for name in source.config.to_dict() if topic.row.swap.has_changed(name, since)}
-        if not changed.isdisjoint(LIMITS):  # some of them exclude each other
-            changed.update(LIMITS)
-        return replace(topic.config, **{name: getattr(source.config, name) for name in changed})
+        swapped_at = source.row.swap.swapped_at
+        changed_settings = {name for name in source.config.to_dict() if topic.row.swap.has_changed(name, swapped_at)}
+        if not changed_settings.isdisjoint(LIMITS):  # some of them exclude each other
+            changed_settings.update(LIMITS)
+        return replace(topic.config, **{name: getattr(source.config, name) for name in changed_settings})
 
     @property
     def shortened_retention(self) -> str:
@@ -210,41 +211,41 @@ class Restore:
             self._store, self._topic.name, mode, self._point, schema=schema, partitions=partitions, **settings
         )
 
-    def _earlier_rows(self, keys: pa.Array, progress: Progress) -> Iterator[pa.RecordBatch]:
+    def _read_earlier_rows(self, keys: pa.Array, progress: Progress) -> Iterator[pa.RecordBatch]:
         """Reads the earlier rows of these record keys. The result may include other keys."""
         topic = self._topic
         if len(keys) > _LOOKUP_KEYS or not topic.uses_snapshots():
-            return Records(topic, self._places, True, progress).read_whole()
-        parts = [
-            part._replace(end=self.ends[part.partition], lineage=self._places[part.partition][1])
-            for part in lookup_parts(topic, keys.to_pylist())
+            return Records(topic, self._end_positions, True, progress).read_whole()
+        lookups = [
+            lookup._replace(end=self.ends[lookup.partition], lineage=self._end_positions[lookup.partition][1])
+            for lookup in lookup_parts(topic, keys.to_pylist())
         ]
-        return topic.read_table(TableRead(parts, topic.select(None), CARRIED))
+        return topic.read_table(TableRead(lookups, topic.select(None), CARRIED))
 
     def _reversed_changes(self, progress: Progress) -> Iterator[pa.RecordBatch]:
         """For each key that has changed, its earlier row or else a delete."""
         topic = self._topic
-        now = self._point.ends
-        restored = list[pa.Array]()
-        changed = topic.read(self.ends, now, [], ["_key"]).read_all()["_key"].unique()
-        earlier = rebatch(self._earlier_rows(changed, progress), _CHUNK_BYTES)
-        for batch in earlier:
-            wanted = batch.filter(pc.is_in(batch["_key"], changed))
-            restored.append(wanted["_key"])
-            yield wanted
-        rows = topic.read(self.ends, now, topic.key, ["_key"], latest_by_key=True).read_all()
-        added = rows.filter(pc.invert(pc.is_in(rows["_key"], pa.chunked_array(restored, pa.binary()))))
-        self._removed = len(added)
-        yield from added.append_column(DELETED, pa.repeat(True, len(added))).to_batches()
+        current_ends = self._point.ends
+        restored_keys = list[pa.Array]()
+        changed_keys = topic.read(self.ends, current_ends, [], ["_key"]).read_all()["_key"].unique()
+        earlier_batches = rebatch(self._read_earlier_rows(changed_keys, progress), _CHUNK_BYTES)
+        for batch in earlier_batches:
+            restored_rows = batch.filter(pc.is_in(batch["_key"], changed_keys))
+            restored_keys.append(restored_rows["_key"])
+            yield restored_rows
+        rows = topic.read(self.ends, current_ends, topic.key, ["_key"], latest_by_key=True).read_all()
+        added_rows = rows.filter(pc.invert(pc.is_in(rows["_key"], pa.chunked_array(restored_keys, pa.binary()))))
+        self._removed_count = len(added_rows)
+        yield from added_rows.append_column(DELETED, pa.repeat(True, len(added_rows))).to_batches()
 
 
-def raised_limits(current: TopicRow, replaced: TopicRow) -> dict[str, int | None]:
+def raised_limits(current_topic: TopicRow, replaced_topic: TopicRow) -> dict[str, int | None]:
     """The limits that only `alter_topic` has raised or removed since the replacement. A revert keeps them."""
     return {
-        name: current.config.get(name)
+        name: current_topic.config.get(name)
         for name in LIMITS
-        if (current.config.get(name) or math.inf) > (replaced.config.get(name) or math.inf)
-        and not current.swap.has_changed(name, _replaced_at(replaced))
+        if (current_topic.config.get(name) or math.inf) > (replaced_topic.config.get(name) or math.inf)
+        and not current_topic.swap.has_changed(name, _replaced_at(replaced_topic))
     }
 
 
@@ -253,63 +254,65 @@ def _replaced_at(topic: TopicRow) -> int:
     return periods[-1][1] if periods else 0
 
 
-def lowered_limits(before: TopicConfig, after: TopicConfig) -> str:
-    limits = ((name, getattr(before, name), getattr(after, name)) for name in LIMITS)
+def lowered_limits(old_config: TopicConfig, new_config: TopicConfig) -> str:
+    limits = ((name, getattr(old_config, name), getattr(new_config, name)) for name in LIMITS)
     return ", ".join(
-        f"{name.removesuffix('_us')} from {written(name, old)} to {written(name, new)}"
-        for name, old, new in limits
-        if (new or math.inf) < (old or math.inf)
+        f"{name.removesuffix('_us')} from {written(name, old_limit)} to {written(name, new_limit)}"
+        for name, old_limit, new_limit in limits
+        if (new_limit or math.inf) < (old_limit or math.inf)
     )
 
 
-def _parse(topic: Topic, time: Any, version: Any) -> At | ReadPoint | Mapping[Any, int] | int:
+def _parse_target(topic: Topic, time: Any, version: Any) -> At | ReadPoint | Mapping[Any, int] | int:
     if (time is None) == (version is None):
         raise InvalidArgument("a restore needs either a time or a version")
     if version is not None:
         return check_version(version)
     if isinstance(time, ReadPoint) or (isinstance(time, Mapping) and all(type(end) is int for end in time.values())):
         return time
-    if not isinstance(at := parse(time, "time", now := topic._source.now_us()), At):
+    if not isinstance(moment := parse(time, "time", now := topic._source.now_us()), At):
         raise InvalidArgument(
             f"restore to a time or to end offsets by partition, not to {short_repr(time)}",
             hint=Hint("pass a version as version=N", cli="give a version with --version"),
         )
-    if at.us > now:
-        raise InvalidArgument(f"{iso(at.us)} is in the future; the store's clock shows {iso(now)}")
-    return at
+    if moment.us > now:
+        raise InvalidArgument(f"{iso(moment.us)} is in the future; the store's clock shows {iso(now)}")
+    return moment
 
 
 def _has_later_records(topic: Topic, time_us: int) -> bool:
     """Whether a record was written after a time, or has a timestamp that a read at that time leaves out."""
-    return any(base.max_ts >= time_us for base in topic._bases().values()) or any(
+    return any(snapshot.max_ts >= time_us for snapshot in topic._bases().values()) or any(
         segment.appended_at > time_us or (segment.max_timestamp or 0) >= time_us for segment in topic.segments()
     )
 
 
-def _check_time(current: Topic, past: Past[Topic], time_us: int) -> None:
+def _check_time(current_topic: Topic, past_state: Past[Topic], time_us: int) -> None:
     """Refuses a time at which a read of the table would show other rows than the restore gives. Both are inclusive."""
-    topic = past.topic
-    reads_other_topic = current.config.timestamps == "producer" and topic is not current
+    topic = past_state.topic
+    reads_other_topic = current_topic.config.timestamps == "producer" and topic is not current_topic
     if reads_other_topic or (topic.config.timestamps == "producer" and _has_later_records(topic, time_us)):
         raise InvalidArgument(
             f"topic {topic.name!r} has producer timestamps, which do not say when its records were written; restore it "
             f"to a version from `jjq topic versions {topic.name}` or to a read point, or delete the wrong rows by a "
             "condition"
         )
-    _check_write_at(past, time_us)
-    if not any(past.ends.values()) and time_us < topic.created_at and not topic.row.swap.was_current(time_us):
+    _check_write_at(past_state, time_us)
+    if not any(past_state.ends.values()) and time_us < topic.created_at and not topic.row.swap.was_current(time_us):
         message = f"topic {topic.name!r} cannot be restored to a state before its creation at {iso(topic.created_at)}"
         raise DataLoss(message, topic=topic.name, partition=0, asked=0, earliest=0, lost=0)
 
 
-def _check_write_at(past: Past[Topic], time_us: int) -> None:
+def _check_write_at(past_state: Past[Topic], time_us: int) -> None:
     """A version's or commit's time names the state after it. A push's may mean the last good or the first bad record."""
-    topic = past.topic
+    topic = past_state.topic
     if topic.row.swap.swapped_at != time_us and not any(start == time_us for start, _ in topic.row.swap.current_during):
-        before = dict(enumerate(topic.past_state(time_us).ends))
-        if all(end <= before[partition] for partition, end in past.ends.items()):
+        earlier_ends = dict(enumerate(topic.past_state(time_us).ends))
+        if all(end <= earlier_ends[partition] for partition, end in past_state.ends.items()):
             return
-        version = next((found for found in versions_after(topic, before) if found.includes(past.ends)), None)
+        version = next(
+            (version for version in versions_after(topic, earlier_ends) if version.includes(past_state.ends)), None
+        )
         if topic._log.has_feed_versions() and (version is None or (version.is_push and version.time != time_us)):
             raise InvalidArgument(
                 f"records were pushed to topic {topic.name!r} at exactly {iso(time_us)}; restore to {iso(time_us - 1)} "

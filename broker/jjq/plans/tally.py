@@ -17,42 +17,46 @@ class Tally:
         self._draft = draft
         self._point = point
         self._is_strict = is_strict
-        self._parts = [Copied(end, 0) for end, _ in point.places]
+        self._summaries = [Copied(end, 0) for end, _ in point.places]
         self.keeps_offsets = draft.row.swap.keeps_offsets
         self.is_only_marked = draft.row.swap.is_only_marked
 
-    def note(self, partition: int, changed: pa.Array, removed: pa.Array) -> None:
-        """Takes ascending offsets that follow those of the partition's last call. `changed` includes `removed`."""
-        part = self._parts[partition]
-        if part.first_changed < 0:
-            part = part._replace(first_changed=changed[0].as_py())
-        if len(removed):
-            first = part.first_removed if part.removed else removed[0].as_py()
-            part = part._replace(
-                removed=part.removed + len(removed), first_removed=first, floor=removed[-1].as_py() + 1
+    def note(self, partition: int, changed_offsets: pa.Array, removed_offsets: pa.Array) -> None:
+        """Takes ascending offsets that follow those of the partition's last call. `changed_offsets` includes `removed_offsets`."""
+        summary = self._summaries[partition]
+        if summary.first_changed < 0:
+            summary = summary._replace(first_changed=changed_offsets[0].as_py())
+        if len(removed_offsets):
+            first_removed = summary.first_removed if summary.removed else removed_offsets[0].as_py()
+            summary = summary._replace(
+                removed=summary.removed + len(removed_offsets),
+                first_removed=first_removed,
+                floor=removed_offsets[-1].as_py() + 1,
             )
-        self._parts[partition] = part
+        self._summaries[partition] = summary
 
-    def note_inserts(self, partition: int, first: int, last: int) -> None:
-        """New rows may go before the records from offset `first` to `last`. Call this after the last `note`."""
-        part = self._parts[partition]
-        first = min(first, part.first_removed) if part.floor else first
-        self._parts[partition] = part._replace(first_removed=first, floor=max(part.floor, last))
+    def note_inserts(self, partition: int, first_offset: int, last_offset: int) -> None:
+        """New rows may go before the records from offset `first_offset` to `last_offset`. Call this after the last `note`."""
+        summary = self._summaries[partition]
+        first_offset = min(first_offset, summary.first_removed) if summary.floor else first_offset
+        self._summaries[partition] = summary._replace(first_removed=first_offset, floor=max(summary.floor, last_offset))
 
-    def note_refilled(self, partition: int, first: int, count: int) -> None:
-        """Notes that new rows, from offset `first` on, take `count` removed offsets. Call this after the last `note`."""
-        part = self._parts[partition]
-        first = min(first, part.first_removed)
-        self._parts[partition] = part._replace(first_removed=first, removed=part.removed - count)
+    def note_refilled(self, partition: int, first_offset: int, count: int) -> None:
+        """Notes that new rows, from offset `first_offset` on, take `count` removed offsets. Call this after the last `note`."""
+        summary = self._summaries[partition]
+        first_offset = min(first_offset, summary.first_removed)
+        self._summaries[partition] = summary._replace(first_removed=first_offset, removed=summary.removed - count)
 
     def send(self, records: Records, rows: Counter[int]) -> None:
         if self._draft.row.swap.mode != CORRECT:
             return
-        parts = []
-        bases = records.topic._bases()
-        for part, bounds in zip(self._parts, records.topic.offsets(), strict=False):
-            count = rows[bounds.partition]
+        summaries = []
+        base_snapshots = records.topic._bases()
+        for summary, offsets in zip(self._summaries, records.topic.offsets(), strict=False):
+            count = rows[offsets.partition]
             # The copy closes the gaps between the rows of a base, and retention may have passed the read point.
-            floor = max(part.floor, bounds.start) if bounds.partition in bases else part.floor
-            parts.append(part._replace(rows=count, floor=floor, end=part.end if count else max(part.end, bounds.start)))
-        self._draft.begin_copy(parts, self._point.removed, self._is_strict)
+            floor = max(summary.floor, offsets.start) if offsets.partition in base_snapshots else summary.floor
+            summaries.append(
+                summary._replace(rows=count, floor=floor, end=summary.end if count else max(summary.end, offsets.start))
+            )
+        self._draft.begin_copy(summaries, self._point.removed, self._is_strict)

@@ -47,30 +47,30 @@ class RemovedRecords(NamedTuple):
         return count == end - start
 
 
-def find_early_rows(records: Records, part: Divided, where: Filter, new: pa.Table) -> EarlyRows:
+def find_early_rows(records: Records, task: Divided, where: Filter, new_rows: pa.Table) -> EarlyRows:
     """Compares a partition's new rows, which are sorted by time, with its records. Those that match are being removed."""
-    times = new["_timestamp"].cast(pa.int64()).to_pylist()
-    pieces = [piece for piece in part.pieces if piece.start < part.log_start]
-    segments = part.pieces[len(pieces) :]
+    times = new_rows["_timestamp"].cast(pa.int64()).to_pylist()
+    slices = [log_slice for log_slice in task.pieces if log_slice.start < task.log_start]
+    segments = task.pieces[len(slices) :]
     if segments:
-        pieces += records.topic.reader.within(segments, times[0], MAX_INT)
-    if not pieces:
+        slices += records.topic.reader.within(segments, times[0], MAX_INT)
+    if not slices:
         return EarlyRows([], [], [])
     first_offsets: list[int] = []
     later_offsets: list[int] = []
     count = 0
-    searched = records._replace(parts=[replace(part, pieces=pieces)])
-    for batch in searched.read(["_timestamp", "_offset", *where.stored.values()]):
-        stamps = batch["_timestamp"].cast(pa.int64())
-        reached = numbers_of(pc.cumulative_max(stamps))
+    candidates = records._replace(parts=[replace(task, pieces=slices)])
+    for batch in candidates.read(["_timestamp", "_offset", *where.stored.values()]):
+        timestamps = batch["_timestamp"].cast(pa.int64())
+        running_max = numbers_of(pc.cumulative_max(timestamps))
         offsets = numbers_of(batch["_offset"])
-        met = times[len(first_offsets) : bisect.bisect_right(times, reached[-1])]
-        first_offsets += [offsets[bisect.bisect_left(reached, time)] for time in met]
-        passed = times[len(later_offsets) : bisect.bisect_left(times, reached[-1])]
-        later_offsets += [offsets[bisect.bisect_right(reached, time)] for time in passed]
-        remaining = stamps.filter(pc.invert(matches(where, batch)))
-        if len(remaining):
-            count = max(count, bisect.bisect_left(times, pc.max(remaining).as_py()))
+        reached_times = times[len(first_offsets) : bisect.bisect_right(times, running_max[-1])]
+        first_offsets += [offsets[bisect.bisect_left(running_max, time)] for time in reached_times]
+        passed_times = times[len(later_offsets) : bisect.bisect_left(times, running_max[-1])]
+        later_offsets += [offsets[bisect.bisect_right(running_max, time)] for time in passed_times]
+        remaining_times = timestamps.filter(pc.invert(matches(where, batch)))
+        if len(remaining_times):
+            count = max(count, bisect.bisect_left(times, pc.max(remaining_times).as_py()))
         if count == len(times):
             break
     return EarlyRows(times[:count], first_offsets[:count], later_offsets[:count])
@@ -78,29 +78,31 @@ def find_early_rows(records: Records, part: Divided, where: Filter, new: pa.Tabl
 
 def find_removed(records: Records, where: Filter) -> dict[int, RemovedRecords]:
     """Returns the matching records of each partition that has any."""
-    found: dict[int, RemovedRecords] = {}
+    removed_by_partition: dict[int, RemovedRecords] = {}
     for batch in records.matching(where, ["_offset", "_timestamp"]):
         for partition, rows in partition_runs(batch):
             offsets = numbers_of(rows["_offset"])
             times = numbers_of(rows["_timestamp"].cast(pa.int64()))
-            removed = found.setdefault(partition, RemovedRecords([], {}))
-            removed.offsets.extend(offsets)
-            removed.last_by_time.update(zip(times, offsets, strict=True))
-    return found
+            removals = removed_by_partition.setdefault(partition, RemovedRecords([], {}))
+            removals.offsets.extend(offsets)
+            removals.last_by_time.update(zip(times, offsets, strict=True))
+    return removed_by_partition
 
 
-def choose_offsets(rows: EarlyRows, removed: RemovedRecords | None) -> list[int] | None:
+def choose_offsets(rows: EarlyRows, removals: RemovedRecords | None) -> list[int] | None:
     """Returns the offset before which each row goes, or None unless all of them have a place."""
-    if removed is None or len(removed.offsets) < len(rows.times):
+    if removals is None or len(removals.offsets) < len(rows.times):
         return None
-    spare = len(removed.offsets) - len(rows.times)
-    chosen = []
-    for index, (time, first, later) in enumerate(zip(*rows, strict=True)):
-        vacated = removed.offsets[spare + index]
-        if not removed.covers(vacated, first):  # an older record would have to move down
+    spare_count = len(removals.offsets) - len(rows.times)
+    insert_offsets = []
+    for index, (time, first_offset, later_offset) in enumerate(zip(*rows, strict=True)):
+        vacated_offset = removals.offsets[spare_count + index]
+        if not removals.covers(vacated_offset, first_offset):  # an older record would have to move down
             return None
-        replaced = max(removed.offsets[index], removed.last_by_time.get(time, 0))
-        if not removed.covers(later, replaced):  # a reader between those would get neither the old row nor the new one
+        replaced_offset = max(removals.offsets[index], removals.last_by_time.get(time, 0))
+        if not removals.covers(
+            later_offset, replaced_offset
+        ):  # a reader between those would get neither the old row nor the new one
             return None
-        chosen.append(min(vacated, later))
-    return chosen
+        insert_offsets.append(min(vacated_offset, later_offset))
+    return insert_offsets

@@ -118,9 +118,8 @@ def stage_records(
         size = 0
         previous_partition = None
         for partition, rows in (run for batch in batches for run in by_partition(batch)):
-            if (
-                partition != previous_partition and size > _STAGE_BYTES
-            ):  # a stage buffers rows for each of its partitions
+            # A stage buffers rows for each of its partitions.
+            if partition != previous_partition and size > _STAGE_BYTES:
                 files += stage.finish()
                 stage = stack.enter_context(new_stage())
                 size = 0

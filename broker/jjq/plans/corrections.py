@@ -156,9 +156,9 @@ class Correction:
         def records() -> Iterator[pa.Table]:
             checked_provenances = {provenance}
             for table in itertools.chain(first_tables, new_tables):
-                if (
-                    table_provenance := self._provenance_of(table, key)
-                ) not in checked_provenances:  # files can differ in their columns
+                # Files can differ in their columns.
+                table_provenance = self._provenance_of(table, key)
+                if table_provenance not in checked_provenances:
                     check_losses(topic, where.predicate, table_provenance)
                     checked_provenances.add(table_provenance)
                 yield self._as_records(table, key)

@@ -154,9 +154,8 @@ def _requests(draft_files: Sequence[StagedFile | Slice]) -> Iterator[list[Staged
         files_by_partition.setdefault(file.partition, []).append(file)
     request = list[StagedFile | Slice]()
     size = 0
-    for file in (
-        file for layer in itertools.zip_longest(*files_by_partition.values()) for file in layer if file is not None
-    ):
+    layers = itertools.zip_longest(*files_by_partition.values())
+    for file in (file for layer in layers for file in layer if file is not None):
         if len(request) == _REQUEST_PARTS or size > _REQUEST_BYTES:
             yield request
             request = []

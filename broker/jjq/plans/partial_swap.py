@@ -81,9 +81,8 @@ def copy_remaining(
 
     def rewrite(old_records: Records) -> Iterator[pa.RecordBatch]:
         nonlocal removed_count
-        for batch, actions in label_records(
-            old_records.read_whole([order_column, *where.stored.values()]), pending_rows
-        ):
+        batches_to_rewrite = old_records.read_whole([order_column, *where.stored.values()])
+        for batch, actions in label_records(batches_to_rewrite, pending_rows):
             removed_count += pc.equal(actions, REMOVED).true_count
             yield remaining(batch, actions)
 
@@ -202,9 +201,8 @@ def _insertion_points(records: Records, pending_rows: dict[int | None, pa.Table]
         if (new_rows := pending_rows.get(task.part.rows.partition)) is None:
             continue
         min_ts, max_ts = (new_rows["_timestamp"][index].value for index in (0, -1))
-        segments = [
-            log_slice for log_slice in task.pieces if log_slice.start >= task.log_start
-        ]  # a base is always rewritten
+        # A base snapshot is always rewritten.
+        segments = [log_slice for log_slice in task.pieces if log_slice.start >= task.log_start]
         if slices := records.topic.reader.within(segments, min_ts + 1, _LAST_US) if segments else ():
             for batch in records._replace(parts=[replace(task, pieces=slices)]).read(["_timestamp", "_offset"]):
                 times = batch["_timestamp"].cast(pa.int64())
@@ -226,9 +224,8 @@ def _partition_and_sort(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dict
     routed_batches: dict[int, list[pa.RecordBatch]] = {}
     for given_partition, rows in (run for batch in batches for run in by_partition(batch)):
         table = pa.Table.from_batches([rows if given_partition is None else rows.drop_columns("_partition")])
-        for partition, batch in split(
-            topic, table, None if given_partition is None else topic.check_partition(given_partition), 0
-        ):
+        fixed_partition = None if given_partition is None else topic.check_partition(given_partition)
+        for partition, batch in split(topic, table, fixed_partition, 0):
             column = pa.repeat(pa.scalar(partition, pa.int32()), len(batch))
             routed_batches.setdefault(partition, []).append(batch.append_column("_partition", column))
     return {
@@ -255,9 +252,8 @@ def _merge_new_rows(
                 new_rows[:due_count].select(old_rows.schema.names).cast(old_rows.schema),
                 new_rows[due_count:],
             )
-            order = pc.sort_indices(
-                pa.concat_arrays([running_max, *new_rows[column].cast(pa.int64()).chunks])
-            )  # stable
+            # The sort is stable.
+            order = pc.sort_indices(pa.concat_arrays([running_max, *new_rows[column].cast(pa.int64()).chunks]))
             all_rows = pa.concat_batches([old_rows, *new_rows.to_batches()])
             yield all_rows.take(order), pa.concat_arrays([actions, pa.repeat(_NEW, due_count)]).take(order)
 
@@ -291,11 +287,10 @@ def check_current(
         .group_by("key", use_threads=False)
         .aggregate([("before", "last"), ("after", "last")])
     )
-    if len(
-        stale_keys := last_actions["key"].filter(
-            pc.xor(pc.equal(last_actions["before_last"], KEPT), pc.equal(last_actions["after_last"], KEPT))
-        )
-    ):
+    stale_keys = last_actions["key"].filter(
+        pc.xor(pc.equal(last_actions["before_last"], KEPT), pc.equal(last_actions["after_last"], KEPT))
+    )
+    if len(stale_keys):
         raise _outdated_value_error(topic, stale_keys[0].as_py())
 
 

@@ -49,7 +49,9 @@ def _is_unchanged(
     types = [{field.name: field.type for field in source.select(None)} for source in (old_topic, topic)]
     if any(types[0].get(path[0]) != types[1].get(path[0]) for path in paths(where)):
         return False
-    return point == current_point or _same_rows(
+    if point == current_point:
+        return True
+    return _same_rows(
         _read_matches(old_topic, point, where), _read_matches(topic, current_point, where), accepts_appends
     )
 

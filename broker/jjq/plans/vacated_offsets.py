@@ -100,9 +100,8 @@ def choose_offsets(rows: EarlyRows, removals: RemovedRecords | None) -> list[int
         if not removals.covers(vacated_offset, first_offset):  # an older record would have to move down
             return None
         replaced_offset = max(removals.offsets[index], removals.last_by_time.get(time, 0))
-        if not removals.covers(
-            later_offset, replaced_offset
-        ):  # a reader between those would get neither the old row nor the new one
+        # A reader between these offsets would get neither the old row nor the new one.
+        if not removals.covers(later_offset, replaced_offset):
             return None
         insert_offsets.append(min(vacated_offset, later_offset))
     return insert_offsets

@@ -72,11 +72,7 @@ def recreate_awaited(catalog: Catalog, topic: TopicRow, topic_file: Mapping[str,
             GroupOffset(topic.id, topic.name, partition, *position, b"")
             for partition, position in start_positions.items()
         ]
-        catalog.groups.commit(
-            name,
-            None,
-            offsets,
-        )
+        catalog.groups.commit(name, None, offsets)
         descriptions.append(f"group {name} of topic {topic.name}")
     return descriptions
 

@@ -28,12 +28,12 @@ class Activity:
 
     @contextlib.contextmanager
     def timed(self) -> Iterator[None]:
-        began = time.monotonic()
+        started_at = time.monotonic()
         self.add(running=1)
         try:
             yield
         finally:
-            self.add(running=-1, seconds=time.monotonic() - began)
+            self.add(running=-1, seconds=time.monotonic() - started_at)
 
 
 BUCKET = {operation: Activity() for operation in ("read", "write", "find", "list", "delete")}
@@ -41,16 +41,20 @@ SNAPSHOTS = Activity()
 MAINTENANCE = Activity()  # the background checks for due work, including the runs that they start
 CHILDREN = Activity()  # a broker's child processes
 
-_OF_CHILDREN = {**BUCKET, "snapshots": SNAPSHOTS, "maintenance": MAINTENANCE}
+_CHILD_ACTIVITIES = {**BUCKET, "snapshots": SNAPSHOTS, "maintenance": MAINTENANCE}
 
 
 def totals() -> dict[str, dict[str, float]]:
     """Returns the counters that a child process reports to its broker."""
-    return {name: counted.totals.copy() for name, counted in _OF_CHILDREN.items()}
+    return {name: activity.totals.copy() for name, activity in _CHILD_ACTIVITIES.items()}
 
 
-def add_difference(before: Mapping[str, Mapping[str, float]], after: Mapping[str, Mapping[str, float]]) -> None:
+def add_difference(
+    old_totals: Mapping[str, Mapping[str, float]], new_totals: Mapping[str, Mapping[str, float]]
+) -> None:
     """Adds the work between two of another process's `totals` to this process's counters."""
-    for name, amounts in after.items():
-        earlier = before.get(name, {})
-        _OF_CHILDREN[name].add(**{field: amount - earlier.get(field, 0.0) for field, amount in amounts.items()})
+    for name, amounts in new_totals.items():
+        old_amounts = old_totals.get(name, {})
+        _CHILD_ACTIVITIES[name].add(
+            **{field: amount - old_amounts.get(field, 0.0) for field, amount in amounts.items()}
+        )

@@ -29,7 +29,7 @@ def on_event_loop() -> bool:
 
 
 def executor() -> ThreadPoolExecutor:
-    """It reuses idle threads and has no limit, so a call never queues behind calls that wait for records."""
+    """Returns this process's thread pool. It has no limit, so a call never queues behind calls that wait for records."""
     pid = os.getpid()
     return _executors.get(pid) or _executors.setdefault(pid, ThreadPoolExecutor(sys.maxsize, "jjq-await"))
 

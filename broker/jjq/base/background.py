@@ -43,10 +43,10 @@ class Task(Generic[Result]):
 
 def overlapped(call: Callable[[Item], Result], items: Iterable[Item], width: int = 8) -> Iterator[Result]:
     """Like `map`, with up to `width` calls in progress."""
-    running: deque[Task[Result]] = deque()
+    running_tasks: deque[Task[Result]] = deque()
     for item in items:
-        running.append(Task(partial(call, item)))
-        if len(running) >= width:
-            yield running.popleft().result()
-    while running:
-        yield running.popleft().result()
+        running_tasks.append(Task(partial(call, item)))
+        if len(running_tasks) >= width:
+            yield running_tasks.popleft().result()
+    while running_tasks:
+        yield running_tasks.popleft().result()

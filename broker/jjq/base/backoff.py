@@ -20,12 +20,12 @@ retry_limit = _RetryLimit()
 @contextlib.contextmanager
 def retrying_until(deadline: Callable[[], float]) -> Iterator[None]:
     """Within the block, this thread's requests to a broker are not retried after `deadline()`, a monotonic time."""
-    before = retry_limit.deadline
+    previous_deadline = retry_limit.deadline
     retry_limit.deadline = deadline
     try:
         yield
     finally:
-        retry_limit.deadline = before
+        retry_limit.deadline = previous_deadline
 
 
 class Backoff:

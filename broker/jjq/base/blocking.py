@@ -17,11 +17,11 @@ class WouldBlock(BaseException):
     """The call must run in a thread. Like a cancellation, this passes the handlers of errors."""
 
 
-class _Thread(threading.local):
+class _ThreadState(threading.local):
     may_block = True
 
 
-thread = _Thread()
+thread = _ThreadState()
 
 
 def before_blocking() -> None:
@@ -29,10 +29,10 @@ def before_blocking() -> None:
         raise WouldBlock
 
 
-def without_blocking(call: Callable[Arguments, Result], *given: Arguments.args, **named: Arguments.kwargs) -> Result:
-    before = thread.may_block
+def without_blocking(call: Callable[Arguments, Result], *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+    could_block = thread.may_block
     thread.may_block = False
     try:
-        return call(*given, **named)
+        return call(*args, **kwargs)
     finally:
-        thread.may_block = before
+        thread.may_block = could_block

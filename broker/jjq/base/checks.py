@@ -15,8 +15,8 @@ from jjq.errors import InvalidArgument
 
 MAX_INT = 1 << 62  # fits the catalog's 64-bit integers, even after adding a timestamp
 _FOREVER_S = 1e9  # a timeout above about thirty years means no timeout
-_MAX_SHOWN = 200
-_SIZES = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
+_MAX_REPR_CHARS = 200
+_BYTES_PER_UNIT = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([kmgt]?)(?:i?b)?", re.IGNORECASE)
 T = TypeVar("T")
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
@@ -28,12 +28,12 @@ def short_repr(value: object) -> str:
         text = hide_passwords(repr(value))
     except ValueError:  # sys.set_int_max_str_digits
         return "a number of thousands of digits"
-    return text if len(text) <= _MAX_SHOWN else f"{text[:_MAX_SHOWN]}... ({len(text):,} characters)"
+    return text if len(text) <= _MAX_REPR_CHARS else f"{text[:_MAX_REPR_CHARS]}... ({len(text):,} characters)"
 
 
-def counted(number: int, one: str, more: str | None = None) -> str:
-    """Format a count: `1 record`, `1,234 records`. `more` is an irregular plural."""
-    return f"{number:,} {one if number == 1 else more or one + 's'}"
+def counted(number: int, singular: str, plural: str | None = None) -> str:
+    """Format a count: `1 record`, `1,234 records`. `plural` is an irregular plural."""
+    return f"{number:,} {singular if number == 1 else plural or singular + 's'}"
 
 
 def sized(count: float) -> str:
@@ -45,26 +45,28 @@ def sized(count: float) -> str:
     return f"{count:.0f} B" if unit == 0 else f"{count:.1f} {_UNITS[unit]}"
 
 
-def check_int(value: object, what: str, low: int = 0, high: int = MAX_INT) -> int:
+def check_int(value: object, name: str, low: int = 0, high: int = MAX_INT) -> int:
     """Validate an integer from `low` to `high`."""
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-        upper = "" if high == MAX_INT else f" to {high}"
-        most = f"{what} can be at most {MAX_INT}" if isinstance(value, int) and value > high == MAX_INT else None
-        raise InvalidArgument(most or f"{what} must be a whole number from {low}{upper}, not {short_repr(value)}")
+        upper_limit = "" if high == MAX_INT else f" to {high}"
+        message = f"{name} can be at most {MAX_INT}" if isinstance(value, int) and value > high == MAX_INT else None
+        raise InvalidArgument(
+            message or f"{name} must be a whole number from {low}{upper_limit}, not {short_repr(value)}"
+        )
     return value
 
 
-def check_version(value: Any, what: str = "version") -> int:
+def check_version(value: Any, name: str = "version") -> int:
     """Validate a table's version. It often comes from a column, so it may be an integer of NumPy or Arrow."""
     with contextlib.suppress(TypeError):
         value = value if isinstance(value, bool) else operator.index(value)
-    return check_int(value, what)
+    return check_int(value, name)
 
 
-def flag(value: object, what: str) -> bool:
+def flag(value: object, name: str) -> bool:
     """Validate a bool. Other values are rejected because text such as `no` would count as true."""
     if not isinstance(value, bool):
-        raise InvalidArgument(f"{what} must be true or false, not {short_repr(value)}")
+        raise InvalidArgument(f"{name} must be true or false, not {short_repr(value)}")
     return value
 
 
@@ -73,20 +75,20 @@ def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     value = dict(pairs)
     if len(value) != len(pairs):
         names = [name for name, _ in pairs]
-        twice = next(name for name in names if names.count(name) > 1)
-        raise ValueError(f"the key {short_repr(twice)} appears twice")
+        repeated_name = next(name for name in names if names.count(name) > 1)
+        raise ValueError(f"the key {short_repr(repeated_name)} appears twice")
     return value
 
 
-def list_of(given: object, kind: type[T], what: str) -> list[T]:
-    """Validate an iterable of `kind` (not a string or mapping) and return a list. Errors begin with `what`."""
-    if not isinstance(given, Iterable) or isinstance(given, (str, bytes, Mapping)):
-        raise InvalidArgument(f"{what}, not one {type(given).__name__}")
-    found = list(given)
-    for each in found:
-        if not isinstance(each, kind):
-            raise InvalidArgument(f"{what}, but found {short_repr(each)} of type {type(each).__name__}")
-    return found
+def list_of(iterable: object, kind: type[T], expectation: str) -> list[T]:
+    """Validate an iterable of `kind` (not a string or mapping) and return a list. Errors begin with `expectation`."""
+    if not isinstance(iterable, Iterable) or isinstance(iterable, (str, bytes, Mapping)):
+        raise InvalidArgument(f"{expectation}, not one {type(iterable).__name__}")
+    elements = list(iterable)
+    for element in elements:
+        if not isinstance(element, kind):
+            raise InvalidArgument(f"{expectation}, but found {short_repr(element)} of type {type(element).__name__}")
+    return elements
 
 
 def timeout_s(timeout: object) -> float | None:
@@ -98,11 +100,11 @@ def timeout_s(timeout: object) -> float | None:
     return None if timeout > _FOREVER_S else float(timeout)
 
 
-def between(value: object, what: str, low: float, high: float) -> float:
+def between(value: object, name: str, low: float, high: float) -> float:
     """Validate an int or float from `low` to `high`."""
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not low <= value <= high:
-        upper = "" if math.isinf(high) else f" to {high:g}"
-        raise InvalidArgument(f"{what} must be a number from {low:g}{upper}, not {short_repr(value)}")
+        upper_limit = "" if math.isinf(high) else f" to {high:g}"
+        raise InvalidArgument(f"{name} must be a number from {low:g}{upper_limit}, not {short_repr(value)}")
     return value
 
 
@@ -131,20 +133,20 @@ def size(text: str, name: str = "") -> int:
     label = f"{name and name + ': '}{short_repr(text)}"
     if match is None:
         raise InvalidArgument(f"{label} is not a size; write 4096, 64KB or 1.5GB")
-    found = float(match.group(1)) * _SIZES[match.group(2).lower()]
-    if found > MAX_INT:
+    byte_count = float(match.group(1)) * _BYTES_PER_UNIT[match.group(2).lower()]
+    if byte_count > MAX_INT:
         raise InvalidArgument(f"{label} is too large for a size")
-    return int(found)
+    return int(byte_count)
 
 
-def byte_limit(value: object, what: str) -> int:
+def byte_limit(value: object, name: str) -> int:
     """Validate a byte limit given as a number, as text such as `64MB`, or as None for no limit."""
     if value is None:
         return MAX_INT
     if isinstance(value, str):
-        value = size(value, what)
+        value = size(value, name)
     if isinstance(value, bool) or not isinstance(value, int) or value < 1:
-        raise InvalidArgument(f"{what} must be a positive size, such as 1048576 or '64MB', not {short_repr(value)}")
+        raise InvalidArgument(f"{name} must be a positive size, such as 1048576 or '64MB', not {short_repr(value)}")
     return min(value, MAX_INT)
 
 

@@ -17,7 +17,7 @@ _UNITS = {
     "m": 60_000_000, "min": 60_000_000, "minute": 60_000_000, "h": 3_600_000_000, "hour": 3_600_000_000,
     "d": 86_400_000_000, "day": 86_400_000_000, "w": 604_800_000_000, "week": 604_800_000_000,
 }  # fmt: skip
-_RELATIVE = re.compile(r"^([+-])\s*(\d+(?:\.\d+)?)\s*([a-z]+)$")
+_RELATIVE_TIME = re.compile(r"^([+-])\s*(\d+(?:\.\d+)?)\s*([a-z]+)$")
 _DURATION = re.compile(r"^(\d+(?:\.\d+)?)\s*([a-z]+)$")
 # Also matches a bare date, so that it gets the error about a missing time zone.
 _ISO = re.compile(r"^\d{4}-\d{2}-\d{2}([T ].*)?$")
@@ -73,28 +73,30 @@ def stamp_us(value: datetime | int) -> int:
         raise InvalidArgument(
             f"a timestamp must be a datetime with a zone, or microseconds since the epoch, not {short_repr(value)}"
         )
-    if wrong := timestamp_problem(value):
-        raise InvalidArgument(f"timestamp {short_repr(value)} {wrong}; pushes take microseconds, or a time with a zone")
+    if problem := timestamp_problem(value):
+        raise InvalidArgument(
+            f"timestamp {short_repr(value)} {problem}; pushes take microseconds, or a time with a zone"
+        )
     return value
 
 
 def await_instant(ts_us: int, clock_us: int) -> bool:
     """Sleep until a clock that now shows `clock_us` has passed `ts_us`. Return False at once if that is far ahead."""
-    if 0 <= (ahead := ts_us - clock_us) <= _SKEW_US:
-        time.sleep((ahead + 1) / 1e6)
-    return ahead <= _SKEW_US
+    if 0 <= (ahead_us := ts_us - clock_us) <= _SKEW_US:
+        time.sleep((ahead_us + 1) / 1e6)
+    return ahead_us <= _SKEW_US
 
 
 def seek_time_us(value: object) -> int:
     """Validate the target of a seek by time, in microseconds."""
     if isinstance(value, (str, date)) or check_int(value, "a timestamp in microseconds", -MAX_INT) in SUSPICIOUS_US:
-        wrong = (
+        description = (
             short_repr(value)
             if isinstance(value, (str, date))
             else f"{value}, which looks like seconds or milliseconds"
         )
         raise InvalidArgument(
-            f"the time to seek must be in microseconds since 1970, not {wrong}; use resolve for a time with a "
+            f"the time to seek must be in microseconds since 1970, not {description}; use resolve for a time with a "
             "zone or a relative time such as '-10 minutes'"
         )
     return cast(int, value)
@@ -132,14 +134,14 @@ def parse_instant(text: str, now: int | None = None) -> int | None:
     Raises InvalidArgument for an ISO-8601 time without a zone and for a relative time with an unknown unit.
     """
     text = text.strip()
-    if match := _RELATIVE.match(text.lower()):
+    if match := _RELATIVE_TIME.match(text.lower()):
         sign, amount, unit = match.groups()
         unit_us = _unit_us(unit)
         if unit_us is None:
             raise InvalidArgument(
                 f"unknown unit {unit!r} in {text!r}; use one of ms, seconds, minutes, hours, days, weeks"
             )
-        delta = _microseconds(float(amount), unit_us, "a time relative to now")
+        delta = _to_microseconds(float(amount), unit_us, "a time relative to now")
         return (now_us() if now is None else now) + (delta if sign == "+" else -delta)
     if _ISO.match(text):
         try:
@@ -167,9 +169,9 @@ def parse_duration(value: timedelta | str | int | float | None, name: str) -> in
     if isinstance(value, timedelta):
         us = value // timedelta(microseconds=1)
     elif isinstance(value, (int, float)) and not isinstance(value, bool):
-        us = _microseconds(value, 1_000_000, name)
+        us = _to_microseconds(value, 1_000_000, name)
     elif (match := _DURATION.match(str(value).strip().lower())) and (unit_us := _unit_us(match.group(2))) is not None:
-        us = _microseconds(float(match.group(1)), unit_us, name)
+        us = _to_microseconds(float(match.group(1)), unit_us, name)
     else:
         raise InvalidArgument(f"{name} must be a duration such as '7 days' or '90 s', not {short_repr(value)}")
     if not 0 < us <= MAX_INT:
@@ -179,12 +181,12 @@ def parse_duration(value: timedelta | str | int | float | None, name: str) -> in
 
 def format_duration(us: int) -> str:
     """Format microseconds for `parse_duration`, in the largest exact unit: `7 days`, `90 min`."""
-    unit = next(each for each in ("day", "hour", "min", "s", "ms", "us") if us % _UNITS[each] == 0)
+    unit = next(name for name in ("day", "hour", "min", "s", "ms", "us") if us % _UNITS[name] == 0)
     count = us // _UNITS[unit]
     return f"{count} {unit}{'s' if unit in ('day', 'hour') and count != 1 else ''}"
 
 
-def _microseconds(amount: float, unit_us: int, name: str) -> int:
+def _to_microseconds(amount: float, unit_us: int, name: str) -> int:
     """Convert an amount to microseconds, rejecting NaN and overflow."""
     if not -MAX_INT <= amount * unit_us <= MAX_INT:
         raise InvalidArgument(f"{name} must be at most 146,000 years, not {short_repr(amount)}")

@@ -10,11 +10,11 @@ from jjq.base.checks import size
 
 DISK_CACHE_BYTES = "JJQ_DISK_CACHE_BYTES"
 # Addresses, paths and credentials, which need no parsing.
-_TEXTS = (
+_TEXT_VARIABLES = (
     *("CONFIG", "DEBUG", "BROKER", "TOKEN", "TLS_CA", "CLIENT_CERT", "CLIENT_KEY"),
     *(f"REGISTRY_{name}" for name in ("USER_INFO", "TOKEN", "CERT", "KEY", "KEY_PASSWORD")),
 )
-VARIABLES = frozenset({DISK_CACHE_BYTES, *(f"JJQ_{name}" for name in _TEXTS)})
+VARIABLES = frozenset({DISK_CACHE_BYTES, *(f"JJQ_{name}" for name in _TEXT_VARIABLES)})
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,21 +15,21 @@ def install_advice(*extras: str) -> str:
 
     The command does not name jjq itself, because its source may no longer be at hand.
     """
-    requirements = _requirements(extras)
+    requirements = _list_requirements(extras)
     if not requirements:  # jjq is on the path without being installed
         return f"in a jjq checkout, run pip install '.[{','.join(extras)}]'"
     return f"run pip install {shlex.join(requirements)}"
 
 
-def _requirements(extras: tuple[str, ...]) -> list[str]:
+def _list_requirements(extras: tuple[str, ...]) -> list[str]:
     with late_import():
         from importlib import metadata
     try:
-        declared = metadata.requires("jjq") or []
+        declared_requirements = metadata.requires("jjq") or []
     except metadata.PackageNotFoundError:
         return []
     requirements = set()
-    for line in declared:
+    for line in declared_requirements:
         marker = _EXTRA_MARKER.search(line)
         if marker is not None and marker["name"] in extras:
             requirement = line.replace(marker[0], "").rstrip("; ")

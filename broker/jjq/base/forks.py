@@ -13,8 +13,8 @@ from collections.abc import Callable
 
 _Hook = Callable[[], object]
 
-_pairs: list[tuple[_Hook, _Hook | None]] = []
-_prepared = threading.local()  # `count` is the number of pairs whose first hook has run for this thread's fork
+_hook_pairs: list[tuple[_Hook, _Hook | None]] = []
+_fork_state = threading.local()  # `count` is the number of pairs whose first hook has run for this thread's fork
 
 
 def register_at_fork(
@@ -24,23 +24,23 @@ def register_at_fork(
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=after_in_child)
         if before is not None:
-            _pairs.append((before, after_in_parent))
+            _hook_pairs.append((before, after_in_parent))
 
 
 def _before_fork() -> None:
-    _prepared.count = 0
-    while added := _pairs[_prepared.count :]:  # one hook waits for running imports, which may add pairs
-        _prepared.count += len(added)
+    _fork_state.count = 0
+    while new_pairs := _hook_pairs[_fork_state.count :]:  # one hook waits for running imports, which may add pairs
+        _fork_state.count += len(new_pairs)
         with contextlib.ExitStack() as hooks:  # runs them in reverse order, even if one fails
-            for before, _ in added:
-                hooks.callback(before)
+            for before_hook, _ in new_pairs:
+                hooks.callback(before_hook)
 
 
 def _after_fork_in_parent() -> None:
     with contextlib.ExitStack() as hooks:
-        for _, after in reversed(_pairs[: getattr(_prepared, "count", 0)]):
-            if after is not None:
-                hooks.callback(after)
+        for _, after_hook in reversed(_hook_pairs[: getattr(_fork_state, "count", 0)]):
+            if after_hook is not None:
+                hooks.callback(after_hook)
 
 
 if hasattr(os, "register_at_fork"):

@@ -16,7 +16,7 @@ from jjq.base.forks import register_at_fork
 
 _FORK_WAIT_S = 30.0
 # In a container, because freezegun also replaces the globals of modules.
-_REAL = {(dt, "date"): dt.date, (dt, "datetime"): dt.datetime, (time, "monotonic"): time.monotonic}
+_REAL_OBJECTS = {(dt, "date"): dt.date, (dt, "datetime"): dt.datetime, (time, "monotonic"): time.monotonic}
 
 _lock = threading.RLock()
 
@@ -28,10 +28,10 @@ def late_import() -> Iterator[None]:
     These modules must not use the names of the package `jjq` while they load, which could deadlock.
     """
     with _lock, contextlib.ExitStack() as stack:
-        if dt.date is not _REAL[dt, "date"]:
-            for (module, name), real in _REAL.items():
+        if dt.date is not _REAL_OBJECTS[dt, "date"]:
+            for (module, name), real_object in _REAL_OBJECTS.items():
                 stack.callback(setattr, module, name, getattr(module, name))
-                setattr(module, name, real)
+                setattr(module, name, real_object)
         yield
 
 

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-_TIMES = 100  # bounds the retries of an action that fails by itself
+_MAX_RETRIES = 100  # bounds the retries of an action that fails by itself
 
 
 def in_main_thread() -> bool:
@@ -14,7 +14,7 @@ def in_main_thread() -> bool:
     return threading.get_ident() == threading.main_thread().ident
 
 
-def despite_interrupts(action: Callable[..., object], *args: Any, times: int = _TIMES) -> None:
+def despite_interrupts(action: Callable[..., object], *args: Any, times: int = _MAX_RETRIES) -> None:
     """Repeat an idempotent action until it completes, then raise the last exception, if any.
 
     This survives repeated Ctrl-C. Python cannot guard against an interrupt on entry to this function.

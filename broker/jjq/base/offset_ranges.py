@@ -19,10 +19,10 @@ AnyRanged = TypeVar("AnyRanged", bound=Ranged)
 
 def behind(ranges: Iterable[AnyRanged], rows: int) -> list[AnyRanged]:
     """The ranges that remain after reading the first `rows` records."""
-    left: list[AnyRanged] = []
-    for each in ranges:
-        passed = min(rows, each.end - each.start)
-        rows -= passed
-        if each.start + passed < each.end:
-            left.append(each.part(each.start + passed, each.end) if passed else each)
-    return left
+    remaining_ranges: list[AnyRanged] = []
+    for offsets in ranges:
+        rows_read = min(rows, offsets.end - offsets.start)
+        rows -= rows_read
+        if offsets.start + rows_read < offsets.end:
+            remaining_ranges.append(offsets.part(offsets.start + rows_read, offsets.end) if rows_read else offsets)
+    return remaining_ranges

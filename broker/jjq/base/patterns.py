@@ -26,12 +26,12 @@ def glob(pattern: str) -> re.Pattern[str]:
 
 def _for_fnmatch(match: re.Match[str]) -> str:
     """Rewrites an escape or a character class for fnmatch, which has no escapes."""
-    escaped, negated, body = match.groups()
-    if escaped:
-        return f"[{escaped}]" if escaped in "*?[" else escaped
+    escaped_char, negation, body = match.groups()
+    if escaped_char:
+        return f"[{escaped_char}]" if escaped_char in "*?[" else escaped_char
     if body is None:
         return "[!"
     members = re.findall(r"\\.|.", body)
     # In a class, `]` is literal only at the start, `-` at the end, and `!` anywhere but the start.
-    members.sort(key=lambda each: {r"\]": -1, r"\!": 1, r"\-": 2}.get(each, 0))
-    return f"[{'!' if negated else ''}{''.join(each[-1] for each in members)}]"
+    members.sort(key=lambda member: {r"\]": -1, r"\!": 1, r"\-": 2}.get(member, 0))
+    return f"[{'!' if negation else ''}{''.join(member[-1] for member in members)}]"

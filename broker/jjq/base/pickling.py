@@ -10,7 +10,7 @@ Class = TypeVar("Class", bound=type[Any])
 
 def loads_older_pickles(cls: Class) -> Class:
     """Decorates a frozen dataclass with slots, so that fields added at its end get their defaults when unpickled."""
-    defaults = {each.name: each.default for each in fields(cls)}
+    defaults = {field.name: field.default for field in fields(cls)}
 
     def set_state(self: object, state: list[Any]) -> None:
         for name, value in (defaults | dict(zip(defaults, state, strict=False))).items():

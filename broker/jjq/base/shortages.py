@@ -8,9 +8,9 @@ import re
 from jjq.errors import JjqError
 
 USE_TEMPORARY = "use a temporary file in"  # the `operation` of a StoreError
-_NUMBERS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_SHORTAGE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 # SQLite and PostgreSQL give no errno.
-_WORDS = re.compile(
+_SHORTAGE_MESSAGES = re.compile(
     "disk is full|No space left|out of (shared )?memory|temp_file_limit|too many (clients|connections)|connection slots"
 )
 
@@ -21,8 +21,8 @@ def raise_if_shortage(error: Exception) -> None:
     numbers = details.get("errno"), getattr(error, "errno", None), getattr(error.__cause__, "errno", None)
     if (
         isinstance(error, MemoryError)
-        or any(number in _NUMBERS for number in numbers)
+        or any(number in _SHORTAGE_ERRNOS for number in numbers)
         or details.get("operation") == USE_TEMPORARY
-        or _WORDS.search(str(error))
+        or _SHORTAGE_MESSAGES.search(str(error))
     ):
         raise error

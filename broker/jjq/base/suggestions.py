@@ -51,63 +51,65 @@ _SYNONYMS = {
 _MIN_SIMILARITY = 0.7  # difflib ratio: `prot` matches `port` (0.75), but `since` does not match `json`
 
 
-def meant(given: str, names: Iterable[str]) -> list[str]:
+def meant(typed_name: str, names: Iterable[str]) -> list[str]:
     """Return the likely intended names, found by normalised spelling, synonym or similarity."""
-    available = {_normalise(name): [name] for name in names}
+    available_names = {_normalise_name(name): [name] for name in names}
     names_by_word = {}
     for synonym, choices in _SYNONYMS.items():
-        if found := _first(choices, available):
-            names_by_word[synonym] = found
-    names_by_word.update(available)
-    word = _normalise(given)
+        if matches := _first_available_choice(choices, available_names):
+            names_by_word[synonym] = matches
+    names_by_word.update(available_names)
+    word = _normalise_name(typed_name)
     if word in names_by_word:
         return names_by_word[word]
-    similar = difflib.get_close_matches(word, names_by_word, n=1, cutoff=_MIN_SIMILARITY)
-    return names_by_word[similar[0]] if similar else []
+    similar_words = difflib.get_close_matches(word, names_by_word, n=1, cutoff=_MIN_SIMILARITY)
+    return names_by_word[similar_words[0]] if similar_words else []
 
 
-def did_you_mean(given: str, names: Iterable[str], quote: str = "") -> str:
+def did_you_mean(typed_name: str, names: Iterable[str], quote: str = "") -> str:
     """Return `did you mean topic?`, or an empty string if nothing is close."""
-    found = meant(given, names)
-    return f"did you mean {either([f'{quote}{each}{quote}' for each in found])}?" if found else ""
+    matches = meant(typed_name, names)
+    return f"did you mean {either([f'{quote}{name}{quote}' for name in matches])}?" if matches else ""
 
 
 def either(names: Sequence[str]) -> str:
     """Join alternatives: `a`, `a or b`, `a, b or c`."""
-    return " or ".join([part for part in (", ".join(names[:-1]), *names[-1:]) if part])
+    return " or ".join([phrase for phrase in (", ".join(names[:-1]), *names[-1:]) if phrase])
 
 
 def which(name: str, names: Sequence[str]) -> str:
     """Suggest the closest user-defined name, or list a few. Return an empty string if there are none."""
-    alike = names if len(names) <= _MAX_COMPARED else [each for each in names if each[:2] == name[:2]][:_MAX_COMPARED]
-    near = difflib.get_close_matches(name, alike, 1)
-    if near:
-        return f"did you mean {near[0]!r}?"
-    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
-    return f"available: {', '.join(names[:_MAX_LISTED])}{more}" if names else ""
+    candidates = names
+    if len(names) > _MAX_COMPARED:
+        candidates = [candidate for candidate in names if candidate[:2] == name[:2]][:_MAX_COMPARED]
+    close_names = difflib.get_close_matches(name, candidates, 1)
+    if close_names:
+        return f"did you mean {close_names[0]!r}?"
+    suffix = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    return f"available: {', '.join(names[:_MAX_LISTED])}{suffix}" if names else ""
 
 
 def command_line(command: str, *arguments: object) -> str:
     """Format a jjq command for a hint, adding `--` if an argument would be read as an option."""
-    words = [str(each) for each in arguments]
-    separator = ["--"] if any(each.startswith("-") for each in words) else []
+    words = [str(argument) for argument in arguments]
+    separator = ["--"] if any(word.startswith("-") for word in words) else []
     return f"`{' '.join(['jjq', command, *separator, *words])}`"
 
 
-def keywords(called: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Decorate a function, known to users as `called`, so that an unknown keyword's TypeError suggests a valid one."""
+def keywords(public_name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Decorate a function, known to users as `public_name`, so that an unknown keyword's TypeError suggests a valid one."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         # `store` is supplied by the Store method that wraps the function.
-        known = tuple(name for name in inspect.signature(function).parameters if name not in {"self", "store"})
+        known_names = tuple(name for name in inspect.signature(function).parameters if name not in {"self", "store"})
 
         @functools.wraps(function)
-        def wrapper(*arguments: P.args, **given: P.kwargs) -> T:
-            for name in given:
-                if name not in known:
-                    hint = did_you_mean(name, known) or f"available: {', '.join(known)}"
-                    raise TypeError(f"{called} takes no argument {name!r}; {hint}")
-            return function(*arguments, **given)
+        def wrapper(*arguments: P.args, **kwargs: P.kwargs) -> T:
+            for name in kwargs:
+                if name not in known_names:
+                    hint = did_you_mean(name, known_names) or f"available: {', '.join(known_names)}"
+                    raise TypeError(f"{public_name} takes no argument {name!r}; {hint}")
+            return function(*arguments, **kwargs)
 
         return wrapper
 
@@ -119,19 +121,19 @@ def suggest_keywords(*methods: str) -> Callable[[type[T]], type[T]]:
 
     def decorate(kind: type[T]) -> type[T]:
         for name in methods:
-            called = kind.__name__.removeprefix("Remote") if name == "__init__" else name
-            setattr(kind, name, keywords(called)(vars(kind)[name]))
+            public_name = kind.__name__.removeprefix("Remote") if name == "__init__" else name
+            setattr(kind, name, keywords(public_name)(vars(kind)[name]))
         return kind
 
     return decorate
 
 
-def _normalise(name: str) -> str:
-    return "".join(each for each in name.lower() if each.isalnum()) or name
+def _normalise_name(name: str) -> str:
+    return "".join(char for char in name.lower() if char.isalnum()) or name
 
 
-def _first(choices: str, available: dict[str, list[str]]) -> list[str]:
+def _first_available_choice(choices: str, available_names: dict[str, list[str]]) -> list[str]:
     for choice in choices.split():
-        if found := [name for each in choice.split("|") for name in available.get(each, ())]:
-            return found
+        if names := [name for word in choice.split("|") for name in available_names.get(word, ())]:
+            return names
     return []

@@ -7,10 +7,10 @@ import re
 from typing import TypeGuard
 
 _USER_PASSWORD = re.compile(r"(:/++[^:/]*+):.*", re.DOTALL)
-_OPTION = re.compile(
+_SECRET_OPTION = re.compile(
     r"(?<=[?&])((?>\w*pass(?!file))[\w%]*|\w*secret|scram_\w+_key)=.*?(&(?=\w+=)|\Z)", re.DOTALL | re.IGNORECASE
 )
-_IN_TEXT = re.compile(r"""postgre[\w+]{0,20}:/([^@\n]{0,999}@)?\S*?(?=['"]?(\s|$))""", re.IGNORECASE)
+_URL_IN_TEXT = re.compile(r"""postgre[\w+]{0,20}:/([^@\n]{0,999}@)?\S*?(?=['"]?(\s|$))""", re.IGNORECASE)
 _SETTINGS = (
     r"host(addr)?|server|data ?source|addr(ess)?|port|dbname|database|initial catalog|user( ?(id|name))?|uid|password|pwd"
     r"|passfile|service|ssl ?mode|driver|dsn|provider"
@@ -48,11 +48,11 @@ def is_loopback(host: str) -> bool:
 
 def without_password(url: str) -> str:
     """Removes passwords from a URL, even a malformed one."""
-    text, removed = _OPTION.subn("", url)
-    user, at, host = (text.rstrip("?&") if removed else text).rpartition("@")  # a password may contain "@" or "/"
-    return _USER_PASSWORD.sub(r"\1", user) + at + host
+    text, removals = _SECRET_OPTION.subn("", url)
+    user, at_sign, host = (text.rstrip("?&") if removals else text).rpartition("@")  # a password may contain "@" or "/"
+    return _USER_PASSWORD.sub(r"\1", user) + at_sign + host
 
 
 def hide_passwords(message: str) -> str:
     """Hides the passwords of database URLs and connection strings, which a user may pass in the wrong place."""
-    return _PASSWORD_SETTING.sub(r"\1=...", _IN_TEXT.sub(lambda url: without_password(url[0]), message))
+    return _PASSWORD_SETTING.sub(r"\1=...", _URL_IN_TEXT.sub(lambda url: without_password(url[0]), message))

@@ -46,47 +46,50 @@ def _warn_of_guess(kind: type, names: Collection[str], guess: str) -> None:
         )
 
 
-def construct(kind: Any, values: Callable[[], Values]) -> Any:
-    """Creates a dataclass or pydantic model. `values` returns a new copy each time, as validators may modify it."""
-    given = values()
+def construct(kind: Any, copy_values: Callable[[], Values]) -> Any:
+    """Creates a dataclass or pydantic model. `copy_values` returns a new copy each time, as validators may modify it."""
+    field_values = copy_values()
     if PUSHED_AS.get() == "dict":
-        return _call(kind, given)
-    names = pydantic_fields(kind) if hasattr(kind, "__pydantic_validator__") else given
-    stored = {name: snapshot(value) for name, value in given.items() if name in names}
-    instance, wrong = _attempt(kind, given, stored, ())
+        return _instantiate(kind, field_values)
+    names = pydantic_fields(kind) if hasattr(kind, "__pydantic_validator__") else field_values
+    stored_values = {name: snapshot(value) for name, value in field_values.items() if name in names}
+    instance, wrong_fields = _try_instantiate(kind, field_values, stored_values, ())
     for name in _json_fields(kind) if instance is not None and PUSHED_AS.get() is None else ():
-        if name in stored and name not in wrong and _field(instance, name) != stored[name]:
-            quoted = _serialize_fields(kind, values(), {name: "python"})
-            _warn_of_guess(kind, {name} - _attempt(kind, quoted, stored, [name])[1], "dict")
-    if instance is not None and not wrong:
+        is_accepted = name in stored_values and name not in wrong_fields
+        if is_accepted and _snapshot_field(instance, name) != stored_values[name]:
+            quoted_inputs = _serialize_fields(kind, copy_values(), {name: "python"})
+            _warn_of_guess(kind, {name} - _try_instantiate(kind, quoted_inputs, stored_values, [name])[1], "dict")
+    if instance is not None and not wrong_fields:
         return instance
-    converted = set() if instance is None else wrong  # the fields that are also valid as input
+    converted_fields = set() if instance is None else wrong_fields  # the fields that are also valid as input
     modes: dict[str, str] = {}  # of the fields that are passed in serialised form
 
-    def inputs() -> Values:
-        return _serialize_fields(kind, values(), modes)
+    def build_inputs() -> Values:
+        return _serialize_fields(kind, copy_values(), modes)
 
     if hasattr(kind, "__pydantic_serializer__"):  # a serializer may undo what its validator does
-        given_up: set[str] = set()
-        while pending := wrong - given_up:
-            for name in pending:
+        abandoned_fields: set[str] = set()
+        while pending_fields := wrong_fields - abandoned_fields:
+            for name in pending_fields:
                 if modes.get(name) == "json":
                     del modes[name]
-                    given_up.add(name)
+                    abandoned_fields.add(name)
                 else:
                     modes[name] = "json" if name in modes else "python"
-            instance, wrong = _attempt(kind, inputs(), stored, modes)
-        if instance is not None and not wrong:
-            _warn_of_guess(kind, converted, "object")
+            instance, wrong_fields = _try_instantiate(kind, build_inputs(), stored_values, modes)
+        if instance is not None and not wrong_fields:
+            _warn_of_guess(kind, converted_fields, "object")
             return instance
         with contextlib.suppress(*REFUSALS):
-            text = kind.__pydantic_serializer__.to_json(_unvalidated(kind, values()), by_alias=True, **_ROUND_TRIP)
+            text = kind.__pydantic_serializer__.to_json(
+                _build_unvalidated(kind, copy_values()), by_alias=True, **_ROUND_TRIP
+            )
             instance = kind.__pydantic_validator__.validate_json(text)
-            if {name: _field(instance, name) for name in stored} == stored:
-                _warn_of_guess(kind, converted, "object")
+            if {name: _snapshot_field(instance, name) for name in stored_values} == stored_values:
+                _warn_of_guess(kind, converted_fields, "object")
                 return instance
-        _warn_of_guess(kind, converted & modes.keys(), "object")
-    return _normalized(kind, inputs, stored)
+        _warn_of_guess(kind, converted_fields & modes.keys(), "object")
+    return _accept_normalization(kind, build_inputs, stored_values)
 
 
 @functools.lru_cache(256)
@@ -100,45 +103,57 @@ def _json_fields(kind: Any) -> list[str]:
     return [name for name, info in fields.items() if has_json(info.rebuild_annotation())]
 
 
-def _attempt(kind: Any, inputs: Values, stored: Values, serialized: Collection[str]) -> tuple[Any, set[str]]:
+def _try_instantiate(
+    kind: Any, inputs: Values, stored_values: Values, serialized_fields: Collection[str]
+) -> tuple[Any, set[str]]:
     """The instance or None, and the fields that were changed or refused."""
     try:
-        instance = _call(kind, inputs)
+        instance = _instantiate(kind, inputs)
     except REFUSALS as error:
-        return None, _refused_fields(kind, error) & stored.keys() or set(stored)
-    changed = {name for name, old in stored.items() if _is_changed(old, _field(instance, name))}
-    return instance, changed | {name for name in serialized if [_field(instance, name)] != [stored[name]]}
+        return None, _refused_fields(kind, error) & stored_values.keys() or set(stored_values)
+    changed_fields = {
+        name for name, value in stored_values.items() if _is_changed(value, _snapshot_field(instance, name))
+    }
+    unequal_fields = {name for name in serialized_fields if [_snapshot_field(instance, name)] != [stored_values[name]]}
+    return instance, changed_fields | unequal_fields
 
 
-def _normalized(kind: Any, inputs: Callable[[], Values], stored: Values) -> Any:
+def _accept_normalization(kind: Any, build_inputs: Callable[[], Values], stored_values: Values) -> Any:
     """Accepts changes that a second validation does not repeat, such as stripping spaces from a pushed dict's text."""
-    instance = _call(kind, inputs())
-    changed = {name: new for name, old in stored.items() if _is_changed(old, new := _field(instance, name))}
-    wrong = list(changed)
+    instance = _instantiate(kind, build_inputs())
+    changed_values = {
+        name: new_value
+        for name, old_value in stored_values.items()
+        if _is_changed(old_value, new_value := _snapshot_field(instance, name))
+    }
+    wrong_fields = list(changed_values)
     if PUSHED_AS.get() != "object":
         with contextlib.suppress(*REFUSALS):
-            wrong = _changed_again(kind, inputs(), instance, changed)
+            wrong_fields = _find_repeated_changes(kind, build_inputs(), instance, changed_values)
         # Repeated division ends at 0 or -1, which then looks normalised. A larger number shows the difference.
-        for name in [name for name, new in changed.items() if family(type(new)) is Number and new in (0, -1)]:
+        suspects = [
+            name for name, value in changed_values.items() if family(type(value)) is Number and value in (0, -1)
+        ]
+        for name in suspects:
             with contextlib.suppress(*REFUSALS, ArithmeticError):
-                larger = _call(kind, inputs() | {name: stored[name] * 10**12})
-                wrong += _changed_again(kind, inputs(), larger, [name])
-    if not wrong:
-        _warn_of_guess(kind, changed, "dict")
+                scaled_instance = _instantiate(kind, build_inputs() | {name: stored_values[name] * 10**12})
+                wrong_fields += _find_repeated_changes(kind, build_inputs(), scaled_instance, [name])
+    if not wrong_fields:
+        _warn_of_guess(kind, changed_values, "dict")
         return instance
-    name = wrong[0]
-    inverse = ", or add a field_serializer that undoes the change" if hasattr(kind, "__pydantic_validator__") else ""
+    name = wrong_fields[0]
+    advice = ", or add a field_serializer that undoes the change" if hasattr(kind, "__pydantic_validator__") else ""
     raise Ambiguous(
-        f"{kind.__name__} changes {name!r} each time it is created, here from {short_repr(stored[name])} to "
-        f"{short_repr(changed[name])}; if the record was pushed as a dict or as JSON, pass pushed_as='dict'; "
-        f"otherwise convert the value before you create the object{inverse}"
+        f"{kind.__name__} changes {name!r} each time it is created, here from {short_repr(stored_values[name])} to "
+        f"{short_repr(changed_values[name])}; if the record was pushed as a dict or as JSON, pass pushed_as='dict'; "
+        f"otherwise convert the value before you create the object{advice}"
     )
 
 
-def _changed_again(kind: Any, inputs: Values, instance: Any, names: Collection[str]) -> list[str]:
-    before = {name: _field(instance, name) for name in names}
-    again = _call(kind, inputs | {name: getattr(instance, name) for name in names})
-    return [name for name, value in before.items() if _is_changed(value, _field(again, name))]
+def _find_repeated_changes(kind: Any, inputs: Values, instance: Any, names: Collection[str]) -> list[str]:
+    first_values = {name: _snapshot_field(instance, name) for name in names}
+    second_instance = _instantiate(kind, inputs | {name: getattr(instance, name) for name in names})
+    return [name for name, value in first_values.items() if _is_changed(value, _snapshot_field(second_instance, name))]
 
 
 def snapshot(value: Any) -> Any:
@@ -153,13 +168,13 @@ def snapshot(value: Any) -> Any:
         return items if isinstance(value, list) else (*items, kind)
     names = getattr(kind, "__dataclass_fields__", None) or getattr(kind, "model_fields", None)
     if names is not None:
-        return {"__class__": kind} | {name: _field(value, name) for name in names}
+        return {"__class__": kind} | {name: _snapshot_field(value, name) for name in names}
     if isinstance(value, float) and math.isnan(value):
         return math.nan
     return set(value) if isinstance(value, set) else value
 
 
-def _field(instance: Any, name: str) -> Any:
+def _snapshot_field(instance: Any, name: str) -> Any:
     return snapshot(getattr(instance, name, None))
 
 
@@ -168,28 +183,30 @@ def family(kind: type) -> type:
     return next((base for base in (str, bytes, Number) if issubclass(kind, base)), kind)
 
 
-def _is_changed(old: Any, new: Any) -> bool:
+def _is_changed(old_value: Any, new_value: Any) -> bool:
     """Compares snapshots. A value of another type was parsed, as a dict's text is to a date, and does not count."""
-    if old is new:
+    if old_value is new_value:
         return False
-    if type(old) is not type(new) and family(type(old)) is not family(type(new)):
-        return new is None or (type(old) is str and PUSHED_AS.get() == "object")
-    if isinstance(old, dict):
-        return old.keys() != new.keys() or any(_is_changed(item, new[key]) for key, item in old.items())
-    if isinstance(old, list | tuple):
-        return len(old) != len(new) or any(map(_is_changed, old, new))
-    return bool(old != new)
+    if type(old_value) is not type(new_value) and family(type(old_value)) is not family(type(new_value)):
+        return new_value is None or (type(old_value) is str and PUSHED_AS.get() == "object")
+    if isinstance(old_value, dict):
+        if old_value.keys() != new_value.keys():
+            return True
+        return any(_is_changed(item, new_value[key]) for key, item in old_value.items())
+    if isinstance(old_value, list | tuple):
+        return len(old_value) != len(new_value) or any(map(_is_changed, old_value, new_value))
+    return bool(old_value != new_value)
 
 
 def _refused_fields(kind: Any, error: Any) -> set[str]:
     if not (hasattr(kind, "__pydantic_validator__") and isinstance(error, sys.modules["pydantic"].ValidationError)):
         return set()
-    named = {name for problem in error.errors() for name in problem["loc"][:1]}
+    error_names = {name for problem in error.errors() for name in problem["loc"][:1]}
     fields = pydantic_fields(kind).items()
-    return named | {name for name, info in fields for path in alias_paths(info) if path[0] in named}
+    return error_names | {name for name, info in fields for path in alias_paths(info) if path[0] in error_names}
 
 
-def _unvalidated(kind: Any, values: Values) -> Any:
+def _build_unvalidated(kind: Any, values: Values) -> Any:
     instance = kind.model_construct(**values) if hasattr(kind, "model_construct") else object.__new__(kind)
     for name in values.keys() & pydantic_fields(kind):  # model_construct would prefer another field's alias
         object.__setattr__(instance, name, values[name])
@@ -198,14 +215,14 @@ def _unvalidated(kind: Any, values: Values) -> Any:
 
 def _serialize_fields(kind: Any, values: Values, modes: Mapping[str, str]) -> Values:
     """Replaces fields with the output of their serializers, unless those fail or exclude them."""
-    found = {}
+    serialized_values = {}
     is_root = getattr(kind, "__pydantic_root_model__", False)
     for name, mode in modes.items():
         with contextlib.suppress(*REFUSALS):
             options = {"mode": mode, "include": None if is_root else {name}, "by_alias": False, **_ROUND_TRIP}
-            dumped = kind.__pydantic_serializer__.to_python(_unvalidated(kind, values), **options)
-            found[name] = dumped if is_root else dumped[name]
-    return values | found
+            output = kind.__pydantic_serializer__.to_python(_build_unvalidated(kind, values), **options)
+            serialized_values[name] = output if is_root else output[name]
+    return values | serialized_values
 
 
 def pydantic_fields(kind: Any) -> Mapping[str, Any]:
@@ -223,18 +240,20 @@ def alias_paths(info: Any) -> list[Sequence[Any]]:
     return [] if alias is None else [getattr(choice, "path", [choice]) for choice in getattr(alias, "choices", [alias])]
 
 
-def _call(kind: Any, values: Values) -> Any:
+def _instantiate(kind: Any, values: Values) -> Any:
     if getattr(kind, "__pydantic_root_model__", False):
         return kind(*values.values())
     fields = dataclasses.fields(kind) if hasattr(kind, "__dataclass_fields__") else ()
-    later = {field.name: values.pop(field.name) for field in fields if not field.init and field.name in values}
-    instance = _validate(kind, values) if hasattr(kind, "__pydantic_validator__") else kind(**values)
-    for name, value in later.items():
+    non_init_values = {
+        field.name: values.pop(field.name) for field in fields if not field.init and field.name in values
+    }
+    instance = _validate_model(kind, values) if hasattr(kind, "__pydantic_validator__") else kind(**values)
+    for name, value in non_init_values.items():
         object.__setattr__(instance, name, value)
     return instance
 
 
-def _validate(kind: Any, values: Values) -> Any:
+def _validate_model(kind: Any, values: Values) -> Any:
     has_init = getattr(kind, "__pydantic_custom_init__", False)
     validator = kind.__pydantic_validator__
     if not has_init and tuple(map(int, sys.modules["pydantic"].VERSION.split(".")[:2])) >= (2, 11):
@@ -242,14 +261,14 @@ def _validate(kind: Any, values: Values) -> Any:
     # An __init__ starts a validation of its own, without by_name.
     fields = pydantic_fields(kind)
     parameters = inspect.signature(kind.__init__).parameters if has_init else {}
-    aliased = fields.keys() - parameters if pydantic_config(kind).get("validate_by_alias", True) else set()
+    aliased_fields = fields.keys() - parameters if pydantic_config(kind).get("validate_by_alias", True) else set()
     inputs: dict[Any, Any] = {}
     for name, value in values.items():
-        *parents, last = ((name in aliased and alias_paths(fields[name])) or [[name]])[0]
+        *parents, leaf = ((name in aliased_fields and alias_paths(fields[name])) or [[name]])[0]
         target = inputs
         for step in parents:
             target = target.setdefault(step, {})
-        target[last] = value
+        target[leaf] = value
     instance = validator.validate_python(inputs)
     for name in values.keys() & fields.keys() - instance.model_fields_set if has_init else ():
         if getattr(instance, name) != values[name]:

@@ -42,7 +42,7 @@ class _Field(NamedTuple):
     aliases: Sequence[Sequence[Any]] = ()
 
 
-class _Unparsed(ValueError):
+class _UnparsedValue(ValueError):
     """A value is not a valid literal, enum, UUID or URL. A pydantic validator may still turn it into one."""
 
 
@@ -58,7 +58,7 @@ def to_instance(kind: Any, value: Any, subject: str, pushed_as: str | None = Non
         raise SchemaMismatch(f"{subject} is a deletion; check record.value['_deleted'] first")
     token = PUSHED_AS.set(pushed_as)
     try:
-        return _convert(kind, {name: each for name, each in value.items() if name != "_deleted"})
+        return _convert_value(kind, {name: cell for name, cell in value.items() if name != "_deleted"})
     except (*REFUSALS, Ambiguous) as error:
         raise SchemaMismatch(f"{subject} does not fit {kind.__name__}: {error}") from error
     finally:
@@ -81,9 +81,9 @@ def _fields(kind: Any) -> Mapping[str, _Field] | None:
         return {name: _Field(hint, name in kind.__optional_keys__) for name, hint in hints.items()}
     if not dataclasses.is_dataclass(kind):
         return {name: _Field(hints.get(name, Any), name in kind._field_defaults) for name in kind._fields}
-    missing = (dataclasses.MISSING, dataclasses.MISSING, True)
+    no_default = (dataclasses.MISSING, dataclasses.MISSING, True)
     return {
-        field.name: _Field(hints[field.name], (field.default, field.default_factory, field.init) != missing)
+        field.name: _Field(hints[field.name], (field.default, field.default_factory, field.init) != no_default)
         for field in dataclasses.fields(kind)
     }
 
@@ -102,18 +102,18 @@ def defaulted_fields(kind: Any) -> Sequence[str]:
 
 
 def _pydantic_field(info: Any) -> _Field:
-    choosers = [item for item in (info, *info.metadata) if _discriminator(item)]
+    choosers = [metadata for metadata in (info, *info.metadata) if _discriminator(metadata)]
     annotation = Annotated[info.annotation, choosers[0]] if choosers else info.annotation
     return _Field(annotation, not info.is_required(), alias_paths(info))
 
 
 def _discriminator(metadata: Any) -> Any:
     """The function in pydantic's `Discriminator`, which may be inside a `Field`."""
-    found = getattr(metadata, "discriminator", None)
-    return found if found is None or callable(found) else _discriminator(found)
+    chooser = getattr(metadata, "discriminator", None)
+    return chooser if chooser is None or callable(chooser) else _discriminator(chooser)
 
 
-def _convert(kind: Any, value: Any, exact: bool = False) -> Any:
+def _convert_value(kind: Any, value: Any, exact: bool = False) -> Any:
     """Converts a stored value to the annotated type `kind`.
 
     With `exact`, which tells the members of a union apart, also refuses values that `kind` could not have stored.
@@ -133,26 +133,26 @@ def _convert(kind: Any, value: Any, exact: bool = False) -> Any:
     origin = typing.get_origin(kind) or kind
     arguments = typing.get_args(kind)
     if origin is Annotated:
-        return _convert(_tagged_member(arguments[0], arguments[1:], value), value, exact)
-    if (aliased := aliased_type(kind)) is not None:
-        return _convert(aliased, value, exact)
+        return _convert_value(_tagged_member(arguments[0], arguments[1:], value), value, exact)
+    if (alias_target := aliased_type(kind)) is not None:
+        return _convert_value(alias_target, value, exact)
     if origin is Literal:
         for choice in arguments:
             if getattr(choice, "value", choice) == value:
                 return choice
-        raise _Unparsed(f"{short_repr(value)} is not one of {short_repr(list(arguments))}")
+        raise _UnparsedValue(f"{short_repr(value)} is not one of {short_repr(list(arguments))}")
     if origin in _UNIONS:
         members = [member for member in arguments if member is not NoneType]
         if len(members) > 1:
-            return _union(members, value, exact)
-        return _convert(members[0], value, exact)
+            return _convert_union(members, value, exact)
+        return _convert_value(members[0], value, exact)
     if not isinstance(origin, type):
         return value
     if (fields := _fields(origin)) is not None:
-        values = functools.partial(_field_values, origin, fields, dict(value), exact)
+        build_values = functools.partial(_field_values, origin, fields, dict(value), exact)
         if issubclass(origin, dict | tuple):
-            return origin(**values())
-        return construct(origin, values)
+            return origin(**build_values())
+        return construct(origin, build_values)
     if issubclass(origin, UUID) and isinstance(value, bytes):
         return origin(bytes=value)
     is_text = is_path_or_url(origin) or issubclass(origin, UUID)
@@ -160,9 +160,9 @@ def _convert(kind: Any, value: Any, exact: bool = False) -> Any:
         try:
             return origin(value)
         except ValueError as error:
-            raise _Unparsed(error) from None
+            raise _UnparsedValue(error) from None
     if isinstance(value, list | dict) and origin not in _SCALARS:
-        return _collection(origin, arguments, value, exact)
+        return _convert_collection(origin, arguments, value, exact)
     checks_family = exact and (is_text or arguments or origin in _SCALARS)
     if checks_family and family(origin) is not family(type(value)):
         raise ValueError(f"{short_repr(value)} is not {origin.__name__}")
@@ -173,68 +173,68 @@ def _tagged_member(kind: Any, metadata: Sequence[Any], value: Any) -> Any:
     """The member of a union that a discriminator function chooses, or else `kind` itself."""
     for choose in filter(None, map(_discriminator, metadata)):
         with contextlib.suppress(*REFUSALS):
-            tag = choose(_convert(Any, value))
+            tag = choose(_convert_value(Any, value))
             for member in typing.get_args(kind) if tag else ():
                 if any(getattr(item, "tag", None) == tag for item in getattr(member, "__metadata__", ())):
                     return member
     return kind
 
 
-def _union(members: Sequence[Any], value: Any, exact: bool) -> Any:
+def _convert_union(members: Sequence[Any], value: Any, exact: bool) -> Any:
     errors: list[Exception] = []
     for is_exact in [True] if exact else [True, False]:
-        found = []
+        candidates = []
         errors = []
         for member in members:
             try:
-                found.append(_convert(member, value, is_exact))
+                candidates.append(_convert_value(member, value, is_exact))
             except REFUSALS as error:
                 errors.append(error)
-        for other in found[1:]:
-            _check_same(value, found[0], other)
-        if found:
-            return found[0]
-    refusal = _Unparsed if all(isinstance(error, _Unparsed) for error in errors) else ValueError
+        for candidate in candidates[1:]:
+            _check_unambiguous(value, candidates[0], candidate)
+        if candidates:
+            return candidates[0]
+    refusal = _UnparsedValue if all(isinstance(error, _UnparsedValue) for error in errors) else ValueError
     raise refusal(f"no member of the union fits: {'; '.join(map(str, errors))}")
 
 
-def _check_same(value: Any, first: Any, other: Any) -> None:
+def _check_unambiguous(value: Any, first_value: Any, other_value: Any) -> None:
     """Refuses different results of a union's members, but only warns of two forms of one value."""
-    if PUSHED_AS.get() == "dict" or snapshot([first]) == snapshot([other]):
+    if PUSHED_AS.get() == "dict" or snapshot([first_value]) == snapshot([other_value]):
         return
-    kinds = type(first), type(other)
-    both = f"fits both {kinds[0].__name__} and {kinds[1].__name__}"
+    kinds = type(first_value), type(other_value)
+    problem = f"fits both {kinds[0].__name__} and {kinds[1].__name__}"
     is_text = all(kind in (str, UUID) or is_path_or_url(kind) for kind in kinds)
-    is_sequence = set(kinds) == {list, tuple} and snapshot(list(first)) == snapshot(list(other))
+    is_sequence = set(kinds) == {list, tuple} and snapshot(list(first_value)) == snapshot(list(other_value))
     if PUSHED_AS.get() == "object" or not (is_text or is_sequence):
         raise Ambiguous(
-            f"{short_repr(value)} {both}; use one type, or give each class of the union a tag such as "
+            f"{short_repr(value)} {problem}; use one type, or give each class of the union a tag such as "
             "kind: Literal['refund']"
         )
-    warn_once("a value", f"{both}, and becomes the first; declare one type")
+    warn_once("a value", f"{problem}, and becomes the first; declare one type")
 
 
-def _collection(origin: type, arguments: Sequence[Any], value: Any, exact: bool) -> Any:
+def _convert_collection(origin: type, arguments: Sequence[Any], value: Any, exact: bool) -> Any:
     if issubclass(origin, Mapping):
         key_type, item_type = arguments if len(arguments) == 2 else (Any, Any)
         pairs = value.items() if isinstance(value, dict) else value
-        found = {_convert(key_type, key, exact): _convert(item_type, item, exact) for key, item in pairs}
-        if len(found) < len(value):
+        mapping = {_convert_value(key_type, key, exact): _convert_value(item_type, item, exact) for key, item in pairs}
+        if len(mapping) < len(value):
             raise ValueError(f"the map {short_repr(value)} repeats a key")
-        return found
+        return mapping
     if isinstance(value, dict):
         if exact:
             raise ValueError(f"{short_repr(value)} is not {origin.__name__}")
         return value
     if origin is tuple and arguments and arguments[-1] is not ...:
-        return tuple(_convert(kind, item, exact) for kind, item in zip(arguments, value, strict=True))
-    items = [_convert(arguments[0] if arguments else Any, item, exact) for item in value]
+        return tuple(_convert_value(kind, item, exact) for kind, item in zip(arguments, value, strict=True))
+    items = [_convert_value(arguments[0] if arguments else Any, item, exact) for item in value]
     return origin(items) if origin in (tuple, set, frozenset) else items
 
 
 def _allows_none(kind: Any) -> bool:
-    if (aliased := aliased_type(kind)) is not None:
-        return _allows_none(aliased)
+    if (alias_target := aliased_type(kind)) is not None:
+        return _allows_none(alias_target)
     if typing.get_origin(kind) in (*_UNIONS, Literal, Annotated):
         return any(map(_allows_none, typing.get_args(kind)))
     if isinstance(kind, type) and issubclass(kind, enum.Enum):
@@ -244,37 +244,37 @@ def _allows_none(kind: Any) -> bool:
 
 def _field_values(kind: Any, fields: Mapping[str, _Field], row: Values, exact: bool) -> Values:
     """The arguments for a class, by field name."""
-    extra = {name: value for name, value in row.items() if name not in fields}
-    folded = {name.lower(): name for name in extra}
-    given = {}
+    extra_values = {name: value for name, value in row.items() if name not in fields}
+    extra_spellings = {name.lower(): name for name in extra_values}
+    arguments = {}
     validates = hasattr(kind, "__pydantic_validator__")
     for name, field in fields.items():
-        found: list[Any] = []
-        for first, *rest in ([name], *field.aliases):
-            column = first if first in row else folded.get(first.lower())
-            if column is not None and not (found and column in fields):
-                extra.pop(column, None)
-                found.append(_follow(row[column], rest))
-        if not found and not field.has_default:
+        candidates: list[Any] = []
+        for top_name, *nested_path in ([name], *field.aliases):
+            column = top_name if top_name in row else extra_spellings.get(top_name.lower())
+            if column is not None and not (candidates and column in fields):
+                extra_values.pop(column, None)
+                candidates.append(_value_at_path(row[column], nested_path))
+        if not candidates and not field.has_default:
             raise ValueError(f"there is no column or field {name!r}")
         # Records from before a column was added have null in it.
-        value = next((value for value in found if value is not None), None)
-        if found and (value is not None or not field.has_default or _allows_none(field.annotation)):
+        value = next((value for value in candidates if value is not None), None)
+        if candidates and (value is not None or not field.has_default or _allows_none(field.annotation)):
             try:
-                given[name] = _convert(field.annotation, value, exact)
-            except _Unparsed:
+                arguments[name] = _convert_value(field.annotation, value, exact)
+            except _UnparsedValue:
                 if exact or not validates:
                     raise
-                given[name] = _convert(Any, value)
-    if extra and pydantic_config(kind).get("extra") != "allow":
-        extra = {name: value for name, value in extra.items() if value is not None}
-        if extra and exact:
-            raise ValueError(f"{kind.__name__} has no field {next(iter(extra))!r}")
-    takes_extra = extra and validates and not getattr(kind, "__pydantic_root_model__", False)
-    return {**_convert(Any, extra), **given} if takes_extra else given
+                arguments[name] = _convert_value(Any, value)
+    if extra_values and pydantic_config(kind).get("extra") != "allow":
+        extra_values = {name: value for name, value in extra_values.items() if value is not None}
+        if extra_values and exact:
+            raise ValueError(f"{kind.__name__} has no field {next(iter(extra_values))!r}")
+    takes_extra = extra_values and validates and not getattr(kind, "__pydantic_root_model__", False)
+    return {**_convert_value(Any, extra_values), **arguments} if takes_extra else arguments
 
 
-def _follow(value: Any, path: Sequence[Any]) -> Any:
+def _value_at_path(value: Any, path: Sequence[Any]) -> Any:
     """The value at the rest of an alias's path, or None."""
     try:
         for step in path:

@@ -19,21 +19,21 @@ def resolve(names: Iterable[str], fields: Fields) -> tuple[Column, pa.Field]:
     """Find a column or nested field, in any case. Raises ValueError."""
     path: list[pa.Field] = []
     for name in names:
-        matches = [name] if name in fields else [each for each in fields if each.lower() == name.lower()]
+        matches = [name] if name in fields else [field for field in fields if field.lower() == name.lower()]
         if len(matches) != 1:
             advice = which(name, list(fields)) or "only a struct has fields"
             raise ValueError(f"there is no column or field {short_repr(name)}; {advice}")
         path.append(fields[matches[0]])
-        fields = {each.name: each for each in path[-1].type} if pa.types.is_struct(path[-1].type) else {}
-    return Column(tuple(each.name for each in path), path[-1].type), path[-1]
+        fields = {field.name: field for field in path[-1].type} if pa.types.is_struct(path[-1].type) else {}
+    return Column(tuple(field.name for field in path), path[-1].type), path[-1]
 
 
 def comparable(names: Iterable[str], fields: Fields) -> Column:
     """Find a column whose values Arrow compares as Spark does. Raises ValueError."""
     column, field = resolve(names, fields)
-    declared = (field.metadata or {}).get(INCOMPARABLE, b"").decode()
-    if declared or pa.types.is_nested(column.type) or pa.types.is_null(column.type):
+    declared_type = (field.metadata or {}).get(INCOMPARABLE, b"").decode()
+    if declared_type or pa.types.is_nested(column.type) or pa.types.is_null(column.type):
         raise ValueError(
-            f"cannot compare {field.name!r}, which is {declared or column.type}; filter the result instead"
+            f"cannot compare {field.name!r}, which is {declared_type or column.type}; filter the result instead"
         )
     return replace(column, type=pa.float64()) if pa.types.is_floating(column.type) else column

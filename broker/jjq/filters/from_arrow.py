@@ -23,22 +23,22 @@ def analyse(expression: Any, schema: pa.Schema) -> tuple[list[str], str | None]:
         constants = pa.ipc.open_file(expression.__reduce__()[1][0]).read_all()
         # The keys repeat, so `schema.metadata` would lose most of them.
         lines = constants.schema.to_string(truncate_metadata=False).partition("-- schema metadata --\n")[2].split("\n")
-        nodes = [found.groups() for line in lines if (found := re.fullmatch(r"(\w+): '(.*)'", line))]
+        nodes = [match.groups() for line in lines if (match := re.fullmatch(r"(\w+): '(.*)'", line))]
         if len(nodes) != len(lines) or any("\n" in name for name in schema.names):
             return schema.names, None
-        (tree,) = _operands(iter(nodes), constants)
-        return [name for name in schema.names if ("field_ref", name) in nodes], _translate(tree)
+        (tree,) = _parse_operands(iter(nodes), constants)
+        return [name for name in schema.names if ("field_ref", name) in nodes], _translate_node(tree)
     except (ValueError, RecursionError, pa.ArrowException):
         return schema.names, None
 
 
-def _operands(nodes: Iterator[tuple[str, ...]], constants: pa.Table) -> Iterator[Any]:
+def _parse_operands(nodes: Iterator[tuple[str, ...]], constants: pa.Table) -> Iterator[Any]:
     """Yield a column as SQL, a constant as a scalar, and a call as a list of its name and operands."""
     for kind, text in nodes:
         if kind == "end":
             return
         if kind == "call":
-            yield [text, *_operands(nodes, constants)]
+            yield [text, *_parse_operands(nodes, constants)]
         elif kind == "field_ref":
             yield quoted(text)
         elif kind == "nested_field_ref":
@@ -49,17 +49,17 @@ def _operands(nodes: Iterator[tuple[str, ...]], constants: pa.Table) -> Iterator
             raise ValueError(kind)
 
 
-def _translate(node: Any) -> str | None:
+def _translate_node(node: Any) -> str | None:
     try:
         match node:
             case ["and_kleene", *operands]:
-                return " AND ".join(filter(None, map(_translate, operands))) or None
-            case ["or_kleene", first, second]:
-                left = _translate(first)
-                right = _translate(second)
+                return " AND ".join(filter(None, map(_translate_node, operands))) or None
+            case ["or_kleene", left_node, right_node]:
+                left = _translate_node(left_node)
+                right = _translate_node(right_node)
                 return left and right and f"({left} OR {right})"
-            case ["if_else", _, then, pa.Scalar(is_valid=False)]:
-                return _translate(then)
+            case ["if_else", _, then_node, pa.Scalar(is_valid=False)]:
+                return _translate_node(then_node)
             case ["is_valid", str(column)]:
                 return f"{column} IS NOT NULL"
             case ["is_null", str(column), options] if not options["nan_is_null"].as_py():

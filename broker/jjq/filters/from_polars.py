@@ -33,46 +33,46 @@ _BETWEEN: dict[Any, tuple[str, str]] = {
 def to_sql(predicate: Any, types: Mapping[str, Any]) -> str | None:
     """Return a predicate that is true wherever the expression is, or None. `types` are Polars' for each column."""
     try:
-        return _translate(predicate, types)
+        return _translate_node(predicate, types)
     except (ValueError, OverflowError, RecursionError, pl.exceptions.PolarsError):
         return None
 
 
-def _translate(node: Any, types: Mapping[str, Any]) -> str | None:
-    first, *others = node.meta.pop()[::-1] or [node]
+def _translate_node(node: Any, types: Mapping[str, Any]) -> str | None:
+    subject, *arguments = node.meta.pop()[::-1] or [node]
     equals = node.meta.eq
-    if len(others) == 1 and equals(first & others[0]):
-        return " AND ".join(filter(None, (to_sql(each, types) for each in (first, *others)))) or None
-    if len(others) == 1 and equals(first | others[0]):
-        left, right = (to_sql(each, types) for each in (first, *others))
+    if len(arguments) == 1 and equals(subject & arguments[0]):
+        return " AND ".join(filter(None, (to_sql(operand, types) for operand in (subject, *arguments)))) or None
+    if len(arguments) == 1 and equals(subject | arguments[0]):
+        left, right = (to_sql(operand, types) for operand in (subject, *arguments))
         return left and right and f"({left} OR {right})"
-    if not first.meta.is_column() or not all(each.meta.is_literal() for each in others):
+    if not subject.meta.is_column() or not all(argument.meta.is_literal() for argument in arguments):
         return None
-    name = first.meta.output_name()
+    name = subject.meta.output_name()
     column = quoted(name)
-    kind = types[name]
-    values = [pl.select(each).to_series() for each in others]
-    if not others:
-        forms = {"= true": first, "IS NULL": first.is_null(), "IS NOT NULL": first.is_not_null()}
-        return next((f"{column} {text}" for text, each in forms.items() if equals(each)), None)
-    if any(len(each) != 1 for each in values):
+    dtype = types[name]
+    values = [pl.select(argument).to_series() for argument in arguments]
+    if not arguments:
+        forms = {"= true": subject, "IS NULL": subject.is_null(), "IS NOT NULL": subject.is_not_null()}
+        return next((f"{column} {text}" for text, form in forms.items() if equals(form)), None)
+    if any(len(series) != 1 for series in values):
         return None
-    if len(others) == 1 and values[0].dtype == pl.List and equals(first.is_in(others[0])):
-        return f"{column} IN ({_literals(values[0].item(), kind)})"
-    if len(others) == 2:
+    if len(arguments) == 1 and values[0].dtype == pl.List and equals(subject.is_in(arguments[0])):
+        return f"{column} IN ({_sql_literals(values[0].item(), dtype)})"
+    if len(arguments) == 2:
         for closed, (low, high) in _BETWEEN.items():
-            if equals(first.is_between(*others, closed=closed)):
-                return f"{column} {low} {_literals(values[0], kind)} AND {column} {high} {_literals(values[1], kind)}"
-    signs = (sign for sign, compare in _COMPARISONS.items() if equals(compare(first, others[0])))
-    return next((f"{column} {sign} {_literals(values[0], kind)}" for sign in signs), None)
+            if equals(subject.is_between(*arguments, closed=closed)):
+                return f"{column} {low} {_sql_literals(values[0], dtype)} AND {column} {high} {_sql_literals(values[1], dtype)}"
+    signs = (sign for sign, compare in _COMPARISONS.items() if equals(compare(subject, arguments[0])))
+    return next((f"{column} {sign} {_sql_literals(values[0], dtype)}" for sign in signs), None)
 
 
-def _literals(values: Any, kind: Any) -> str:
+def _sql_literals(values: Any, dtype: Any) -> str:
     """Raises ValueError unless both sides compare these values with such a column in the same way."""
     if (
         values is None
         or not len(values)
-        or not (values.dtype == kind or (values.dtype.is_integer() and kind.is_integer()))
+        or not (values.dtype == dtype or (values.dtype.is_integer() and dtype.is_integer()))
     ):
-        raise ValueError(kind)
+        raise ValueError(dtype)
     return ", ".join(map(literal, values))

@@ -16,8 +16,8 @@ from sqlglot import exp
 from sqlglot.tokenizer_core import Token, TokenType
 
 _ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|[01][0-7]{2}|.)", re.DOTALL)
-_ESCAPED = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a", "%": "\\%", "_": "\\_"}
-_QUOTED = ("\\", "'", '"')
+_ESCAPE_MEANINGS = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a", "%": "\\%", "_": "\\_"}
+_LITERAL_ESCAPES = ("\\", "'", '"')
 _TIME = r"([01]\d|2[0-3]):\d\d(:\d\d(\.\d{1,6})?)?"
 _ZONE = r"Z|UTC|[+-]((0\d|1[0-7])(:?[0-5]\d)?|18(:?00)?)"
 _TIMESTAMP = re.compile(rf"(?P<date>\d{{4}}-\d\d-\d\d)([ T](?P<time>{_TIME}) ?(?P<zone>{_ZONE})?)?", re.ASCII)
@@ -27,7 +27,7 @@ _DOUBLE = re.compile(r"[+-]?(([0-9]++\.?[0-9]*|\.[0-9]+)(e[+-]?[0-9]+)?|inf|infi
 MAX_DIGITS = 38  # of a decimal
 _NEGATED_DIGITS = 34  # the precision of Spark's unary minus
 _BOOLEANS = dict.fromkeys(("t", "true", "y", "yes", "1"), True) | dict.fromkeys(("f", "false", "n", "no", "0"), False)
-_TYPED = {
+_CAST_TYPES = {
     "TINYINT": pa.int8(),
     "SMALLINT": pa.int16(),
     "INT": pa.int32(),
@@ -43,37 +43,39 @@ _TYPED = {
 
 def with_spark_literals(tokens: list[Token], sql: str, doubled_quotes: bool) -> list[Token]:
     """Decode and join the tokens of literals by Spark's rules, which differ from the parser's."""
-    result: list[Token] = []
+    spark_tokens: list[Token] = []
     for token in tokens:
-        before = [each.token_type for each in result[-2:]]
-        if token.token_type is TokenType.DCOLON and before == [TokenType.DASH, TokenType.NUMBER]:
-            number = result.pop()  # -128Y is a tinyint, though 128Y is not
+        previous_types = [earlier_token.token_type for earlier_token in spark_tokens[-2:]]
+        if token.token_type is TokenType.DCOLON and previous_types == [TokenType.DASH, TokenType.NUMBER]:
+            number = spark_tokens.pop()  # -128Y is a tinyint, though 128Y is not
             number.text = f"-{number.text}"
-            result[-1] = number
+            spark_tokens[-1] = number
         if token.token_type is TokenType.STRING:
             text = _ESCAPE.sub(_unescape, sql[token.start + 1 : token.end])
             token.text = text.encode("utf-16", "surrogatepass").decode("utf-16")  # joins escaped surrogate pairs
-            if result and result[-1].token_type is TokenType.STRING:
+            if spark_tokens and spark_tokens[-1].token_type is TokenType.STRING:
                 quote = sql[token.start]
-                doubled = sql[token.start - 1] == quote and doubled_quotes
-                result[-1].text += quote + token.text if doubled else token.text
+                is_doubled = sql[token.start - 1] == quote and doubled_quotes
+                spark_tokens[-1].text += quote + token.text if is_doubled else token.text
                 continue
-        result.append(token)
-    return result
+        spark_tokens.append(token)
+    return spark_tokens
 
 
 def check_escapes(tokens: list[Token], sql: str) -> None:
     """Refuse text from which Spark's rules would drop a backslash. Standard SQL keeps it."""
     for text in (sql[token.start : token.end + 1] for token in tokens if token.token_type is TokenType.STRING):
-        if any(len(code) == 1 and code not in (*_ESCAPED, *_QUOTED) for code in _ESCAPE.findall(text)):
-            doubled = _ESCAPE.sub(lambda match: match[0] if match[1] in _QUOTED else f"\\{match[0]}", text)
-            raise ValueError(f"an unknown escape would drop a backslash from {text}; write {doubled}")
+        if any(len(code) == 1 and code not in (*_ESCAPE_MEANINGS, *_LITERAL_ESCAPES) for code in _ESCAPE.findall(text)):
+            corrected_text = _ESCAPE.sub(
+                lambda match: match[0] if match[1] in _LITERAL_ESCAPES else f"\\{match[0]}", text
+            )
+            raise ValueError(f"an unknown escape would drop a backslash from {text}; write {corrected_text}")
 
 
 def _unescape(match: re.Match[str]) -> str:
     code = match[1]
     if len(code) == 1:
-        return _ESCAPED.get(code, code)
+        return _ESCAPE_MEANINGS.get(code, code)
     return chr(int(code[1:], 16) if code[0] in "uU" else int(code, 8))
 
 
@@ -84,7 +86,7 @@ def literal(node: Any) -> Any:
     if isinstance(node, exp.Null | exp.Boolean | exp.RawString) or node.is_string:
         return node.this
     if isinstance(node, exp.Literal):
-        return _number(node.this)
+        return _parse_number(node.this)
     if isinstance(node, exp.HexString):
         return bytes.fromhex(node.this)
     if node.key in ("neg", "pos") and isinstance(number := literal(node.this), Decimal | float):
@@ -97,16 +99,16 @@ def literal(node: Any) -> Any:
             raise ValueError(f"Spark would round {node.sql('spark')}; write the sign directly before the digits")
         return number.copy_negate()
     if isinstance(node, exp.Cast) and isinstance(node.this, exp.Literal) and not node.to.expressions:
-        kind = _TYPED.get(node.to.this.name)
+        kind = _CAST_TYPES.get(node.to.this.name)
         if kind is not None:
             if isinstance(node, exp.TryCast) and _ZONE_AFTER_MINUTES.search(node.this.this):
                 raise ValueError(f"Spark reads {node.this.this!r} as null; write the seconds before the time zone")
             # CAST and TRY_CAST differ only for values that do not fit, which are refused.
-            return _cast(node.this.this, kind)
+            return _cast_text(node.this.this, kind)
     raise ValueError(f"{node.sql('spark')} is not a column or a supported literal; filter the result instead")
 
 
-def _number(text: str) -> Decimal | float:
+def _parse_number(text: str) -> Decimal | float:
     if "e" in text.lower():
         if math.isfinite(float(text)):
             return float(text)
@@ -120,18 +122,18 @@ def digits(value: Decimal) -> tuple[int, int]:
     return max(value.adjusted() + 1, 0), -int(value.as_tuple().exponent)
 
 
-def _cast(text: str, kind: pa.DataType) -> Any:
-    value = _parse(text, kind)
+def _cast_text(text: str, kind: pa.DataType) -> Any:
+    value = _parse_text(text, kind)
     if pa.types.is_integer(kind) and not in_range(value, kind):
         raise ValueError(f"{text} does not fit {kind}")
     if kind != pa.float32() or not math.isfinite(value):
         return value
     # Rounding to a double first can change the result for a value next to the midpoint of two floats.
-    around = math.nextafter(value, -math.inf), value, math.nextafter(value, math.inf)
-    below, rounded, above = pa.array(around, kind).to_pylist()
-    if below != above and Decimal(text) != Decimal(value):
+    nearby_doubles = math.nextafter(value, -math.inf), value, math.nextafter(value, math.inf)
+    float_below, nearest_float, float_above = pa.array(nearby_doubles, kind).to_pylist()
+    if float_below != float_above and Decimal(text) != Decimal(value):
         raise ValueError(f"cannot round {text} to a float as Spark does; write fewer digits, or filter the result")
-    return rounded
+    return nearest_float
 
 
 def in_range(value: Decimal | int, kind: pa.DataType) -> bool:
@@ -146,10 +148,10 @@ def is_number(kind: pa.DataType) -> bool:
 def convert(value: Any, kind: pa.DataType) -> Any:
     """Return a non-null literal in the form in which Spark compares it with a column of this type."""
     if isinstance(value, str):
-        return _parse(value, kind)
+        return _parse_text(value, kind)
     if isinstance(value, dt.date) and pa.types.is_timestamp(kind):
-        return _parse(value.isoformat(), kind)
-    accepts = {
+        return _parse_text(value.isoformat(), kind)
+    type_checks = {
         Decimal: is_number,
         float: is_number,
         bool: pa.types.is_boolean,
@@ -157,12 +159,12 @@ def convert(value: Any, kind: pa.DataType) -> Any:
         dt.time: pa.types.is_time,
         dt.date: pa.types.is_date,
     }
-    if type(value) in accepts and accepts[type(value)](kind):
+    if type(value) in type_checks and type_checks[type(value)](kind):
         return value
     raise ValueError(f"cannot compare a {kind} column with {value}; write a literal of the column's type")
 
 
-def _parse(text: str, kind: pa.DataType) -> Any:
+def _parse_text(text: str, kind: pa.DataType) -> Any:
     if pa.types.is_string(kind) or pa.types.is_binary(kind):
         return text.encode()
     text = text.strip(" \t\n\r")

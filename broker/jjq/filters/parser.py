@@ -39,15 +39,15 @@ _FUNCTIONS = {
     "gt": ("greater", "less_equal"),
     "gte": ("greater_equal", "less"),
 }
-_MIRRORED = {"lt": "gt", "lte": "gte", "gt": "lt", "gte": "lte"}
+_MIRRORED_OPERATORS = {"lt": "gt", "lte": "gte", "gt": "lt", "gte": "lte"}
 _LONG_DIGITS = 20  # of the decimal to which Spark converts a long
 MAX_DEPTH = 20
 _OPERATORS = {
     "L_PAREN", "COMMA", "AND", "OR", "NOT", "IN", "BETWEEN", "FROM", "EQ", "NEQ", "NULLSAFE_EQ", "LT", "LTE", "GT", "GTE",
     "DASH", "PLUS",
 }  # fmt: skip
-_UNSUPPORTED = {"L_BRACKET", "L_BRACE", "SELECT", "JOIN"}
-_SUPPORTED = "use comparisons, BETWEEN, IN, IS NULL, contains(column, 'text'), NOT, AND and OR, and filter the result for the rest"
+_UNSUPPORTED_TOKENS = {"L_BRACKET", "L_BRACE", "SELECT", "JOIN"}
+_SYNTAX_ADVICE = "use comparisons, BETWEEN, IN, IS NULL, contains(column, 'text'), NOT, AND and OR, and filter the result for the rest"
 
 
 def parse(
@@ -68,9 +68,9 @@ def parse(
         nodes = dialect.parser().parse_into(exp.Condition, tokens, sql)
         if len(nodes) != 1 or nodes[0] is None:
             raise ValueError("expected one predicate, such as delay > 15")
-        predicate = _predicate(nodes[0], False, fields)
-        if exact and (rounded := _round_to_floats(nodes[0], fields)):
-            return BothReadings(False, (predicate, _predicate(nodes[0], False, fields)), rounded)
+        predicate = _build_predicate(nodes[0], False, fields)
+        if exact and (rounded_literals := _round_to_floats(nodes[0], fields)):
+            return BothReadings(False, (predicate, _build_predicate(nodes[0], False, fields)), rounded_literals)
         return predicate
     except ParseError as error:
         token = error.errors[0].get("highlight") if error.errors else sql
@@ -84,13 +84,13 @@ def parse(
 def _check_nesting(tokens: Sequence[Token]) -> None:
     """Limit the depth. Nested calls, arrays and joins are refused early, as sqlglot needs exponential time for them."""
     calls: list[bool] = []  # for each open parenthesis, whether it follows a name
-    for before, token in zip([None, *tokens], tokens, strict=False):
+    for previous_token, token in zip([None, *tokens], tokens, strict=False):
         if token.token_type is TokenType.L_PAREN:
-            calls.append(before is not None and before.token_type.name not in _OPERATORS)
+            calls.append(previous_token is not None and previous_token.token_type.name not in _OPERATORS)
         elif token.token_type is TokenType.R_PAREN:
             del calls[-1:]
-        if token.token_type.name in _UNSUPPORTED or sum(calls) > 1:
-            raise ValueError(f"functions, arrays and subqueries are not supported; {_SUPPORTED}")
+        if token.token_type.name in _UNSUPPORTED_TOKENS or sum(calls) > 1:
+            raise ValueError(f"functions, arrays and subqueries are not supported; {_SYNTAX_ADVICE}")
         if len(calls) > MAX_DEPTH:
             raise ValueError(f"a filter is limited to {MAX_DEPTH} levels of parentheses; simplify it")
 
@@ -98,11 +98,11 @@ def _check_nesting(tokens: Sequence[Token]) -> None:
 def _check_quotes(tokens: Sequence[Token], sql: str, fields: Fields, strict: bool) -> None:
     """Refuse double-quoted text that is meant as a column, as it would be in standard SQL."""
     names = {name.lower() for name in fields}
-    tokens = [each for each in tokens if each.token_type is not TokenType.R_PAREN]
-    for token, following in zip(tokens, [*(each.token_type.name for each in tokens[1:]), ""], strict=False):
+    tokens = [token for token in tokens if token.token_type is not TokenType.R_PAREN]
+    for token, next_type in zip(tokens, [*(token.token_type.name for token in tokens[1:]), ""], strict=False):
         if token.token_type is TokenType.STRING and sql[token.start] == '"':
-            is_subject = following not in ("", "COMMA", "AND", "OR")
-            if following in ("IS", "ISNULL", "NOTNULL") or (token.text.lower() in names and (strict or is_subject)):
+            is_subject = next_type not in ("", "COMMA", "AND", "OR")
+            if next_type in ("IS", "ISNULL", "NOTNULL") or (token.text.lower() in names and (strict or is_subject)):
                 raise ValueError(
                     f"{short_repr(token.text)} is in double quotes, which enclose text; put the name of a column in "
                     "backticks, and text in single quotes"
@@ -111,10 +111,10 @@ def _check_quotes(tokens: Sequence[Token], sql: str, fields: Fields, strict: boo
 
 def _round_to_floats(root: Any, fields: Fields) -> tuple[str, ...]:
     """Round the literals that DuckDB compares as 32-bit floats, in place. Return those whose value has changed."""
-    changed = []
+    changed_literals = []
     for comparison in list(root.find_all(exp.Predicate)):
         operands = list(comparison.iter_expressions())
-        if all(resolve(_names(node), fields)[0].type != pa.float32() for node in filter(_is_column, operands)):
+        if all(resolve(_column_path(node), fields)[0].type != pa.float32() for node in filter(_is_column, operands)):
             continue
         values = [(node, literal(node)) for node in operands if not _is_column(node)]
         doubles = (node.find(exp.Cast) for node, value in values if isinstance(value, float))
@@ -122,84 +122,87 @@ def _round_to_floats(root: Any, fields: Fields) -> tuple[str, ...]:
             continue
         for node, value in values:
             if isinstance(value, Decimal | str) and math.isfinite(number := float(value)):
-                rounded = pa.scalar(number, pa.float32()).as_py()
-                if rounded != number:
-                    node.replace(exp.Literal.string(repr(rounded)))
-                    changed.append(str(value))
-    return tuple(changed)
+                nearest_float = pa.scalar(number, pa.float32()).as_py()
+                if nearest_float != number:
+                    node.replace(exp.Literal.string(repr(nearest_float)))
+                    changed_literals.append(str(value))
+    return tuple(changed_literals)
 
 
-def _predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
+def _build_predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
     negated ^= bool(node.args.get("negate"))
     if isinstance(node, exp.Paren | exp.Not):
-        return _predicate(node.this, negated ^ isinstance(node, exp.Not), fields)
+        return _build_predicate(node.this, negated ^ isinstance(node, exp.Not), fields)
     if node.key in ("and", "or"):
-        parts = tuple(_predicate(each, negated, fields) for each in node.flatten())
-        return Junction((node.key == "and") ^ negated, parts)
+        terms = tuple(_build_predicate(operand, negated, fields) for operand in node.flatten())
+        return Junction((node.key == "and") ^ negated, terms)
     if isinstance(node, exp.Boolean | exp.Null):
         return NEVER if node.this is None else Junction(node.this ^ negated)
     if _is_column(node):
-        return _comparison(node, "eq", exp.true(), negated, fields)
+        return _build_comparison(node, "eq", exp.true(), negated, fields)
     if node.key in _FUNCTIONS:
-        return _comparison(node.this, node.key, node.expression, negated, fields)
+        return _build_comparison(node.this, node.key, node.expression, negated, fields)
     if isinstance(node, exp.Between) and not node.args.get("symmetric"):
-        low = _comparison(node.this, "gte", node.args["low"], negated, fields)
-        return Junction(not negated, (low, _comparison(node.this, "lte", node.args["high"], negated, fields)))
+        low_test = _build_comparison(node.this, "gte", node.args["low"], negated, fields)
+        high_test = _build_comparison(node.this, "lte", node.args["high"], negated, fields)
+        return Junction(not negated, (low_test, high_test))
     if isinstance(node, exp.In) and node.expressions:
-        return _one_of(_comparable(node.this, fields), node.expressions, negated, listed=True)
+        return _build_one_of(_comparable_column(node.this, fields), node.expressions, negated, listed=True)
     if isinstance(node, exp.Contains) and len(list(node.iter_expressions())) == 2:
-        column = _comparable(node.this, fields)
+        column = _comparable_column(node.this, fields)
         text = literal(node.expression)
         if column.type not in (pa.string(), pa.binary()):
             raise ValueError(f"contains takes a column of text or bytes, not {column.type}")
         return NEVER if text is None else Matches(column, "match_substring", convert(text, column.type), negated)
     if isinstance(node, exp.Is | exp.NullSafeEQ | exp.NullSafeNEQ):
-        return _null_safe(node.this, node.expression, negated ^ isinstance(node, exp.NullSafeNEQ), fields)
-    raise ValueError(f"{node.sql('spark')} is not supported; {_SUPPORTED}")
+        return _build_null_safe(node.this, node.expression, negated ^ isinstance(node, exp.NullSafeNEQ), fields)
+    raise ValueError(f"{node.sql('spark')} is not supported; {_SYNTAX_ADVICE}")
 
 
-def _null_safe(left: Any, right: Any, negated: bool, fields: Fields) -> Predicate:
-    def null(node: Any, inverse: bool) -> Predicate:
+def _build_null_safe(left: Any, right: Any, negated: bool, fields: Fields) -> Predicate:
+    def null_test(node: Any, is_negated: bool) -> Predicate:
         if _is_column(node):
-            return IsNull(resolve(_names(node), fields)[0], inverse)
-        return Junction((literal(node) is None) ^ inverse)
+            return IsNull(resolve(_column_path(node), fields)[0], is_negated)
+        return Junction((literal(node) is None) ^ is_negated)
 
     if isinstance(right, exp.Null):
-        return null(left, negated)
+        return null_test(left, negated)
     # Equal if both are null; different if exactly one is.
     cases = [(False, True), (True, False)] if negated else [(False, False)]
-    nulls = [Junction(True, (null(left, first), null(right, second))) for first, second in cases]
-    return Junction(False, (_comparison(left, "eq", right, negated, fields), *nulls))
+    null_cases = [
+        Junction(True, (null_test(left, has_left), null_test(right, has_right))) for has_left, has_right in cases
+    ]
+    return Junction(False, (_build_comparison(left, "eq", right, negated, fields), *null_cases))
 
 
-def _comparison(left: Any, operator: str, right: Any, negated: bool, fields: Fields) -> Predicate:
+def _build_comparison(left: Any, operator: str, right: Any, negated: bool, fields: Fields) -> Predicate:
     if not _is_column(left):
         value = literal(left)
-        if not _is_column(right) and isinstance(value, Decimal) and isinstance(other := literal(right), Decimal):
-            _check_digits([(_whole_digits(left), value), (_whole_digits(right), other)], 0, 0)
+        if not _is_column(right) and isinstance(value, Decimal) and isinstance(right_value := literal(right), Decimal):
+            _check_digits([(_integer_digits(left), value), (_integer_digits(right), right_value)], 0, 0)
             outcomes = ("eq", "lte", "gte"), ("neq", "gt", "gte"), ("neq", "lt", "lte")  # generated SQL has 1 = 1
-            return Junction((operator in outcomes[int(value.compare(other))]) ^ negated)
-        left, operator, right = right, _MIRRORED.get(operator, operator), left
-    column = _comparable(left, fields)
+            return Junction((operator in outcomes[int(value.compare(right_value))]) ^ negated)
+        left, operator, right = right, _MIRRORED_OPERATORS.get(operator, operator), left
+    column = _comparable_column(left, fields)
     function = _FUNCTIONS[operator][negated]
     if _is_column(right):
-        return _two_columns(column, function, _comparable(right, fields))
+        return _compare_columns(column, function, _comparable_column(right, fields))
     if literal(right) is None:
         return NEVER
     if function in ("equal", "not_equal"):
-        return _one_of(column, [right], function == "not_equal", listed=False)
-    column, (value,) = _coerce(column, [right], listed=False)
+        return _build_one_of(column, [right], function == "not_equal", listed=False)
+    column, (value,) = _coerce_operands(column, [right], listed=False)
     if not isinstance(value, Decimal):
         return Compare(column, function, value)
     # Round the literal to the column's scale in the direction that keeps the result.
-    rounded = _round(value, column.type, up=function in ("less", "greater_equal"))
-    if rounded is None:
+    rounded_value = _round_to_type(value, column.type, up=function in ("less", "greater_equal"))
+    if rounded_value is None:
         # Both results name the column, so that a read still sees values that were written after it was widened.
         return IsNull(column, negated=True) if (value > 0) == function.startswith("less") else OneOf(column, ())
-    return Compare(column, function, rounded)
+    return Compare(column, function, rounded_value)
 
 
-def _two_columns(left: Column, function: str, right: Column) -> Predicate:
+def _compare_columns(left: Column, function: str, right: Column) -> Predicate:
     if is_number(left.type) and is_number(right.type) and pa.float64() in (left.type, right.type):
         left = replace(left, type=pa.float64())
         right = replace(right, type=pa.float64())
@@ -208,54 +211,56 @@ def _two_columns(left: Column, function: str, right: Column) -> Predicate:
     return CompareColumns(left, function, right)
 
 
-def _one_of(column: Column, nodes: Sequence[Any], negated: bool, *, listed: bool) -> Predicate:
-    column, values = _coerce(column, [each for each in nodes if literal(each) is not None], listed=listed)
+def _build_one_of(column: Column, nodes: Sequence[Any], negated: bool, *, listed: bool) -> Predicate:
+    column, values = _coerce_operands(column, [node for node in nodes if literal(node) is not None], listed=listed)
     if negated and len(values) < len(nodes):
         return NEVER
     if values and isinstance(values[0], Decimal):
-        values = [exact for each in values if (exact := _round(each, column.type, up=False)) == each]
+        values = [
+            exact_value for value in values if (exact_value := _round_to_type(value, column.type, up=False)) == value
+        ]
     return OneOf(column, tuple(values), negated)
 
 
-def _coerce(column: Column, nodes: Sequence[Any], *, listed: bool) -> tuple[Column, list[Any]]:
+def _coerce_operands(column: Column, nodes: Sequence[Any], *, listed: bool) -> tuple[Column, list[Any]]:
     """Find the common type. One approximate number makes the whole comparison one of doubles."""
-    values = [convert(literal(each), column.type) for each in nodes]
-    if column.type == pa.float64() or any(isinstance(each, float) for each in values):
-        return replace(column, type=pa.float64()), [float(each) for each in values]
+    values = [convert(literal(node), column.type) for node in nodes]
+    if column.type == pa.float64() or any(isinstance(value, float) for value in values):
+        return replace(column, type=pa.float64()), [float(value) for value in values]
     if is_number(column.type):
-        exact = [(_whole_digits(node, listed=listed), value) for node, value in zip(nodes, values, strict=True)]
+        literals = [(_integer_digits(node, listed=listed), value) for node, value in zip(nodes, values, strict=True)]
         if pa.types.is_decimal(column.type):
-            _check_digits(exact, column.type.precision - column.type.scale, column.type.scale)
-        elif all(in_range(each, pa.int64()) for each in values):
-            _check_digits(exact, _LONG_DIGITS, 0)
+            _check_digits(literals, column.type.precision - column.type.scale, column.type.scale)
+        elif all(in_range(value, pa.int64()) for value in values):
+            _check_digits(literals, _LONG_DIGITS, 0)
         else:  # Spark replaces such a comparison with a constant, even for nulls
             raise ValueError("cannot compare an integer column with a number beyond bigint; filter the result instead")
     return column, values
 
 
-def _whole_digits(node: Any, *, listed: bool = False) -> int:
+def _integer_digits(node: Any, *, listed: bool = False) -> int:
     """Return the most digits before the decimal point that Spark reserves for an exact literal."""
     value = literal(node)
     if not isinstance(value, Decimal):  # text that is read as a long
         return _LONG_DIGITS
-    whole, scale = digits(value)
+    integer_digits, scale = digits(value)
     if scale or not in_range(value, pa.int64()):
-        return whole
+        return integer_digits
     if not isinstance(node.this if isinstance(node, exp.Neg) else node, exp.Literal):
         return _LONG_DIGITS
-    return whole if not listed else 10 if in_range(value, pa.int32()) else _LONG_DIGITS
+    return integer_digits if not listed else 10 if in_range(value, pa.int32()) else _LONG_DIGITS
 
 
-def _check_digits(literals: Sequence[tuple[int, Decimal]], whole: int, scale: int) -> None:
+def _check_digits(literals: Sequence[tuple[int, Decimal]], integer_digits: int, scale: int) -> None:
     """Refuse a comparison whose common type would exceed 38 digits, because Spark rounds its operands."""
-    room = MAX_DIGITS - max([whole, *(each for each, _ in literals)])
-    if scale > room or any((Fraction(value) * 10**room).denominator != 1 for _, value in literals):
+    max_scale = MAX_DIGITS - max([integer_digits, *(digit_count for digit_count, _ in literals)])
+    if scale > max_scale or any((Fraction(value) * 10**max_scale).denominator != 1 for _, value in literals):
         raise ValueError(
             f"the comparison needs more than {MAX_DIGITS} digits, so Spark would round it; filter the result instead"
         )
 
 
-def _round(value: Decimal, kind: pa.DataType, *, up: bool) -> int | Decimal | None:
+def _round_to_type(value: Decimal, kind: pa.DataType, *, up: bool) -> int | Decimal | None:
     """Round to a value of an integer or decimal type. Return None if it is out of range."""
     rounding = math.ceil if up else math.floor
     if pa.types.is_integer(kind):
@@ -268,11 +273,11 @@ def _is_column(node: Any) -> bool:
     return isinstance(node.unnest(), exp.Column | exp.Dot)
 
 
-def _comparable(node: Any, fields: Fields) -> Column:
-    return comparable(_names(node), fields)
+def _comparable_column(node: Any, fields: Fields) -> Column:
+    return comparable(_column_path(node), fields)
 
 
-def _names(node: Any) -> list[str]:
+def _column_path(node: Any) -> list[str]:
     if not _is_column(node) or not all(isinstance(part, exp.Identifier) for part in node.unnest().parts):
         raise ValueError(
             f"{node.sql('spark')} is not a column; quote names with backticks, and filter the result for expressions"

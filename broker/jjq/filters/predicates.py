@@ -20,7 +20,7 @@ from jjq.format.fields import values_at
 from jjq.format.statistics import Bounds
 
 _MANY_ROWS = 4096  # with fewer, selecting the remaining rows costs more than testing them all
-_FEW_LEFT = 0.25  # select the remaining rows only if their share is about this small
+_SMALL_SHARE = 0.25  # select the remaining rows only if their share is about this small
 _ORDERINGS: dict[str, Callable[[Any, Any], bool]] = {
     "less": operator.lt,
     "less_equal": operator.le,
@@ -51,7 +51,7 @@ class Column:
 
     def min_max(self, bounds: Bounds) -> list[Any]:
         to_float = self.type == pa.float64()
-        return [float(each) if to_float and each is not None else each for each in (bounds.low, bounds.high)]
+        return [float(limit) if to_float and limit is not None else limit for limit in (bounds.low, bounds.high)]
 
 
 @dataclass(frozen=True)
@@ -78,14 +78,14 @@ class OneOf:
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
         values = self.column.values(batch)
         if len(self.constants) == 1:
-            return _compare("not_equal" if self.negated else "equal", values, self._array[0])
+            return _compare_values("not_equal" if self.negated else "equal", values, self._array[0])
         if values.type == pa.float64():  # is_in compares bits; adding zero removes the sign of -0.0
-            found = pc.is_in(pc.add(values, 0.0), pc.add(self._array, 0.0))
-            if any(each != each for each in self.constants):
-                found = pc.or_(found, pc.is_nan(values))
+            matches = pc.is_in(pc.add(values, 0.0), pc.add(self._array, 0.0))
+            if any(value != value for value in self.constants):
+                matches = pc.or_(matches, pc.is_nan(values))
         else:
-            found = pc.is_in(values, self._array)
-        return pc.and_not(values.is_valid(), found) if self.negated else found
+            matches = pc.is_in(values, self._array)
+        return pc.and_not(values.is_valid(), matches) if self.negated else matches
 
     @cached_property
     def _array(self) -> pa.Array:
@@ -97,7 +97,7 @@ class OneOf:
         low, high = self.column.min_max(bounds)
         if self.negated:
             return low != high or low not in self.constants
-        return any((low is None or low <= each) and (high is None or each <= high) for each in self.constants)
+        return any((low is None or low <= value) and (high is None or value <= high) for value in self.constants)
 
 
 @dataclass(frozen=True)
@@ -109,7 +109,7 @@ class Compare:
     constant: Any
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
-        return _compare(self.function, self.column.values(batch), pa.scalar(self.constant, self.column.type))
+        return _compare_values(self.function, self.column.values(batch), pa.scalar(self.constant, self.column.type))
 
     def may_hold(self, bounds: Bounds) -> bool:
         if bounds.nulls == bounds.rows:
@@ -129,8 +129,8 @@ class Matches:
     negated: bool = False
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
-        found = getattr(pc, self.function)(self.column.values(batch), self.text)
-        return pc.invert(found) if self.negated else found
+        matches = getattr(pc, self.function)(self.column.values(batch), self.text)
+        return pc.invert(matches) if self.negated else matches
 
     def may_hold(self, bounds: Bounds) -> bool:
         if bounds.nulls == bounds.rows:
@@ -151,7 +151,7 @@ class CompareColumns:
     other: Column
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
-        return _compare(self.function, self.column.values(batch), self.other.values(batch))
+        return _compare_values(self.function, self.column.values(batch), self.other.values(batch))
 
     def may_hold(self, bounds: Bounds) -> bool:
         return True
@@ -165,32 +165,34 @@ class OneOfRows:
     rows: tuple[tuple[Any, ...], ...]
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
-        found = pa.repeat(0, batch.num_rows)
+        prefix_ids = pa.repeat(0, batch.num_rows)
         for column, (constants, prefixes) in zip(self.columns, self._levels, strict=True):
-            found = pc.index_in(self._paired(found, column.values(batch), constants), prefixes)
-        return found.is_valid()
+            prefix_ids = pc.index_in(self._encode_pairs(prefix_ids, column.values(batch), constants), prefixes)
+        return prefix_ids.is_valid()
 
     @cached_property
     def _levels(self) -> list[tuple[pa.Array, pa.Array]]:
         """For each column, its distinct constants, and a number for each distinct start of a row up to that column."""
         levels = []
-        found = pa.repeat(0, len(self.rows))
+        prefix_ids = pa.repeat(0, len(self.rows))
         for column, values in zip(self.columns, zip(*self.rows, strict=True), strict=True):
             array = pa.array(values, column.type)
-            pairs = self._paired(found, array, constants := _canonical(array).unique())
+            pairs = self._encode_pairs(prefix_ids, array, constants := _normalize_floats(array).unique())
             levels.append((constants, prefixes := pairs.unique()))
-            found = pc.index_in(pairs, prefixes)
+            prefix_ids = pc.index_in(pairs, prefixes)
         return levels
 
     @staticmethod
-    def _paired(found: pa.Array, values: pa.Array, constants: pa.Array) -> pa.Array:
-        return pc.add(pc.multiply(found.cast(pa.int64()), len(constants)), pc.index_in(_canonical(values), constants))
+    def _encode_pairs(prefix_ids: pa.Array, values: pa.Array, constants: pa.Array) -> pa.Array:
+        return pc.add(
+            pc.multiply(prefix_ids.cast(pa.int64()), len(constants)), pc.index_in(_normalize_floats(values), constants)
+        )
 
     def may_hold(self, bounds: Bounds) -> bool:
         return True
 
 
-def _canonical(values: pa.Array) -> pa.Array:
+def _normalize_floats(values: pa.Array) -> pa.Array:
     """Give equal numbers equal bits."""
     return pc.if_else(pc.is_nan(values), float("nan"), pc.add(values, 0.0)) if values.type == pa.float64() else values
 
@@ -206,30 +208,30 @@ class Junction:
         if not self.parts:
             return pa.repeat(self.every, batch.num_rows)
         if not self.every or batch.num_rows < _MANY_ROWS or not isinstance(batch, pa.RecordBatch):
-            return functools.reduce(pc.and_ if self.every else pc.or_kleene, (part.mask(batch) for part in self.parts))
-        first, *others = self._terms
-        found = first.mask(batch)
-        for term in others:
-            if not (left := found.true_count):
+            return functools.reduce(pc.and_ if self.every else pc.or_kleene, (term.mask(batch) for term in self.parts))
+        first_term, *other_terms = self._terms
+        matches = first_term.mask(batch)
+        for term in other_terms:
+            if not (match_count := matches.true_count):
                 break
-            if left <= _FEW_LEFT * len(found) and _is_costly(term):
-                found = found.fill_null(False)
-                rows = batch.select(sorted({path[0] for path in paths(term)})).filter(found)
-                found = pc.replace_with_mask(found, found, term.mask(rows).fill_null(False))
+            if match_count <= _SMALL_SHARE * len(matches) and _is_costly(term):
+                matches = matches.fill_null(False)
+                rows = batch.select(sorted({path[0] for path in paths(term)})).filter(matches)
+                matches = pc.replace_with_mask(matches, matches, term.mask(rows).fill_null(False))
             else:
-                found = pc.and_(found, term.mask(batch))
-        return found
+                matches = pc.and_(matches, term.mask(batch))
+        return matches
 
     @cached_property
     def _terms(self) -> list[Predicate]:
         """The terms of an AND and of those inside it, with the cheap ones first."""
-        nested = (
-            part._terms if isinstance(part, Junction) and part.every and part.parts else [part] for part in self.parts
+        term_lists = (
+            term._terms if isinstance(term, Junction) and term.every and term.parts else [term] for term in self.parts
         )
-        return sorted((term for terms in nested for term in terms), key=_is_costly)
+        return sorted((term for terms in term_lists for term in terms), key=_is_costly)
 
     def may_hold(self, bounds: Bounds) -> bool:
-        return (all if self.every else any)(part.may_hold(bounds) for part in self.parts)
+        return (all if self.every else any)(term.may_hold(bounds) for term in self.parts)
 
 
 Predicate = IsNull | OneOf | Compare | Matches | CompareColumns | OneOfRows | Junction
@@ -239,7 +241,7 @@ NEVER = Junction(False)
 def paths(predicate: Predicate) -> set[tuple[str, ...]]:
     """Return the columns and nested fields that a predicate reads."""
     if isinstance(predicate, Junction):
-        return {path for part in predicate.parts for path in paths(part)}
+        return {path for term in predicate.parts for path in paths(term)}
     if isinstance(predicate, CompareColumns):
         return {predicate.column.path, predicate.other.path}
     if isinstance(predicate, OneOfRows):
@@ -252,9 +254,9 @@ def _is_costly(term: Predicate) -> bool:
     return isinstance(term, Junction | Matches | OneOfRows) or (isinstance(term, OneOf) and len(term.constants) > 1)
 
 
-def _compare(function: str, left: pa.Array, right: pa.Array | pa.Scalar) -> pa.Array:
-    result = pc.call_function(function, [left, right])
+def _compare_values(function: str, left: pa.Array, right: pa.Array | pa.Scalar) -> pa.Array:
+    matches = pc.call_function(function, [left, right])
     if left.type != pa.float64():
-        return result
+        return matches
     nans = [pc.is_nan(left), pc.is_nan(right)]
-    return pc.if_else(pc.or_(*nans), pc.call_function(function, nans), result)
+    return pc.if_else(pc.or_(*nans), pc.call_function(function, nans), matches)

@@ -34,28 +34,28 @@ class Probe(NamedTuple):
         if output_schema(*self.tested) == output_schema(*self.wanted):
             yield from read(slices, *self.wanted)
             return
-        for some in _rounds(slices):
-            if kept := matching(some, self):
-                yield from read(kept, *self.wanted)
+        for round_slices in _split_into_rounds(slices):
+            if matching_slices := matching(round_slices, self):
+                yield from read(matching_slices, *self.wanted)
             else:
                 yield pa.RecordBatch.from_pylist([], output_schema(*self.wanted))
 
 
-def is_worth_probing(piece: Slice) -> bool:
-    segment = piece.segment
+def is_worth_probing(log_slice: Slice) -> bool:
+    segment = log_slice.segment
     return segment is not None and segment.kind == "arrow" and segment.length > layout.SMALL_FILE_BYTES
 
 
-def _rounds(slices: Sequence[Slice]) -> Iterator[Sequence[Slice]]:
-    first = 0
-    size = 0
+def _split_into_rounds(slices: Sequence[Slice]) -> Iterator[Sequence[Slice]]:
+    start = 0
+    round_bytes = 0
     files = set()
-    for end, piece in enumerate(slices, 1):
-        if is_worth_probing(piece):
-            size += piece.bytes
-            files.add(piece.segment)
-        if size >= _ROUND_BYTES or len(files) >= _ROUND_FILES or end == len(slices):
-            yield slices[first:end]
-            first = end
-            size = 0
+    for end, log_slice in enumerate(slices, 1):
+        if is_worth_probing(log_slice):
+            round_bytes += log_slice.bytes
+            files.add(log_slice.segment)
+        if round_bytes >= _ROUND_BYTES or len(files) >= _ROUND_FILES or end == len(slices):
+            yield slices[start:end]
+            start = end
+            round_bytes = 0
             files = set()

@@ -31,9 +31,9 @@ class _Test:
         return self.predicate.may_hold(bounds)
 
 
-def decide(tests: Sequence[Test], known: Mapping[str, Bounds | None]) -> bool | None:
+def decide(tests: Sequence[Test], bounds_by_column: Mapping[str, Bounds | None]) -> bool | None:
     """Return False if no row of a file can pass all tests, True if every row does, and None if its batches must tell."""
-    pairs = [(test, known.get(test.column)) for test in tests]
+    pairs = [(test, bounds_by_column.get(test.column)) for test in tests]
     if any(bounds and not test.may_hold(bounds) for test, bounds in pairs):
         return False
     return (
@@ -43,7 +43,7 @@ def decide(tests: Sequence[Test], known: Mapping[str, Bounds | None]) -> bool | 
 
 def _must_hold(predicate: Predicate, bounds: Bounds) -> bool:
     if isinstance(predicate, Junction):
-        return (all if predicate.every else any)(_must_hold(part, bounds) for part in predicate.parts)
+        return (all if predicate.every else any)(_must_hold(term, bounds) for term in predicate.parts)
     if isinstance(predicate, IsNull):
         return bounds.nulls == (0 if predicate.negated else bounds.rows)
     if bounds.nulls or not (isinstance(predicate, Compare) or bounds.low == bounds.high):
@@ -66,99 +66,120 @@ class Filter(NamedTuple):
 
     def prune(self, slices: Sequence[Slice], reader: Statistics) -> list[Slice]:
         """Return the parts of the slices that may have a match. Each partition's slices are together and in order."""
-        return _prune(self.predicate, list(slices), reader, self.stored)
+        return _prune_slices(self.predicate, list(slices), reader, self.stored)
 
     def prune_all(self, partitions: Iterable[Sequence[Slice]], reader: Statistics) -> list[list[Slice]]:
         """`prune` for the slices of several partitions, in as many round trips as for one partition."""
-        given = list(partitions)
-        numbers = [own[0].partition for own in given if own]
-        if len(set(numbers)) < len(numbers):
-            return [self.prune(own, reader) for own in given]
-        kept = _by_partition(self.prune([piece for own in given for piece in own], reader))
-        return [kept.get(own[0].partition, []) if own else [] for own in given]
+        slice_lists = list(partitions)
+        partition_numbers = [slices[0].partition for slices in slice_lists if slices]
+        if len(set(partition_numbers)) < len(partition_numbers):
+            return [self.prune(slices, reader) for slices in slice_lists]
+        all_slices = [log_slice for slices in slice_lists for log_slice in slices]
+        pruned_slices = _group_by_partition(self.prune(all_slices, reader))
+        return [pruned_slices.get(slices[0].partition, []) if slices else [] for slices in slice_lists]
 
 
 def conjuncts(predicate: Predicate) -> Iterator[Predicate]:
     """Yield the terms of an AND, or any other predicate itself."""
     if isinstance(predicate, Junction) and predicate.every:
-        for part in predicate.parts:
-            yield from conjuncts(part)
+        for term in predicate.parts:
+            yield from conjuncts(term)
     else:
         yield predicate
 
 
-def _prune(predicate: Predicate, slices: list[Slice], reader: Statistics, stored: Mapping[str, str]) -> list[Slice]:
+def _prune_slices(
+    predicate: Predicate, slices: list[Slice], reader: Statistics, stored_names: Mapping[str, str]
+) -> list[Slice]:
     """Apply the terms that cost least first: metadata, then all terms on one column together, then the other ORs."""
-    terms = [(_only_column(term, stored), term) for term in conjuncts(predicate)]
+    terms = [(_only_column(term, stored_names), term) for term in conjuncts(predicate)]
     for name, (column, term) in itertools.product(_METADATA, terms):
         if column == name:
-            slices = _prune_term(term, column, slices, reader, stored)
+            slices = _prune_term(term, column, slices, reader, stored_names)
     tests = [_Test(column, term) for column, term in terms if column is not None and column not in _METADATA]
     if tests and slices:
         slices = reader.where(slices, tests)
     for column, term in terms:
         if column is None:
-            slices = _prune_term(term, column, slices, reader, stored)
+            slices = _prune_term(term, column, slices, reader, stored_names)
     return slices
 
 
-def _only_column(predicate: Predicate, stored: Mapping[str, str]) -> str | None:
+def _only_column(predicate: Predicate, stored_names: Mapping[str, str]) -> str | None:
     """The name of the statistics that a predicate needs, if it reads exactly one column or field."""
-    used = list(paths(predicate))
-    return fields.name_of((stored[used[0][0]], *used[0][1:])) if len(used) == 1 and used[0][0] in stored else None
+    used_paths = list(paths(predicate))
+    if len(used_paths) != 1 or used_paths[0][0] not in stored_names:
+        return None
+    column, *nested_names = used_paths[0]
+    return fields.name_of((stored_names[column], *nested_names))
 
 
 def _prune_term(
-    term: Predicate, column: str | None, slices: list[Slice], reader: Statistics, stored: Mapping[str, str]
+    term: Predicate, column: str | None, slices: list[Slice], reader: Statistics, stored_names: Mapping[str, str]
 ) -> list[Slice]:
     if not slices:
         return slices
     if column in ("_topic", "_partition"):
-        values = ((piece, piece.topic.encode() if column == "_topic" else piece.partition) for piece in slices)
-        return [piece for piece, value in values if term.may_hold(Bounds(value, value, 0, 1))]
-    partitions = _by_partition(slices)
+        values = (
+            (log_slice, log_slice.topic.encode() if column == "_topic" else log_slice.partition) for log_slice in slices
+        )
+        return [log_slice for log_slice, value in values if term.may_hold(Bounds(value, value, 0, 1))]
+    partitions = _group_by_partition(slices)
     if isinstance(term, Junction):
-        kept = _by_partition(piece for part in term.parts for piece in _prune(part, slices, reader, stored))
-        return [piece for p, own in partitions.items() for piece in intersect(own, spans_of(kept.get(p, ())))]
+        matching_slices = _group_by_partition(
+            log_slice for branch in term.parts for log_slice in _prune_slices(branch, slices, reader, stored_names)
+        )
+        return [
+            log_slice
+            for partition, partition_slices in partitions.items()
+            for log_slice in intersect(partition_slices, spans_of(matching_slices.get(partition, ())))
+        ]
     if isinstance(term, Compare | OneOf) and term.column.type != pa.float64():
         if column == "_offset":
-            return [piece for own in partitions.values() for piece in intersect(own, _spans(term, int))]
+            return [
+                log_slice
+                for partition_slices in partitions.values()
+                for log_slice in intersect(partition_slices, _matching_ranges(term, int))
+            ]
         if column == "_timestamp":
-            spans = _spans(term, to_us)
-            return reader.within(slices, min(spans)[0], max(spans)[1]) if spans else []
+            time_ranges = _matching_ranges(term, to_us)
+            return reader.within(slices, min(time_ranges)[0], max(time_ranges)[1]) if time_ranges else []
     return slices
 
 
-def _by_partition(slices: Iterable[Slice]) -> dict[int, list[Slice]]:
-    found: dict[int, list[Slice]] = {}
-    for piece in slices:
-        found.setdefault(piece.partition, []).append(piece)
-    return found
+def _group_by_partition(slices: Iterable[Slice]) -> dict[int, list[Slice]]:
+    slices_by_partition: dict[int, list[Slice]] = {}
+    for log_slice in slices:
+        slices_by_partition.setdefault(log_slice.partition, []).append(log_slice)
+    return slices_by_partition
 
 
-def _spans(predicate: Compare | OneOf, number: Callable[[Any], int]) -> list[tuple[int, int]]:
+def _matching_ranges(predicate: Compare | OneOf, to_int: Callable[[Any], int]) -> list[tuple[int, int]]:
     """Return half-open ranges that contain all matching values."""
     if isinstance(predicate, OneOf):
-        return [(_LOWEST, _HIGHEST)] if predicate.negated else [(n, n + 1) for n in map(number, predicate.constants)]
-    edge = number(predicate.constant) + (predicate.function in ("less_equal", "greater"))
+        return [(_LOWEST, _HIGHEST)] if predicate.negated else [(n, n + 1) for n in map(to_int, predicate.constants)]
+    edge = to_int(predicate.constant) + (predicate.function in ("less_equal", "greater"))
     return [(_LOWEST, edge) if predicate.function.startswith("less") else (edge, _HIGHEST)]
 
 
-def intersect(slices: Sequence[Slice], spans: Sequence[tuple[int, int]]) -> list[Slice]:
+def intersect(slices: Sequence[Slice], offset_ranges: Sequence[tuple[int, int]]) -> list[Slice]:
     """Return the parts of ordered slices that lie in any of the offset ranges, which may overlap."""
-    kept: list[Slice] = []
-    for start, end in sorted(spans):
-        at = max(start, kept[-1].end) if kept else start
-        index = bisect.bisect_right(slices, at, key=lambda each: each.end)
-        while at < end and index < len(slices) and (each := slices[index]).start < end:
-            kept.append(each.part(max(at, each.start), min(end, each.end)))
+    overlaps: list[Slice] = []
+    for start, end in sorted(offset_ranges):
+        offset = max(start, overlaps[-1].end) if overlaps else start
+        index = bisect.bisect_right(slices, offset, key=lambda log_slice: log_slice.end)
+        while offset < end and index < len(slices) and (log_slice := slices[index]).start < end:
+            overlaps.append(log_slice.part(max(offset, log_slice.start), min(end, log_slice.end)))
             index += 1
-    return kept
+    return overlaps
 
 
 def spans_of(slices: Iterable[Slice]) -> tuple[tuple[int, int], ...]:
     """Return the offset ranges of ordered slices, with adjacent ones joined."""
-    spans: list[tuple[int, int]] = []
-    for each in slices:
-        spans.append((spans.pop()[0] if spans and spans[-1][1] == each.start else each.start, each.end))
-    return tuple(spans)
+    ranges: list[tuple[int, int]] = []
+    for log_slice in slices:
+        start = log_slice.start
+        if ranges and ranges[-1][1] == start:
+            start, _ = ranges.pop()
+        ranges.append((start, log_slice.end))
+    return tuple(ranges)

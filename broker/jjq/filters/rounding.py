@@ -18,12 +18,12 @@ class BothReadings(Junction):
     literals: tuple[str, ...] = ()
 
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
-        widened, rounded = (part.mask(batch).fill_null(False) for part in self.parts)
-        if pc.xor(widened, rounded).true_count:
-            first = self.literals[0]
+        spark_mask, duckdb_mask = (reading.mask(batch).fill_null(False) for reading in self.parts)
+        if pc.xor(spark_mask, duckdb_mask).true_count:
+            example = self.literals[0]
             raise InvalidArgument(
                 f"a 32-bit float cannot hold {', '.join(self.literals[:5])} exactly, and the rounding decides whether "
-                f"a row matches, so nothing was changed; write CAST('{first}' AS FLOAT) to compare as store.sql does, "
-                f"or CAST('{first}' AS DOUBLE) to compare as Spark does"
+                f"a row matches, so nothing was changed; write CAST('{example}' AS FLOAT) to compare as store.sql does, "
+                f"or CAST('{example}' AS DOUBLE) to compare as Spark does"
             )
-        return widened
+        return spark_mask

@@ -30,14 +30,14 @@ from typing import Any, Literal, NamedTuple
 
 CORRECT = "correct"  # the mode of a draft that continues its topic
 RETENTION_WAITS_US = 3600 * 10**6  # for such a draft; an older one may have been abandoned
-_BEFORE_RENAME = 33  # entries of `before_rename`
-_REMOVALS = 128  # entries of `earlier_removals`
+_MAX_IDS_BEFORE_RENAME = 33  # entries of `before_rename`
+_MAX_REMOVALS = 128  # entries of `earlier_removals`
 # The parts of a successor's ID after its random beginning: its number in the series plus the tag, a tag for the series, and
 # that number. The first part is for HTTP cursors, which hold only the characters before the tag.
 _SUM = slice(4, 12)
 _TAG = slice(12, 24)
 _NUMBER = slice(24, 32)
-_NUMBERS = 1 << 32
+_NUMBER_LIMIT = 1 << 32
 
 Removal = Sequence[int]  # a partition, its first removed offset, its floor and its number of removed records
 
@@ -81,8 +81,8 @@ class Continuation(NamedTuple):
     before_rename: Sequence[str] = ()  # the IDs of the latest topics of earlier series whose offsets this one keeps
 
     @classmethod
-    def load(cls, stored: Mapping[str, Any]) -> Continuation:
-        return cls(**{name: value for name, value in stored.items() if name in cls._fields})
+    def load(cls, stored_fields: Mapping[str, Any]) -> Continuation:
+        return cls(**{name: value for name, value in stored_fields.items() if name in cls._fields})
 
     @classmethod
     def starting_at(cls, starts: Sequence[int]) -> Continuation:
@@ -101,12 +101,12 @@ class Continuation(NamedTuple):
         if topic_id in self.earlier:
             return len(self.earlier) - self.earlier.index(topic_id)
         if self.earlier and self.last_id:
-            number = _number_of(self.last_id)
+            number = _series_number(self.last_id)
             if topic_id == self.first_id:
                 return number
             if topic_id[_TAG] == self.last_id[_TAG]:
                 # A later number that is not in `earlier` belongs to a draft that lost.
-                return steps if (steps := number - _number_of(topic_id)) > len(self.earlier) else None
+                return steps if (steps := number - _series_number(topic_id)) > len(self.earlier) else None
         return self.kept if self.kept and topic_id == self.numbered_by else None
 
     def earlier_id(self, prefix: str) -> str | None:
@@ -114,9 +114,9 @@ class Continuation(NamedTuple):
         candidates = [*self.earlier, self.numbered_by, self.first_id]
         if tag := self.last_id[_TAG]:
             with contextlib.suppress(ValueError):  # a client may send any text
-                candidates.append(_tagged_id(prefix, tag, (int(prefix[_SUM], 16) - int(tag, 16)) % _NUMBERS))
-        matching = (found for found in candidates if found[: _SUM.stop] == prefix)
-        return next((found for found in matching if self.distance(found) is not None), None)
+                candidates.append(_tagged_id(prefix, tag, (int(prefix[_SUM], 16) - int(tag, 16)) % _NUMBER_LIMIT))
+        matching_ids = (topic_id for topic_id in candidates if topic_id[: _SUM.stop] == prefix)
+        return next((topic_id for topic_id in matching_ids if self.distance(topic_id) is not None), None)
 
     def keeps_offsets_of(self, topic_id: str) -> bool:
         steps = self.distance(topic_id)
@@ -124,8 +124,8 @@ class Continuation(NamedTuple):
 
     def ids_with_same_offsets(self) -> list[str]:
         """Returns the `before_rename` for the series that begins when this topic gets another name."""
-        own = [self.numbered_by, *self.earlier[-self.kept :]] if self.kept else []
-        return list(dict.fromkeys([*self.before_rename, *own]))[-_BEFORE_RENAME:]
+        series_ids = [self.numbered_by, *self.earlier[-self.kept :]] if self.kept else []
+        return list(dict.fromkeys([*self.before_rename, *series_ids]))[-_MAX_IDS_BEFORE_RENAME:]
 
     def translate(
         self,
@@ -136,106 +136,109 @@ class Continuation(NamedTuple):
     ) -> Moved:
         """Implements `translate` in `access/kept_offsets.py`. `old` is the earlier topic's own continuation."""
         is_previous = topic_id in self.earlier[-1:]
-        floor = _entry(self.floors, partition)
+        floor = _get_or_zero(self.floors, partition)
         if topic_id is None or self.keeps_offsets_of(topic_id) or partition >= len(self.floors):
-            moved, is_exact = self._with_kept_offsets(topic_id, partition, offset)
-            highest = _entry(self.highest_floors, partition)
-            is_past = offset >= (floor if is_previous else highest)
-            return Moved(moved, is_exact, is_past, moved if is_exact else max(moved, highest))
+            new_offset, is_exact = self._translate_stable_offset(topic_id, partition, offset)
+            highest_floor = _get_or_zero(self.highest_floors, partition)
+            is_past = offset >= (floor if is_previous else highest_floor)
+            return Moved(new_offset, is_exact, is_past, new_offset if is_exact else max(new_offset, highest_floor))
         if is_previous and not self.first_removed[partition] < offset < floor:
-            moved = offset - (self.shifts if offset >= floor else self.early_shifts)[partition]
-            return Moved(moved, True, offset >= floor, moved)
+            new_offset = offset - (self.shifts if offset >= floor else self.early_shifts)[partition]
+            return Moved(new_offset, True, offset >= floor, new_offset)
         floor = self.series_floors[partition]
         if isinstance(old, str):
-            return Moved(0, False, False, max(offset + _entry(self.inserted, partition), floor))
-        moved = offset + _entry(old.total_shifts if old else (), partition) - self.total_shifts[partition]
-        if moved >= floor:
-            return Moved(moved, True, True, moved)
-        inserted = _entry(self.inserted, partition) - _entry(old.inserted if old else (), partition)
-        return Moved(moved - inserted, False, False, floor)
+            return Moved(0, False, False, max(offset + _get_or_zero(self.inserted, partition), floor))
+        new_offset = offset + _get_or_zero(old.total_shifts if old else (), partition) - self.total_shifts[partition]
+        if new_offset >= floor:
+            return Moved(new_offset, True, True, new_offset)
+        inserted_rows = _get_or_zero(self.inserted, partition) - _get_or_zero(old.inserted if old else (), partition)
+        return Moved(new_offset - inserted_rows, False, False, floor)
 
-    def _with_kept_offsets(self, topic_id: str | None, partition: int, offset: int) -> tuple[int, bool]:
+    def _translate_stable_offset(self, topic_id: str | None, partition: int, offset: int) -> tuple[int, bool]:
         """The new position, and whether it is exact. It is below the start only if retention or a trim has passed it."""
-        if not self.kept or offset >= _entry(self.highest_floors, partition):
+        if not self.kept or offset >= _get_or_zero(self.highest_floors, partition):
             # A rename or revert forgets the corrections, but a move to the start can skip nothing.
             if partition < len(self.lowest) and self.lowest[partition] <= offset < self.starts[partition]:
                 return self.starts[partition], offset == self.lowest[partition]
             return offset, True
         start = self.starts[partition]
-        lowest = self.lowest_of(partition)
-        moved = offset
+        lowest_offset = self.lowest_of(partition)
+        new_offset = offset
         steps = self.distance(topic_id) if topic_id else None
-        history = self._removals()
+        history = self._removal_history()
         is_exact = False
         if steps is not None and steps <= len(history):
             is_exact = True
-            for _, first, floor, count in (own for step in history[-steps:] for own in step if own[0] == partition):
-                is_exact &= not first < moved < floor
-                moved += count if moved <= first else 0
-        if offset < lowest:
-            return moved, is_exact or moved < start
-        return max(moved, start), is_exact or offset == lowest or (topic_id is None and offset == start)
+            removals = (removal for step in history[-steps:] for removal in step if removal[0] == partition)
+            for _, first_removed, floor, count in removals:
+                is_exact &= not first_removed < new_offset < floor
+                new_offset += count if new_offset <= first_removed else 0
+        if offset < lowest_offset:
+            return new_offset, is_exact or new_offset < start
+        return max(new_offset, start), is_exact or offset == lowest_offset or (topic_id is None and offset == start)
 
     def lowest_of(self, partition: int) -> int:
         """See `lowest`. Without that field, it is the previous topic's start."""
-        return self.lowest[partition] if self.lowest else self.starts[partition] + _entry(self.early_shifts, partition)
+        if self.lowest:
+            return self.lowest[partition]
+        return self.starts[partition] + _get_or_zero(self.early_shifts, partition)
 
-    def _removals(self) -> list[Sequence[Removal]]:
-        own = enumerate(zip(self.first_removed, self.floors, self.early_shifts, strict=False))
-        return [*self.earlier_removals, [[p, first, floor, -shift] for p, (first, floor, shift) in own if floor]]
+    def _removal_history(self) -> list[Sequence[Removal]]:
+        partitions = enumerate(zip(self.first_removed, self.floors, self.early_shifts, strict=False))
+        return [*self.earlier_removals, [[p, first, floor, -shift] for p, (first, floor, shift) in partitions if floor]]
 
     def recent_removals(self) -> list[Sequence[Removal]]:
         """The `earlier_removals` of the next correction, if that keeps the offsets."""
-        history = self._removals() if self.kept else []
-        while sum(len(step) or 1 for step in history) > _REMOVALS:
+        history = self._removal_history() if self.kept else []
+        while sum(len(step) or 1 for step in history) > _MAX_REMOVALS:
             del history[0]
         return history
 
-    def after(self, last: Continuation | None) -> Continuation:
+    def after(self, predecessor: Continuation | None) -> Continuation:
         """Adds the fields that cover the whole series."""
-        earlier_shifts = last.total_shifts if last else ()
-        earlier_floors = last.series_floors if last else ()
-        earlier_inserted = last.inserted if last else ()
+        earlier_shifts = predecessor.total_shifts if predecessor else ()
+        earlier_floors = predecessor.series_floors if predecessor else ()
+        earlier_inserted = predecessor.inserted if predecessor else ()
         totals = zip_longest(self.shifts, earlier_shifts, fillvalue=0)
         floors = zip_longest(self.floors, earlier_floors, self.shifts, fillvalue=0)
-        inserted = zip_longest(self.inserted, earlier_inserted, fillvalue=0)
+        insertions = zip_longest(self.inserted, earlier_inserted, fillvalue=0)
         return self._replace(
-            originals=last.originals if last else (),
-            before_rename=last.before_rename if last and self.kept else (),
-            inserted=[own + before for own, before in inserted],
-            total_shifts=[own + before for own, before in totals],
-            series_floors=[max(own, before) - shift for own, before, shift in floors],
+            originals=predecessor.originals if predecessor else (),
+            before_rename=predecessor.before_rename if predecessor and self.kept else (),
+            inserted=[rows + earlier_rows for rows, earlier_rows in insertions],
+            total_shifts=[shift + earlier_shift for shift, earlier_shift in totals],
+            series_floors=[max(floor, earlier_floor) - shift for floor, earlier_floor, shift in floors],
         )
 
 
-def successor_id(last: Continuation | None) -> str:
+def successor_id(predecessor: Continuation | None) -> str:
     """An ID for the draft of a correction, given the continuation of the topic that it corrects."""
-    random = uuid.uuid4().hex
-    if last and last.earlier and last.last_id:
-        return _tagged_id(random, last.last_id[_TAG], _number_of(last.last_id) + 1)
-    return _tagged_id(random, random[_TAG], 1)
+    random_hex = uuid.uuid4().hex
+    if predecessor and predecessor.earlier and predecessor.last_id:
+        return _tagged_id(random_hex, predecessor.last_id[_TAG], _series_number(predecessor.last_id) + 1)
+    return _tagged_id(random_hex, random_hex[_TAG], 1)
 
 
-def _tagged_id(random: str, tag: str, number: int) -> str:
-    return f"{random[: _SUM.start]}{(int(tag, 16) + number) % _NUMBERS:08x}{tag}{number:08x}"
+def _tagged_id(random_hex: str, tag: str, number: int) -> str:
+    return f"{random_hex[: _SUM.start]}{(int(tag, 16) + number) % _NUMBER_LIMIT:08x}{tag}{number:08x}"
 
 
-def first_of_series(last: Continuation | None, old_id: str, new_id: str) -> str:
+def first_of_series(predecessor: Continuation | None, old_id: str, new_id: str) -> str:
     """The `first_id` of a successor. It is empty if an older release created the draft."""
-    if last and new_id[_TAG] == last.last_id[_TAG]:
-        return last.first_id
-    return old_id if _number_of(new_id) == 1 else ""
+    if predecessor and new_id[_TAG] == predecessor.last_id[_TAG]:
+        return predecessor.first_id
+    return old_id if _series_number(new_id) == 1 else ""
 
 
-def _number_of(topic_id: str) -> int:
+def _series_number(topic_id: str) -> int:
     """A client may send any text as an ID."""
     try:
         return int(topic_id[_NUMBER], 16)
     except ValueError:
-        return _NUMBERS
+        return _NUMBER_LIMIT
 
 
-def _entry(values: Sequence[int], partition: int) -> int:
+def _get_or_zero(values: Sequence[int], partition: int) -> int:
     return values[partition] if partition < len(values) else 0
 
 

@@ -22,27 +22,27 @@ class Original(NamedTuple):
     copy_lineages: Sequence[int]
 
     @classmethod
-    def load(cls, stored: Mapping[str, Any]) -> Original:
-        return cls(**{name: stored[name] for name in cls._fields})
+    def load(cls, stored_fields: Mapping[str, Any]) -> Original:
+        return cls(**{name: stored_fields[name] for name in cls._fields})
 
     def offset_in_copy(self, partition: int, offset: int) -> int:
         """Converts an offset. One from before the start of the log counts as that start."""
         return max(offset, self.starts[partition]) + self.shifts[partition]
 
-    def places_in_copy(self, places: Sequence[tuple[int, int]], removed: int | None) -> list[tuple[int, int]] | None:
+    def places_in_copy(self, positions: Sequence[tuple[int, int]], removed: int | None) -> list[tuple[int, int]] | None:
         """Converts the ends and lineages of a state, or returns None if the copy may lack some of its records.
 
         `removed` is the sum of that state's first offsets, if it matters.
         """
-        if len(places) > len(self.starts) or (removed is not None and removed < self.removed):
+        if len(positions) > len(self.starts) or (removed is not None and removed < self.removed):
             return None
-        added_later = [(0, lineage) for lineage in self.lineages[len(places) :]]
-        converted = []
-        for partition, (end, lineage) in enumerate([*places, *added_later]):
+        added_partitions = [(0, lineage) for lineage in self.lineages[len(positions) :]]
+        copy_positions = []
+        for partition, (end, lineage) in enumerate([*positions, *added_partitions]):
             if end < self.starts[partition] or lineage != self.lineages[partition]:
                 return None
-            converted.append((self.offset_in_copy(partition, end), self.copy_lineages[partition]))
-        return converted
+            copy_positions.append((self.offset_in_copy(partition, end), self.copy_lineages[partition]))
+        return copy_positions
 
     def through(self, copy: Original) -> Original | None:
         """Describes this topic for a copy of its `copy`. Returns None if that has other partitions or lineages now."""

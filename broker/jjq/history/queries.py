@@ -54,15 +54,15 @@ class QueryInfo:
         """Reverse `asdict`, and ignore the fields of later versions. Raises LookupError or TypeError."""
         dead_letter = None
         if values["dead_letter"] is not None:
-            dead_letter = _written_topic(values["dead_letter"])
+            dead_letter = _parse_written_topic(values["dead_letter"])
         return cls(
-            name=_optional(values["name"], str),
-            application=_optional(values["application"], str),
-            application_id=_optional(values["application_id"], str),
-            source_offsets=_texts(values["source_offsets"]),
-            targets=tuple(_written_topic(topic) for topic in values["targets"]),
+            name=_check_optional(values["name"], str),
+            application=_check_optional(values["application"], str),
+            application_id=_check_optional(values["application_id"], str),
+            source_offsets=_check_strings(values["source_offsets"]),
+            targets=tuple(_parse_written_topic(topic) for topic in values["targets"]),
             dead_letter=dead_letter,
-            dead_letters=_typed(values["dead_letters"], int),
+            dead_letters=_check_type(values["dead_letters"], int),
         )
 
 
@@ -98,18 +98,18 @@ class QueryRecord:
             values = json.loads(text)
             return cls(
                 info=QueryInfo.from_dict(values["info"]),
-                is_sink=_typed(values["is_sink"], bool),
-                checkpoint=_typed(values["checkpoint"], str),
-                has_state=_typed(values["has_state"], bool),
-                resumed_at=_texts(values["resumed_at"]),
-                first_batch=_typed(values["first_batch"], int),
-                started_at=_typed(values.get("started_at", 0), int),
-                is_complete=_typed(values.get("is_complete", False), bool),
-                has_resume_writer=_typed(values.get("has_resume_writer", False), bool),
-                subscribers=_texts(values.get("subscribers", ())),
-                target_version=_optional(values.get("target_version"), int),
-                former_writer=_typed(values.get("former_writer", ""), str),
-                is_to_table=_typed(values.get("is_to_table", False), bool),
+                is_sink=_check_type(values["is_sink"], bool),
+                checkpoint=_check_type(values["checkpoint"], str),
+                has_state=_check_type(values["has_state"], bool),
+                resumed_at=_check_strings(values["resumed_at"]),
+                first_batch=_check_type(values["first_batch"], int),
+                started_at=_check_type(values.get("started_at", 0), int),
+                is_complete=_check_type(values.get("is_complete", False), bool),
+                has_resume_writer=_check_type(values.get("has_resume_writer", False), bool),
+                subscribers=_check_strings(values.get("subscribers", ())),
+                target_version=_check_optional(values.get("target_version"), int),
+                former_writer=_check_type(values.get("former_writer", ""), str),
+                is_to_table=_check_type(values.get("is_to_table", False), bool),
             )
         except (ValueError, LookupError, TypeError, RecursionError):
             return None
@@ -118,9 +118,9 @@ class QueryRecord:
 def topics_in(source_offsets: str) -> list[ReadTopic] | None:
     """Return the topics in one source's offsets, except deleted ones. Returns None unless it is a jjq source."""
     try:
-        parsed = json.loads(source_offsets)
-        _typed(parsed["v"], int)
-        return [_read_topic(name, topic) for name, topic in parsed["topics"].items() if not topic.get("gone")]
+        document = json.loads(source_offsets)
+        _check_type(document["v"], int)
+        return [_parse_read_topic(name, topic) for name, topic in document["topics"].items() if not topic.get("gone")]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None
 
@@ -128,35 +128,37 @@ def topics_in(source_offsets: str) -> list[ReadTopic] | None:
 def unselected_in(source_offsets: str) -> tuple[str, ...]:
     """Return the names of the topics whose positions a source keeps, although it no longer reads them."""
     try:
-        return _texts(json.loads(source_offsets)["unselected"])
+        return _check_strings(json.loads(source_offsets)["unselected"])
     except (ValueError, LookupError, TypeError, RecursionError):
         return ()
 
 
-def _read_topic(name: str, values: Mapping[str, Any]) -> ReadTopic:
+def _parse_read_topic(name: str, values: Mapping[str, Any]) -> ReadTopic:
     offsets = {}
-    for key, place in values.items():
+    for key, position in values.items():
         if key.isdigit():
-            offset, _lineage = place
-            offsets[int(key)] = _typed(offset, int)
-    return ReadTopic(_typed(name, str), _typed(values["id"], str), offsets)
+            offset, _lineage = position
+            offsets[int(key)] = _check_type(offset, int)
+    return ReadTopic(_check_type(name, str), _check_type(values["id"], str), offsets)
 
 
-def _written_topic(values: Mapping[str, Any]) -> WrittenTopic:
-    return WrittenTopic(_typed(values["name"], str), _typed(values["id"], str), _typed(values["origin"], str))
+def _parse_written_topic(values: Mapping[str, Any]) -> WrittenTopic:
+    return WrittenTopic(
+        _check_type(values["name"], str), _check_type(values["id"], str), _check_type(values["origin"], str)
+    )
 
 
-def _texts(values: Any) -> tuple[str, ...]:
-    return tuple(_typed(value, str) for value in values)
+def _check_strings(values: Any) -> tuple[str, ...]:
+    return tuple(_check_type(value, str) for value in values)
 
 
-def _optional(value: object, kind: type[Value]) -> Value | None:
+def _check_optional(value: object, kind: type[Value]) -> Value | None:
     if value is None:
         return None
-    return _typed(value, kind)
+    return _check_type(value, kind)
 
 
-def _typed(value: object, kind: type[Value]) -> Value:
+def _check_type(value: object, kind: type[Value]) -> Value:
     if not isinstance(value, kind):
         raise TypeError(value)
     if isinstance(value, str):

@@ -29,16 +29,16 @@ class RunId(NamedTuple):
 
     @classmethod
     def parse(cls, text: str | None) -> RunId:
-        rest, _, call = (text or "").partition(_CALL)
-        run, found, batch = rest.partition(_MICRO_BATCH)
+        run_and_batch, _, call = (text or "").partition(_CALL)
+        run, batch_marker, batch = run_and_batch.partition(_MICRO_BATCH)
         topic_id, _, source = batch.partition("/")
         is_first = run.endswith(_FIRST)
         run = run.removesuffix(_FIRST)
-        plain_run, _, described = run.partition(_QUERY)
-        query = QueryRecord.from_text(described) if described else None
+        plain_run, _, query_text = run.partition(_QUERY)
+        query = QueryRecord.from_text(query_text) if query_text else None
         if query is not None:
             run = plain_run
-        return cls(run, call, bool(found), topic_id, source, is_first, query)
+        return cls(run, call, bool(batch_marker), topic_id, source, is_first, query)
 
     def __str__(self) -> str:
         batch = f"{_MICRO_BATCH}{self.topic_id}/{self.source}" if self.is_micro_batch else ""

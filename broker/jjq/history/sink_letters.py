@@ -23,9 +23,9 @@ class TargetPosition(NamedTuple):
     def from_header(cls, value: bytes | None) -> TargetPosition | None:
         """Returns None for a missing or malformed header."""
         try:
-            stored = json.loads(value or b"")
-            end_offsets = [int(offset) for offset in stored["end_offsets"]]
-            return cls(str(stored["origin"]), str(stored["topic_id"]), end_offsets)
+            fields = json.loads(value or b"")
+            end_offsets = [int(offset) for offset in fields["end_offsets"]]
+            return cls(str(fields["origin"]), str(fields["topic_id"]), end_offsets)
         except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
             return None
 

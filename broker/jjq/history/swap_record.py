@@ -53,12 +53,12 @@ class SwapRecord(NamedTuple):
     is_strict: bool = False  # appends and retention conflict too
 
     @classmethod
-    def load(cls, stored: Mapping[str, Any]) -> SwapRecord:
-        return cls(**{name: value for name, value in stored.items() if name in cls._fields})
+    def load(cls, stored_fields: Mapping[str, Any]) -> SwapRecord:
+        return cls(**{name: value for name, value in stored_fields.items() if name in cls._fields})
 
     def stored(self) -> dict[str, Any]:
-        required = ("replaces", "removed", "pipes") if self.mode else ("written",) if self.swapped_at else ()
-        return {name: value for name, value in self._asdict().items() if value or name in required}
+        required_fields = ("replaces", "removed", "pipes") if self.mode else ("written",) if self.swapped_at else ()
+        return {name: value for name, value in self._asdict().items() if value or name in required_fields}
 
     @property
     def continuation(self) -> Continuation | None:
@@ -68,11 +68,11 @@ class SwapRecord(NamedTuple):
     @property
     def originals(self) -> Sequence[str]:
         """See `Continuation.originals`."""
-        return found.originals if (found := self.continuation) else ()
+        return continuation.originals if (continuation := self.continuation) else ()
 
     def original(self, topic_id: str) -> Original | None:
         """Describes the topic with that ID, if a revert has created this one as its copy."""
-        return next((Original.load(stored) for stored in self.copy_of if stored["id"] == topic_id), None)
+        return next((Original.load(fields) for fields in self.copy_of if fields["id"] == topic_id), None)
 
     @property
     def last_replaced_at(self) -> int:
@@ -88,8 +88,8 @@ class SwapRecord(NamedTuple):
         """Whether a replacement or revert changed a setting at that time or later."""
         return any(self._setting_changes.get(name, 0) >= since for name in (setting, _ANY_SETTING))
 
-    def after_replacing(self, old: SwapRecord, changed: Iterable[str]) -> SwapRecord:
-        return self._replace(changed_settings={**old._setting_changes, **dict.fromkeys(changed, self.at)})
+    def after_replacing(self, old_swap: SwapRecord, settings: Iterable[str]) -> SwapRecord:
+        return self._replace(changed_settings={**old_swap._setting_changes, **dict.fromkeys(settings, self.at)})
 
     def was_current(self, time_us: int) -> bool:
         """Whether the topic is known to have been visible at a time before `at`."""
@@ -97,7 +97,7 @@ class SwapRecord(NamedTuple):
 
     def may_have_been_current(self, time_us: int) -> bool:
         """Also accepts a time before the first recorded period, unless another topic had the name then."""
-        first = self.current_during[0][0] if self.current_during else self.swapped_at or self.at
+        first_start = self.current_during[0][0] if self.current_during else self.swapped_at or self.at
         return self.was_current(time_us) or (
-            time_us < first and not (self.history_from and time_us < self.history_from)
+            time_us < first_start and not (self.history_from and time_us < self.history_from)
         )

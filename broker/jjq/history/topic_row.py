@@ -43,27 +43,27 @@ class TopicRow:
     @property
     def earlier_ids(self) -> Sequence[str]:
         """The IDs of the latest corrected topics that this one continues. To test an ID, use `continues`."""
-        found = self.swap.continuation
-        return found.earlier if found else ()
+        continuation = self.swap.continuation
+        return continuation.earlier if continuation else ()
 
     @property
     def numbered_by(self) -> str:
         """The ID of the first topic in a series of corrections that have kept the offsets."""
-        found = self.swap.continuation
-        return found.numbered_by if found else self.id
+        continuation = self.swap.continuation
+        return continuation.numbered_by if continuation else self.id
 
     def continues(self, old: TopicRow | str) -> bool:
         """Whether only corrections lie between an earlier topic, or the one with that ID, and this one."""
         old_id = old if isinstance(old, str) else old.id
-        found = self.swap.continuation
-        if found is None or old_id == self.id:
+        continuation = self.swap.continuation
+        if continuation is None or old_id == self.id:
             return False
-        if found.distance(old_id) is not None:
+        if continuation.distance(old_id) is not None:
             return True
         # Release 0.10.0 keeps only the latest IDs of a series.
         if isinstance(old, str) or (old.name, old.origin) != (self.name, self.origin):
             return False
-        return found.since <= old.named_at < self.named_at
+        return continuation.since <= old.named_at < self.named_at
 
     def stands_for(self, topic_id: str) -> bool:
         """Whether this is the topic with that ID, or continues it."""
@@ -73,8 +73,8 @@ class TopicRow:
         """Whether this is the topic with that ID, or continues it with its offsets."""
         if topic_id == self.id:
             return True
-        found = self.swap.continuation
-        return bool(found and found.keeps_offsets_of(topic_id))
+        continuation = self.swap.continuation
+        return bool(continuation and continuation.keeps_offsets_of(topic_id))
 
     @property
     def last_visible_as(self) -> str | None:

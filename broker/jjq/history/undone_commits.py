@@ -58,24 +58,25 @@ def find_undo(states: Sequence[TableState], checked_version: int) -> Undo | None
     return undo
 
 
-def _matching_states(result: TableState, earlier: Sequence[TableState]) -> list[TableState]:
+def _matching_states(rollback: TableState, earlier_states: Sequence[TableState]) -> list[TableState]:
     """Return the states that a rollback may have returned to."""
-    if not earlier or earlier[-1].topic_id == result.topic_id:  # a keyed table is restored by appending to it
+    # A keyed table is restored by appending to it.
+    if not earlier_states or earlier_states[-1].topic_id == rollback.topic_id:
         return []
-    same_topic = [state for state in earlier if state.topic_id == result.topic_id]
-    if same_topic:  # a revert has given the replaced topic its name back
-        return [state for state in same_topic if state.end_sum == result.end_sum]
-    return [state for state in earlier if state.records == result.records]
+    topic_states = [state for state in earlier_states if state.topic_id == rollback.topic_id]
+    if topic_states:  # a revert has given the replaced topic its name back
+        return [state for state in topic_states if state.end_sum == rollback.end_sum]
+    return [state for state in earlier_states if state.records == rollback.records]
 
 
 def _has_all_rows(
-    result: TableState, matches: Sequence[TableState], first_complete: TableState | None, complete_versions: set[int]
+    rollback: TableState, matches: Sequence[TableState], first_complete: TableState | None, complete_versions: set[int]
 ) -> bool:
     if first_complete is None:
         return False
     if not first_complete.end_sum:  # the writer has written nothing
         return True
     # A smaller copy may also be a state that is no longer listed, or one between two versions.
-    if result.topic_id != first_complete.topic_id and result.records < first_complete.records:
+    if rollback.topic_id != first_complete.topic_id and rollback.records < first_complete.records:
         return False
     return bool(matches) and all(match.version in complete_versions for match in matches)

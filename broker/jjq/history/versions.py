@@ -16,7 +16,7 @@ ANY_VERSION = 1 << 62  # as the upper limit of a listing, it keeps the listing f
 FORMER_NAMES = "former_names"
 TOOK_NAME_AT = "took_name_at"
 EARLIER_USE = "earlier_use"
-_NAMED_BY_WRITERS = ("append", "delete", "update", "merge", "overwrite", "restore", "revert")
+_WRITER_OPERATIONS = ("append", "delete", "update", "merge", "overwrite", "restore", "revert")
 
 
 class EarlierUse(NamedTuple):
@@ -41,9 +41,9 @@ class Change(NamedTuple):
 def check_change(change: Any) -> Change | None:
     if change is None:
         return None
-    if not (isinstance(change, tuple | list) and len(change) == 2 and change[0] in _NAMED_BY_WRITERS):
+    if not (isinstance(change, tuple | list) and len(change) == 2 and change[0] in _WRITER_OPERATIONS):
         raise InvalidArgument(
-            f"change must be one of {', '.join(_NAMED_BY_WRITERS)} and a count of removed rows, not {short_repr(change)}"
+            f"change must be one of {', '.join(_WRITER_OPERATIONS)} and a count of removed rows, not {short_repr(change)}"
         )
     return Change(change[0], None if change[1] is None else check_int(change[1], "the count of removed rows"))
 
@@ -83,8 +83,8 @@ class FeedVersion(NamedTuple):
     def end(self, partition: int) -> int:
         return self.ends[partition] if partition < len(self.ends) else 0
 
-    def includes(self, ends: Mapping[int, int]) -> bool:
-        return all(end <= self.end(partition) for partition, end in ends.items())
+    def includes(self, end_offsets: Mapping[int, int]) -> bool:
+        return all(end <= self.end(partition) for partition, end in end_offsets.items())
 
 
 class FeedPage(NamedTuple):

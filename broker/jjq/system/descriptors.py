@@ -37,8 +37,8 @@ def in_groups(partitions: Sequence[Item], action: Callable[[Sequence[Item]], obj
     try:
         while start < len(partitions):
             _group_sizes[thread] = 0
-            free = share(16) - sum(_group_sizes.copy().values())
-            size = _group_sizes[thread] = max(1, min(free, _MAX_GROUP, len(partitions) - start))
+            free_slots = share(16) - sum(_group_sizes.copy().values())
+            size = _group_sizes[thread] = max(1, min(free_slots, _MAX_GROUP, len(partitions) - start))
             action(partitions[start : start + size])
             start += size
     finally:
@@ -72,12 +72,12 @@ class FilePool:
             if len(self._owners) < capacity:
                 break
             try:
-                entry, reference = self._owners.popitem(last=False)
+                pool_key, reference = self._owners.popitem(last=False)
             except KeyError:  # other threads emptied the pool
                 break
-            oldest = reference()
-            if oldest is not None and not oldest.release_files(entry[1]):
-                self._owners[entry] = reference
+            oldest_owner = reference()
+            if oldest_owner is not None and not oldest_owner.release_files(pool_key[1]):
+                self._owners[pool_key] = reference
         self._owners[id(owner), key] = weakref.ref(owner)
 
     def remove(self, owner: FileOwner, key: Hashable = None) -> None:
@@ -86,12 +86,12 @@ class FilePool:
 
     def release_removed(self) -> None:
         """Close the files that have been removed, because they take disk space for as long as they are open."""
-        for entry in list(self._owners):
-            reference = self._owners.get(entry)
+        for pool_key in list(self._owners):
+            reference = self._owners.get(pool_key)
             owner = reference() if reference else None
             if owner is None:
                 continue
-            _, key = entry
+            _, key = pool_key
             path = owner.open_path(key)
             if path and not os.path.exists(path):
                 owner.release_files(key)

@@ -33,41 +33,41 @@ _ADVICE = {
 _IOV_MAX = 512  # POSIX promises 16, Linux and macOS take 1024
 
 
-def _opened(path: str | Path, flags: int) -> int:
+def _open_descriptor(path: str | Path, flags: int) -> int:
     """Open a file without leaking it on an interrupt.
 
     Signal handlers run as soon as a call returns, so one call both opens and records the descriptor. A leaked
     descriptor would keep a deleted file's disk space.
     """
-    found: list[int] = []
+    opened_fds: list[int] = []
     try:
-        found.extend(map(os.open, (path,), (flags | os.O_CLOEXEC,), (0o666,)))
+        opened_fds.extend(map(os.open, (path,), (flags | os.O_CLOEXEC,), (0o666,)))
     except BaseException:
-        for fd in found:
+        for fd in opened_fds:
             os.close(fd)
         raise
-    return found[0]
+    return opened_fds[0]
 
 
 def create(path: Path) -> int:
     """A new file for reading and writing; FileExistsError when the name is taken."""
-    return _opened(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+    return _open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
 
 
 def open_rw(path: Path) -> int:
-    return _opened(path, os.O_RDWR)
+    return _open_descriptor(path, os.O_RDWR)
 
 
 def open_ro(path: Path | str) -> int:
     # O_NONBLOCK makes a pipe at this path fail on the first read instead of blocking.
-    return _opened(path, os.O_RDONLY | os.O_NONBLOCK)
+    return _open_descriptor(path, os.O_RDONLY | os.O_NONBLOCK)
 
 
 def open_lock(path: Path, read_only: bool = False) -> int:
     """Open a lock file, creating it unless `read_only`. flock needs no write permission."""
     if read_only:
         return open_ro(path)
-    return _opened(path, os.O_RDWR | os.O_CREAT)
+    return _open_descriptor(path, os.O_RDWR | os.O_CREAT)
 
 
 def close(fd: int) -> None:
@@ -80,17 +80,17 @@ def size(fd: int) -> int:
 
 def identity(fd: int) -> tuple[int, int]:
     """The device and inode, which are unique while the file is open."""
-    found = os.fstat(fd)
-    return found.st_dev, found.st_ino
+    status = os.fstat(fd)
+    return status.st_dev, status.st_ino
 
 
 def is_named(file: tuple[int, int], path: str | Path) -> bool:
     """Whether a path still refers to the file with this identity."""
     try:
-        found = os.stat(path)
+        status = os.stat(path)
     except (FileNotFoundError, NotADirectoryError):
         return False
-    return (found.st_dev, found.st_ino) == file
+    return (status.st_dev, status.st_ino) == file
 
 
 def peek(fd: int, length: int, position: int) -> bytes:
@@ -102,10 +102,10 @@ def pread(fd: int, length: int, position: int) -> bytes:
     """Exactly `length` bytes, fewer only at the end of the file."""
     data = os.pread(fd, length, position)
     while len(data) < length:
-        more = os.pread(fd, length - len(data), position + len(data))
-        if not more:
+        chunk = os.pread(fd, length - len(data), position + len(data))
+        if not chunk:
             break
-        data += more
+        data += chunk
     return data
 
 
@@ -133,17 +133,17 @@ def pwrite(fd: int, data: Any, position: int, least: int | None = None) -> int:
 
 def _write_rest(fd: int, view: memoryview, position: int, written: int) -> None:
     while written < len(view):
-        more = os.pwrite(fd, view[written:], position + written)
-        if more <= 0:
+        byte_count = os.pwrite(fd, view[written:], position + written)
+        if byte_count <= 0:
             raise OSError(errno.EIO, "the file system wrote nothing")
-        written += more
+        written += byte_count
 
 
 def pwrite_all(fd: int, buffers: Sequence[Any], position: int) -> None:
     """Write consecutive buffers at `position` without joining them."""
-    views = [memoryview(each).cast("B") for each in buffers if len(each)]
-    for first in range(0, len(views), _IOV_MAX):
-        group = views[first : first + _IOV_MAX]
+    views = [memoryview(buffer).cast("B") for buffer in buffers if len(buffer)]
+    for start in range(0, len(views), _IOV_MAX):
+        group = views[start : start + _IOV_MAX]
         written = os.pwritev(fd, group, position)
         for view in group:
             if written < len(view):
@@ -180,7 +180,7 @@ def begin_writing(fd: int, position: int, length: int) -> None:
 def wait_written(path: Path) -> None:
     """Flush a file through a separate descriptor. Errors are left for the writer's own sync to report."""
     with contextlib.suppress(OSError):
-        fd = _opened(path, os.O_RDONLY)
+        fd = _open_descriptor(path, os.O_RDONLY)
         try:
             platform.sync_data(fd)
         finally:
@@ -189,7 +189,7 @@ def wait_written(path: Path) -> None:
 
 def sync_dir(path: Path) -> None:
     """Makes the names in a directory durable."""
-    fd = _opened(path, os.O_RDONLY | os.O_DIRECTORY)
+    fd = _open_descriptor(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         platform.sync(fd)
     finally:
@@ -325,9 +325,9 @@ def reading(path: Path | str) -> Iterator[None]:
 
 def translate(error: OSError, operation: str, path: Path | str) -> StoreError:
     reason = error.strerror or str(error)
-    where = "" if error.filename is None else os.fsdecode(error.filename)
-    if where and where != str(path):
-        reason = f"{where}: {reason}"
+    failed_path = "" if error.filename is None else os.fsdecode(error.filename)
+    if failed_path and failed_path != str(path):
+        reason = f"{failed_path}: {reason}"
     return StoreError(
         f"cannot {operation} {path}: {reason}{_ADVICE.get(error.errno or 0, '')}",
         operation=operation,

@@ -29,7 +29,7 @@ _PYTHON_SCRIPT = (
     "import os, signal as s; [s.signal(n, s.SIG_IGN) for n in (s.SIGHUP, s.SIGINT, s.SIGTERM)]; os.read(0, 1)"
 )
 
-_sets: weakref.WeakSet[LockSet] = weakref.WeakSet()
+_lock_sets: weakref.WeakSet[LockSet] = weakref.WeakSet()
 # Also held during a fork, so that the forked process knows every descriptor that it has to close.
 _mutex = threading.RLock()
 
@@ -42,13 +42,13 @@ class LockSet:
         self._pipe: list[int] = []  # the standard input of all children
         self._children: list[subprocess.Popen[bytes]] = []
         with _mutex:
-            _sets.add(self)
+            _lock_sets.add(self)
 
     def acquire(self, path: Path) -> None:
         """Wait for the lock of a file, creating the file if necessary. Raises OSError."""
         with _mutex:
-            in_process = sum(len(each._fds) for each in _sets)
-            if in_process >= descriptors.share(8) and len(self._fds) >= descriptors.share(128):
+            open_locks = sum(len(lock_set._fds) for lock_set in _lock_sets)
+            if open_locks >= descriptors.share(8) and len(self._fds) >= descriptors.share(128):
                 self._move_to_child()
             self._fds.append(files.open_lock(path))
         files.lock_fairly(self._fds[-1])
@@ -101,10 +101,10 @@ def _close_all(fds: list[int]) -> None:
 def _after_fork_in_child() -> None:
     global _mutex
     _mutex = threading.RLock()
-    for each in _sets:
-        _close_all(each._fds)
-        _close_all(each._pipe)
-        for child in each._children:
+    for lock_set in _lock_sets:
+        _close_all(lock_set._fds)
+        _close_all(lock_set._pipe)
+        for child in lock_set._children:
             child.returncode = 0  # it belongs to the parent, so this process must neither kill nor await it
 
 

@@ -40,13 +40,13 @@ class _Watcher:
     def __init__(self) -> None:
         self._inotify = Inotify()
         self._mutex = threading.RLock()  # garbage collection can close a listener at any point
-        self._dispatching = threading.RLock()
+        self._dispatch_lock = threading.RLock()
         self._listeners: dict[int, weakref.WeakSet[Listener | FileWatch]] = {}
         self._poll = select.poll()
         for fd in (self._inotify.fd, self._inotify.interrupt_fd):
             self._poll.register(fd, select.POLLIN)
         self._reader_token: object = None  # the token of the thread that reads events
-        self._unread = False  # events were left for the next listener to read
+        self._has_unread_events = False  # events were left for the next listener to read
         self._waiters: dict[object, Listener] = {}  # the other waiting threads, by token
         self._reads_always = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -68,13 +68,13 @@ class _Watcher:
                     del self._listeners[number]
                     self._inotify.remove(number)
 
-    def sleep(self, listener: Listener, armed: int, seconds: float) -> bool:
+    def sleep(self, listener: Listener, wake_token: int, seconds: float) -> bool:
         """Sleep as the thread that reads events, or until that thread wakes this one.
 
         A lone waiter returns without reading the event, which is most likely its own.
         """
-        until = monotonic() + seconds
-        while not listener.woken(armed) and (left := until - monotonic()) > 0:
+        deadline = monotonic() + seconds
+        while not listener.woken(wake_token) and (remaining_s := deadline - monotonic()) > 0:
             token = object()
             try:
                 with self._mutex:
@@ -83,17 +83,17 @@ class _Watcher:
                     else:
                         self._waiters[token] = listener
                 if self._reader_token is token:
-                    if self._read(listener, armed, left):
+                    if self._wait_for_events(listener, wake_token, remaining_s):
                         return True
                 else:
-                    listener.wait(lambda: listener.woken(armed) or self._needs_reader(), left)
+                    listener.wait(lambda: listener.woken(wake_token) or self._needs_reader(), remaining_s)
             finally:
                 try:
                     self._leave(token)
                 except BaseException:  # finish the handover, or no thread would read events
                     despite_interrupts(self._leave, token)
                     raise
-        return listener.woken(armed)
+        return listener.woken(wake_token)
 
     def _needs_reader(self) -> bool:
         return self._reader_token is None and self._loop is None
@@ -104,37 +104,37 @@ class _Watcher:
                 self._reader_token = None
             self._waiters.pop(token, None)
             # The newest waiter will stay longest, which minimises handovers.
-            following = next(reversed(self._waiters.values()), None) if self._needs_reader() else None
-        if following is not None:
-            following.recheck()
+            next_reader = next(reversed(self._waiters.values()), None) if self._needs_reader() else None
+        if next_reader is not None:
+            next_reader.recheck()
 
-    def _read(self, listener: Listener, armed: int, seconds: float) -> bool:
+    def _wait_for_events(self, listener: Listener, wake_token: int, seconds: float) -> bool:
         """Wait for any event or for `listener.wake`. Returns True if events were left unread."""
-        if not listener.add_callback(self._inotify.interrupt, armed):
+        if not listener.add_callback(self._inotify.interrupt, wake_token):
             return False
         try:
-            ready = self._poll.poll(seconds * 1000)
+            ready_fds = self._poll.poll(seconds * 1000)
         finally:
             listener.remove_callback(self._inotify.interrupt)
-        left = False
-        for fd, _ in ready:
+        has_unread_events = False
+        for fd, _ in ready_fds:
             if fd == self._inotify.interrupt_fd:
                 self._inotify.clear_interrupt()
             elif self._waiters or not listener.is_notified:  # or this thread reads for coroutines
                 self.dispatch()
             else:
-                left = self._unread = True
-        return left
+                has_unread_events = self._has_unread_events = True
+        return has_unread_events
 
     def dispatch_unread(self) -> None:
         """Dispatch the events that were left unread."""
-        if self._unread:
-            self._unread = False
+        if self._has_unread_events:
+            self._has_unread_events = False
             self.dispatch()
 
     def dispatch(self) -> None:
         """On return, every event that the kernel had queued has been delivered, by this thread or another."""
-        with self._dispatching:
+        with self._dispatch_lock:
             try:
                 while len(events := list(self._inotify.events())) == Inotify.MAX_EVENTS:
                     self._deliver(events)
@@ -144,17 +144,17 @@ class _Watcher:
                 raise
 
     def _deliver(self, events: list[tuple[int, int]]) -> None:
-        woken: set[Listener | FileWatch] = set()
+        listeners_to_wake: set[Listener | FileWatch] = set()
         with self._mutex:
             for number, mask in events:
                 if mask & Inotify.OVERFLOW:
                     for listeners in self._listeners.values():
-                        woken.update(listeners)
+                        listeners_to_wake.update(listeners)
                 else:
-                    woken.update(self._listeners.get(number, ()))
+                    listeners_to_wake.update(self._listeners.get(number, ()))
                 if mask & Inotify.REMOVED:
                     self._listeners.pop(number, None)
-        for listener in woken:
+        for listener in listeners_to_wake:
             listener.wake()
 
     @contextlib.contextmanager
@@ -178,15 +178,15 @@ class _Watcher:
     def read_always(self) -> None:
         """Start a thread that reads events on behalf of coroutines."""
         with self._mutex:
-            begun = self._reads_always
+            was_started = self._reads_always
             self._reads_always = True
-        if not begun:
+        if not was_started:
             threading.Thread(target=self._run, name="jjq-wake", daemon=True).start()
 
     def _run(self) -> None:
-        idle = Listener(lambda: None)
+        idle_listener = Listener(lambda: None)
         while True:
-            self.sleep(idle, 0, _DAY_S)
+            self.sleep(idle_listener, 0, _DAY_S)
 
 
 _watcher: _Watcher | None = None
@@ -236,16 +236,16 @@ class FileWatch:
     def __init__(self, wake: Callable[[], None]) -> None:
         self.wake = wake
         self.path = ""
-        self._number = -1
+        self._watch_number = -1
 
     def move(self, path: Path | None) -> bool:
         """Watches this file instead, or none. Returns False if it cannot."""
         name = "" if path is None else str(path)
         if name != self.path and (watcher := _get_watcher()) is not None:
             self.path = ""
-            watcher.remove(self._number, self)
-            self._number = -1 if path is None else watcher.add(path, self)
-            self.path = name if self._number >= 0 else ""
+            watcher.remove(self._watch_number, self)
+            self._watch_number = -1 if path is None else watcher.add(path, self)
+            self.path = name if self._watch_number >= 0 else ""
         return self.path == name
 
 
@@ -289,26 +289,26 @@ class Listener:
         """Start watching and return a token for `sleep`. The caller must check its condition again before sleeping."""
         dispatch_unread()
         while True:
-            armed = self._wakes  # read first, so that a change of paths also ends the sleep
-            wanted = None if self._closed else self._paths()
-            watcher = None if wanted is None else _get_watcher()
+            wake_token = self._wakes  # read first, so that a change of paths also ends the sleep
+            paths = None if self._closed else self._paths()
+            watcher = None if paths is None else _get_watcher()
             with self._mutex:
-                if watcher is None or wanted is None or self._closed:
+                if watcher is None or paths is None or self._closed:
                     self.is_notified = False
                     return self._wakes
                 if watcher is not self._watcher:
                     self._watches.clear()
                     self._watcher = watcher
-                for path in self._watches.keys() - wanted:
+                for path in self._watches.keys() - paths:
                     watcher.remove(self._watches.pop(path), self)
-                more = False
-                for path in wanted:
+                has_new_watches = False
+                for path in paths:
                     if path not in self._watches and (number := watcher.add(path, self)) >= 0:
                         self._watches[path] = number
-                        more = True
-                self.is_notified = len(self._watches) == len(wanted)
-            if not more:  # otherwise the paths may have changed before they were watched
-                return armed
+                        has_new_watches = True
+                self.is_notified = len(self._watches) == len(paths)
+            if not has_new_watches:  # otherwise the paths may have changed before they were watched
+                return wake_token
 
     def sleep(self, armed: int, seconds: float) -> bool:
         """Return True after a write since `armed`, or False on timeout. Spurious wake-ups are possible."""
@@ -324,12 +324,12 @@ class Listener:
     def wait(self, over: Callable[[], bool], seconds: float) -> None:
         """Wait until `over` returns true. It is checked on each `wake` or `recheck`."""
         gate = threading.Lock()
-        until = time.monotonic() + seconds
+        deadline = time.monotonic() + seconds
         gate.acquire()
         try:
             self._gates.add(gate)
-            while not over() and (left := until - time.monotonic()) > 0:
-                gate.acquire(True, left)
+            while not over() and (remaining_s := deadline - time.monotonic()) > 0:
+                gate.acquire(True, remaining_s)
         finally:
             self._gates.discard(gate)
 
@@ -357,28 +357,28 @@ class Listener:
         import asyncio  # imported lazily to keep `import jjq` fast
 
         loop = asyncio.get_running_loop()
-        woken = loop.create_future()
+        wake_up = loop.create_future()
         thread = threading.get_ident()
 
-        def end() -> None:
-            if not woken.done():
-                woken.set_result(None)
+        def end_sleep() -> None:
+            if not wake_up.done():
+                wake_up.set_result(None)
 
         def callback() -> None:
             with contextlib.suppress(RuntimeError):  # the loop is already closed
                 if threading.get_ident() == thread and asyncio.current_task(loop) is not None:
-                    end()
+                    end_sleep()
                 else:
-                    loop.call_soon_threadsafe(end)
+                    loop.call_soon_threadsafe(end_sleep)
 
         if self.is_notified and _watcher is not None:
             _watcher.read_always()
         if not self.add_callback(callback, armed):
             return
         # Before Python 3.12, asyncio.wait_for loses a cancellation that coincides with completion.
-        alarm = loop.call_later(seconds, end)
+        alarm = loop.call_later(seconds, end_sleep)
         try:
-            await woken
+            await wake_up
         finally:
             alarm.cancel()
             self.remove_callback(callback)

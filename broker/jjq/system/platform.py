@@ -128,13 +128,14 @@ def open_descriptors() -> list[int]:
 def processes_using(path: Path) -> dict[int, str]:
     """Names, by ID, of the visible processes that have a file open. This process counts if it has it open twice."""
     name = os.path.realpath(path)
-    found = {}
+    names_by_pid = {}
     for process in Path("/proc").glob("[0-9]*") if LINUX else ():
         with contextlib.suppress(OSError):
-            links = sum(linked_paths((each.path,)) == (name,) for each in os.scandir(process / "fd"))
-            if links > (int(process.name) == os.getpid()):
-                found[int(process.name)] = (process / "comm").read_text(encoding="utf-8", errors="replace").strip()
-    return dict(sorted(found.items()))
+            link_count = sum(linked_paths((link.path,)) == (name,) for link in os.scandir(process / "fd"))
+            if link_count > (int(process.name) == os.getpid()):
+                command = (process / "comm").read_text(encoding="utf-8", errors="replace")
+                names_by_pid[int(process.name)] = command.strip()
+    return dict(sorted(names_by_pid.items()))
 
 
 def file_system(path: Path) -> str:
@@ -146,36 +147,36 @@ def file_system(path: Path) -> str:
     return type_at(str(path.resolve()), mounts)
 
 
-def type_at(where: str, mounts: str) -> str:
+def type_at(path: str, mounts: str) -> str:
     """Looks up a resolved path in the kernel's mount table."""
-    best = ""
-    kind = ""
+    best_mount = ""
+    best_type = ""
     for line in mounts.splitlines():
-        _, point, name, *_ = line.split(" ")
-        point = re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), point)
-        if (where == point or where.startswith(point.rstrip("/") + "/")) and len(point) >= len(best):
-            best = point
-            kind = name
-    return kind
+        _, mount, type_name, *_ = line.split(" ")
+        mount = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), mount)
+        if (path == mount or path.startswith(mount.rstrip("/") + "/")) and len(mount) >= len(best_mount):
+            best_mount = mount
+            best_type = type_name
+    return best_type
 
 
 def open_file_limit() -> int:
     """How many files this process may have open."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return sys.maxsize if soft == resource.RLIM_INFINITY else soft
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if soft_limit == resource.RLIM_INFINITY else soft_limit
 
 
-def raise_open_file_limit(wanted: int) -> int:
-    """Raises the soft limit on open files towards `wanted`, and returns the resulting limit."""
+def raise_open_file_limit(target_limit: int) -> int:
+    """Raises the soft limit on open files towards `target_limit`, and returns the resulting limit."""
     require()
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if hard != resource.RLIM_INFINITY:
-        wanted = min(wanted, hard)
-    while wanted > open_file_limit():
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if hard_limit != resource.RLIM_INFINITY:
+        target_limit = min(target_limit, hard_limit)
+    while target_limit > open_file_limit():
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target_limit, hard_limit))
         except (ValueError, OSError):  # macOS can report no hard limit and still refuse a large value
-            wanted //= 2
+            target_limit //= 2
     return open_file_limit()
 
 

@@ -29,7 +29,7 @@ class Scratch:
         self._lock = LivenessLock(self.path.parent, self.path / _LOCK)
 
     def remove(self) -> None:
-        _remove(self.path)
+        _remove_directory(self.path)
         self._lock.close(remove=False)
 
     def __enter__(self) -> Path:
@@ -41,24 +41,24 @@ class Scratch:
 
 def remove_abandoned() -> int:
     """Removes this user's directories whose processes have exited. Returns their number."""
-    removed = 0
+    removed_count = 0
     for path in Path(tempfile.gettempdir()).glob("jjq-" + "[0-9a-f]" * 32):
         with contextlib.suppress(OSError):
             status = path.lstat()
             if status.st_uid != os.geteuid() or path.is_symlink():
                 continue
-            names = {each.name for each in path.iterdir()}
+            names = {file.name for file in path.iterdir()}
             was_locked = names > {_LOCK}  # the owner takes the lock before it adds other files
             is_old = names <= {_LOCK, f"{path.name[4:]}.arrow"} and time.time() - status.st_mtime > _MAX_AGE_S
             if (was_locked or is_old) and not is_locked(path / _LOCK):
-                _remove(path)
-                removed += 1
-    return removed
+                _remove_directory(path)
+                removed_count += 1
+    return removed_count
 
 
-def _remove(path: Path) -> None:
-    """The lock goes last, so that an interrupted removal is resumed."""
+def _remove_directory(path: Path) -> None:
+    """Removes the lock last, so that an interrupted removal is resumed."""
     with contextlib.suppress(OSError):
-        for each in sorted(path.iterdir(), key=lambda each: each.name == _LOCK):
-            each.unlink(missing_ok=True)
+        for file in sorted(path.iterdir(), key=lambda file: file.name == _LOCK):
+            file.unlink(missing_ok=True)
         path.rmdir()

@@ -39,21 +39,21 @@ class Sync:
         self.target = target
         self.error: BaseException | None = None
         self._lock = threading.Lock()
-        self._is_taken = False
+        self._is_claimed = False
 
-    def run(self, sync: Callable[[Target], None], caught: type[BaseException]) -> None:
+    def run(self, flush: Callable[[Target], None], error_type: type[BaseException]) -> None:
         """Make the sync, or wait for the thread that has begun it."""
         with self._lock:
-            if not self._is_taken:
-                self._is_taken = True
+            if not self._is_claimed:
+                self._is_claimed = True
                 try:
-                    sync(self.target)
-                except caught as error:
+                    flush(self.target)
+                except error_type as error:
                     self.error = error
 
     def cancel(self) -> None:
         with self._lock:
-            self._is_taken = True
+            self._is_claimed = True
 
 
 class _Pool:
@@ -62,30 +62,30 @@ class _Pool:
     def __init__(self) -> None:
         self._queue: queue.SimpleQueue[tuple[Sync, Callable[[Target], None]]] = queue.SimpleQueue()
         self._threads: set[object] = set()
-        self._idle: set[object] = set()
+        self._idle_threads: set[object] = set()
         self.native_ids: set[int] = set()
 
-    def offer(self, syncs: Sequence[Sync], sync: Callable[[Target], None]) -> None:
-        most = min(MAX_THREADS, descriptors.share(8))  # each may open a file
+    def offer(self, syncs: Sequence[Sync], flush: Callable[[Target], None]) -> None:
+        max_threads = min(MAX_THREADS, descriptors.share(8))  # each may open a file
         with contextlib.suppress(RuntimeError):  # no thread can start
-            for _ in range(min(len(syncs) - len(self._idle), most - len(self._threads))):
+            for _ in range(min(len(syncs) - len(self._idle_threads), max_threads - len(self._threads))):
                 token = object()
                 _thread.start_new_thread(self._work, (token,))  # `Thread.start` would wait for each one
                 self._threads.add(token)
-        if most and self._threads:
-            for each in syncs:
-                self._queue.put((each, sync))
+        if max_threads and self._threads:
+            for sync in syncs:
+                self._queue.put((sync, flush))
 
     def _work(self, token: object) -> None:
         self.native_ids.add(native_id := threading.get_native_id())
         with contextlib.suppress(queue.Empty):
             while True:
-                self._idle.add(token)
-                each, sync = self._queue.get(timeout=_IDLE_S)
-                self._idle.discard(token)
-                each.run(sync, BaseException)
-                del each, sync
-        self._idle.discard(token)
+                self._idle_threads.add(token)
+                sync, flush = self._queue.get(timeout=_IDLE_S)
+                self._idle_threads.discard(token)
+                sync.run(flush, BaseException)
+                del sync, flush
+        self._idle_threads.discard(token)
         self._threads.discard(token)
         self.native_ids.discard(native_id)
 
@@ -112,50 +112,50 @@ def run_round(syncs: Sequence[Sync]) -> None:
     Even after an interrupt, none is still running, so the caller may close its descriptors.
     """
     if len(syncs) == 1 or not platform.FLUSHES_SEPARATELY:
-        _overlap(syncs, _sync)
+        _run_overlapped(syncs, _sync_target)
         return
-    _overlap(syncs, _write_back)
-    by_device: dict[int, list[Sync]] = {}
-    for each in syncs:
+    _run_overlapped(syncs, _write_back)
+    syncs_by_device: dict[int, list[Sync]] = {}
+    for sync in syncs:
         try:
-            if each.error is None:
-                name = each.target.path if isinstance(each.target, Directory) else each.target
-                by_device.setdefault(os.stat(name).st_dev, []).append(each)
+            if sync.error is None:
+                name = sync.target.path if isinstance(sync.target, Directory) else sync.target
+                syncs_by_device.setdefault(os.stat(name).st_dev, []).append(sync)
         except OSError as error:
-            each.error = error
-    for group in by_device.values():
+            sync.error = error
+    for group in syncs_by_device.values():
         try:
-            _sync(group[0].target)
+            _sync_target(group[0].target)
         except OSError as error:
-            for each in group:
-                each.error = error
+            for sync in group:
+                sync.error = error
 
 
 def sync_all(targets: Sequence[Target]) -> None:
     """Make files and directories durable in one round. Raises the first OSError, which must not be retried."""
-    run_round(syncs := [Sync(each) for each in dict.fromkeys(targets)])
-    for each in syncs:
-        if each.error is not None:
-            raise each.error
+    run_round(syncs := [Sync(target) for target in dict.fromkeys(targets)])
+    for sync in syncs:
+        if sync.error is not None:
+            raise sync.error
 
 
-def _overlap(syncs: Sequence[Sync], sync: Callable[[Target], None]) -> None:
+def _run_overlapped(syncs: Sequence[Sync], flush: Callable[[Target], None]) -> None:
     try:
         if len(syncs) > 1:
-            _pool.offer(syncs[:0:-1], sync)  # the threads begin at the other end
-        for each in syncs:
-            each.run(sync, OSError)
+            _pool.offer(syncs[:0:-1], flush)  # the threads begin at the other end
+        for sync in syncs:
+            sync.run(flush, OSError)
     except BaseException:
-        despite_interrupts(_cancel, syncs)
+        despite_interrupts(_cancel_all, syncs)
         raise
 
 
-def _cancel(syncs: Sequence[Sync]) -> None:
-    for each in syncs:
-        each.cancel()
+def _cancel_all(syncs: Sequence[Sync]) -> None:
+    for sync in syncs:
+        sync.cancel()
 
 
-def _sync(target: Target) -> None:
+def _sync_target(target: Target) -> None:
     if isinstance(target, Directory):
         files.sync_dir(target.path)
     else:

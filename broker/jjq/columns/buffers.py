@@ -16,24 +16,24 @@ Key = bytes | str | int | UUID | None
 _BINARY = pa.binary()
 
 
-def utf8(text: str, what: str) -> bytes:
+def utf8(text: str, label: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise InvalidArgument(f"{what} contains a lone surrogate, which UTF-8 cannot encode: {text!r}") from error
+        raise InvalidArgument(f"{label} contains a lone surrogate, which UTF-8 cannot encode: {text!r}") from error
 
 
-def to_bytes(value: object, what: str) -> bytes:
+def to_bytes(value: object, label: str) -> bytes:
     if isinstance(value, bytes):
         return value
     if isinstance(value, str):
-        return utf8(value, what)
+        return utf8(value, label)
     if isinstance(value, (bytearray, memoryview)):
         try:
             return bytes(value)
         except ValueError as error:
-            raise InvalidArgument(f"{what} is a memoryview that was released") from error
-    raise InvalidArgument(f"{what} must be bytes or str, not {type(value).__name__}")
+            raise InvalidArgument(f"{label} is a memoryview that was released") from error
+    raise InvalidArgument(f"{label} must be bytes or str, not {type(value).__name__}")
 
 
 def key_to_bytes(key: object) -> bytes:
@@ -63,13 +63,13 @@ def integers(values: Iterable[int], kind: pa.DataType) -> pa.Array:
 def binaries(values: Sequence[bytes | None], kind: pa.DataType = _BINARY) -> pa.Array:
     """An array of bytes, or of text in UTF-8."""
     rows = len(values)
-    missing = values.count(None)
-    if missing == rows:
+    nulls = values.count(None)
+    if nulls == rows:
         return pa.nulls(rows, kind)
-    held = [each or b"" for each in values]
+    chunks = [value or b"" for value in values]
     validity = None
-    if missing:
-        bits = int("".join("0" if each is None else "1" for each in reversed(values)), 2)
+    if nulls:
+        bits = int("".join("0" if value is None else "1" for value in reversed(values)), 2)
         validity = pa.py_buffer(bits.to_bytes((rows + 7) // 8, "little"))
-    ends = array("i", (0, *itertools.accumulate(map(len, held))))
-    return pa.Array.from_buffers(kind, rows, [validity, pa.py_buffer(ends), pa.py_buffer(b"".join(held))], missing)
+    offsets = array("i", (0, *itertools.accumulate(map(len, chunks))))
+    return pa.Array.from_buffers(kind, rows, [validity, pa.py_buffer(offsets), pa.py_buffer(b"".join(chunks))], nulls)

@@ -25,7 +25,7 @@ from jjq.columns import compute as pc
 from jjq.columns.schema import match_names
 from jjq.errors import SchemaMismatch
 
-_TOO_LARGE = 2.0**128 - 2.0**103  # becomes infinite as a 32-bit float
+_FLOAT32_OVERFLOW = 2.0**128 - 2.0**103  # becomes infinite as a 32-bit float
 _NUMBERS: Any = (Real, Decimal)
 _NUMPY_TIMES = ("datetime64", "timedelta64")
 _EPOCH_DAY = date(1970, 1, 1).toordinal()
@@ -49,30 +49,30 @@ def as_mapping(value: Any) -> Mapping[Any, Any] | None:
     """The fields of a mapping, dataclass, pydantic model, named tuple or Spark row, or None for anything else."""
     kind: Any = type(value)
     if (names := _field_names(kind)) is not None:
-        return _attributes(value, kind, names)
+        return _read_attributes(value, kind, names)
     if isinstance(value, Mapping):
         return value
     if hasattr(kind, "model_fields"):
-        return _attributes(value, kind, kind.model_fields) | (value.model_extra or {})
+        return _read_attributes(value, kind, kind.model_fields) | (value.model_extra or {})
     if isinstance(value, tuple) and hasattr(value, "__fields__"):
         fields = dict(zip(value.__fields__, value, strict=False))
         return fields if len(fields) == len(value) else None
     return None
 
 
-def _attributes(value: Any, kind: Any, names: Iterable[str]) -> dict[str, Any]:
+def _read_attributes(instance: Any, kind: Any, names: Iterable[str]) -> dict[str, Any]:
     """A reader cannot tell a pushed None from the null of an added column, so the writer warns of it."""
-    _warn_of_excluded(kind)
+    _warn_of_excluded_fields(kind)
     row = {}
     for name in names:
-        row[name] = item = getattr(value, name)
-        if item is None and name in defaulted_fields(kind):
+        row[name] = field_value = getattr(instance, name)
+        if field_value is None and name in defaulted_fields(kind):
             warn_once(kind, f"will get its default in place of the None pushed in {name!r}; add `| None` to its type")
     return row
 
 
 @functools.lru_cache(1024)
-def _warn_of_excluded(kind: Any) -> None:
+def _warn_of_excluded_fields(kind: Any) -> None:
     """Warns once for each class. Users of pydantic may rely on `exclude` to keep a secret out of their output."""
     fields = pydantic_fields(kind) if hasattr(kind, "__pydantic_validator__") else {}
     if names := [name for name, info in fields.items() if info.exclude or getattr(info, "exclude_if", None)]:
@@ -102,7 +102,7 @@ def _to_builtin(value: Any, kind: pa.DataType) -> Any:
     if _is_misread(type(value)):
         value = value.tolist()
     if pa.types.is_temporal(kind) and type(value).__name__ in _NUMPY_TIMES:
-        return _numpy_time(value, kind)
+        return _convert_numpy_time(value, kind)
     if isinstance(value, UUID) and (pa.types.is_string(kind) or pa.types.is_binary(kind)):
         return str(value) if pa.types.is_string(kind) else value.bytes
     if pa.types.is_string(kind) and is_path_or_url(type(value)):
@@ -131,7 +131,7 @@ def _to_builtin(value: Any, kind: pa.DataType) -> Any:
     return value
 
 
-def _numpy_time(value: Any, kind: pa.DataType) -> Any:
+def _convert_numpy_time(value: Any, kind: pa.DataType) -> Any:
     """Convert a NumPy time of any unit. NumPy has no time zones, and defines its times as UTC."""
     if value != value:  # NaT
         return None
@@ -139,13 +139,13 @@ def _numpy_time(value: Any, kind: pa.DataType) -> Any:
     is_date = pa.types.is_date(kind)
     if name == "timedelta64" and (is_date or value.dtype.name in (name, f"{name}[Y]", f"{name}[M]")):
         raise ValueError(f"{value!r} is not {'a date' if is_date else 'a fixed length of time'}")
-    converted = value.astype(f"{name}[{'D' if is_date else 'us'}]")
-    if converted.astype(value.dtype) != value:
+    rescaled_time = value.astype(f"{name}[{'D' if is_date else 'us'}]")
+    if rescaled_time.astype(value.dtype) != value:
         raise ValueError(f"{value} {'has a time of day' if is_date else 'has nanoseconds or is out of range'}")
-    item = converted.item()
-    if type(item) is int:  # NumPy returns the count if Python has no such time
+    moment = rescaled_time.item()
+    if type(moment) is int:  # NumPy returns the count if Python has no such time
         raise ValueError(f"{value} is out of range")
-    return item.replace(tzinfo=UTC) if isinstance(item, datetime) and getattr(kind, "tz", None) else item
+    return moment.replace(tzinfo=UTC) if isinstance(moment, datetime) and getattr(kind, "tz", None) else moment
 
 
 @functools.lru_cache(256)
@@ -156,12 +156,12 @@ def exact_decimal(kind: pa.DataType) -> Callable[[Decimal | int], Decimal]:
 
     def rescale(value: Decimal | int) -> Decimal:
         try:
-            result = quantize(value, unit)
+            scaled_value = quantize(value, unit)
         except ArithmeticError:
             raise ValueError(f"{value} has too many digits, so storing it would cause data loss") from None
-        if result.is_nan():
+        if scaled_value.is_nan():
             raise ValueError("NaN is not a decimal number")
-        return result
+        return scaled_value
 
     return rescale
 
@@ -182,9 +182,9 @@ def duplicate_field(kind: pa.DataType) -> str | None:
         return duplicate_field(kind.value_type)
     fields = [kind.field(i) for i in range(kind.num_fields)]
     names: list[str] = [field.name for field in fields] if pa.types.is_struct(kind) else []
-    twice = next((name for name in names if names.count(name) > 1), None)
-    inside = (duplicate_field(field.type) for field in fields)
-    return next((name for name in (twice, *inside) if name is not None), None)
+    repeated_name = next((name for name in names if names.count(name) > 1), None)
+    nested_repeats = (duplicate_field(field.type) for field in fields)
+    return next((name for name in (repeated_name, *nested_repeats) if name is not None), None)
 
 
 def first_out_of_range(column: Any) -> int | None:
@@ -199,8 +199,8 @@ def first_out_of_range(column: Any) -> int | None:
         high = _LAST_DAY - _EPOCH_DAY
     else:
         return None
-    found = pc.index(pc.or_(pc.less(numbers, low), pc.greater(numbers, high)), True).as_py()
-    return None if found < 0 else int(found)
+    row = pc.index(pc.or_(pc.less(numbers, low), pc.greater(numbers, high)), True).as_py()
+    return None if row < 0 else int(row)
 
 
 def check_values(values: Sequence[Any], kind: pa.DataType) -> None:
@@ -226,8 +226,8 @@ def _check_integers(values: Sequence[Any], kind: pa.DataType) -> None:
             raise TypeError(f"{value!r} is not a number")
         if isinstance(value, Decimal) and value and value.adjusted() > 19:  # expanding 1e999999 would take minutes
             raise ValueError(f"{value} is too large")
-        boxed = hasattr(value, "__len__") and getattr(value, "ndim", None) == 0  # a NumPy array or a tensor
-        if (boxed or isinstance(value, _NUMBERS)) and not _is_whole(value):
+        is_boxed = hasattr(value, "__len__") and getattr(value, "ndim", None) == 0  # a NumPy array or a tensor
+        if (is_boxed or isinstance(value, _NUMBERS)) and not _is_whole(value):
             raise ValueError(f"{value} is not a whole number")
         if isinstance(value, timedelta) and _nanoseconds(value):
             raise ValueError(f"{value} has nanoseconds")
@@ -241,27 +241,27 @@ def _is_whole(value: Any) -> bool:
 
 
 def _check_timestamps(values: Sequence[Any], kind: pa.DataType) -> None:
-    zoned = kind.tz is not None
-    others = []
+    has_zone = kind.tz is not None
+    other_values = []
     if all_of_type(values, datetime):
-        naive = list(map(attrgetter("tzinfo"), values)).count(None)
-        if naive == (0 if zoned else len(values)):
+        naive_count = list(map(attrgetter("tzinfo"), values)).count(None)
+        if naive_count == (0 if has_zone else len(values)):
             return
     for value in values:
         if not isinstance(value, datetime):
             if isinstance(value, str):
                 raise TypeError(f"{value!r} is text; use a datetime, or microseconds since the epoch")
-            others.append(value)
-        elif (value.tzinfo is None) is zoned:
-            zone = "no time zone, but the column requires one" if zoned else "a time zone, but the column has none"
+            other_values.append(value)
+        elif (value.tzinfo is None) is has_zone:
+            zone = "no time zone, but the column requires one" if has_zone else "a time zone, but the column has none"
             raise _datetime_error(value, f"has {zone}")
         elif type(value) is not datetime and _nanoseconds(value):
             raise _datetime_error(value, "has nanoseconds")
-    if others:
-        _check_integers(others, kind)
-        for value in others:
-            if (type(value) is int or isinstance(value, _NUMBERS)) and (wrong := timestamp_problem(int(value))):
-                raise ValueError(f"{value} {wrong}; numbers are microseconds since the epoch")
+    if other_values:
+        _check_integers(other_values, kind)
+        for value in other_values:
+            if (type(value) is int or isinstance(value, _NUMBERS)) and (problem := timestamp_problem(int(value))):
+                raise ValueError(f"{value} {problem}; numbers are microseconds since the epoch")
 
 
 def _nanoseconds(value: Any) -> Any:
@@ -269,9 +269,9 @@ def _nanoseconds(value: Any) -> Any:
     return getattr(value, "nanosecond", None) or getattr(value, "nanoseconds", None)
 
 
-def _datetime_error(value: datetime, why: str) -> ValueError:
+def _datetime_error(value: datetime, problem: str) -> ValueError:
     """Build the error for a datetime. pandas' NaT, a datetime that is unequal to itself, gets its own advice."""
-    return ValueError("NaT is not a valid time; use None for null" if value != value else f"{value} {why}")
+    return ValueError("NaT is not a valid time; use None for null" if value != value else f"{value} {problem}")
 
 
 def _check_dates(values: Sequence[Any], kind: pa.DataType) -> None:
@@ -290,15 +290,15 @@ def _check_dates(values: Sequence[Any], kind: pa.DataType) -> None:
 
 def _check_floats(values: Sequence[Any], kind: pa.DataType) -> None:
     classes = () if all_of_type(values, float) else set(map(type, values))
-    if any(each.__name__ in ("bool", "bool_") for each in classes):  # including NumPy's
+    if any(value_class.__name__ in ("bool", "bool_") for value_class in classes):  # including NumPy's
         raise ValueError("true and false are not numbers")
-    if any(each is not int and issubclass(each, Integral) for each in classes):
+    if any(value_class is not int and issubclass(value_class, Integral) for value_class in classes):
         for value in values:
             if isinstance(value, Integral) and int(value) >= 2**63:  # pyarrow reads NumPy's uint64 as signed
                 raise ValueError(f"{value} is too large")
     if kind.bit_width == 32:
         for value in values:
-            if isinstance(value, float) and _TOO_LARGE <= abs(value) < float("inf"):
+            if isinstance(value, float) and _FLOAT32_OVERFLOW <= abs(value) < float("inf"):
                 raise ValueError(f"{value} is too large")
 
 
@@ -311,18 +311,18 @@ def _check_times(values: Sequence[Any], kind: pa.DataType) -> None:
 
 
 def _check_lists(values: Sequence[Any], kind: pa.DataType) -> None:
-    for each in set(map(type, values)):
-        if issubclass(each, (str, bytes)):
+    for value_class in set(map(type, values)):
+        if issubclass(value_class, (str, bytes)):
             raise TypeError("expected a list, not text")
-        if _is_misread(each):
-            raise TypeError(f"expected a list, not {each.__name__}; convert it with tolist()")
+        if _is_misread(value_class):
+            raise TypeError(f"expected a list, not {value_class.__name__}; convert it with tolist()")
     if kind.value_type.id in _CHECKS:
-        check_values([item for each in values if hasattr(each, "__len__") for item in each], kind.value_type)
+        check_values([item for value in values if hasattr(value, "__len__") for item in value], kind.value_type)
 
 
 def _refuse_text(values: Sequence[Any]) -> None:
     """pyarrow would take empty text for an empty map or struct."""
-    if any(issubclass(each, (str, bytes)) for each in set(map(type, values))):
+    if any(issubclass(value_class, (str, bytes)) for value_class in set(map(type, values))):
         raise TypeError("expected a mapping, not text")
 
 
@@ -330,9 +330,9 @@ def _check_maps(values: Sequence[Any], kind: pa.DataType) -> None:
     _refuse_text(values)
     pairs = [
         (pair.get("key"), pair.get("value")) if isinstance(pair, dict) and len(pair) == 2 else pair
-        for each in values
-        if hasattr(each, "__len__")
-        for pair in (each.items() if isinstance(each, Mapping) else each)
+        for value in values
+        if hasattr(value, "__len__")
+        for pair in (value.items() if isinstance(value, Mapping) else value)
     ]
     check_values([key for key, _ in pairs], kind.key_type)
     check_values([item for _, item in pairs], kind.item_type)
@@ -341,7 +341,7 @@ def _check_maps(values: Sequence[Any], kind: pa.DataType) -> None:
 def _check_structs(values: Sequence[Any], kind: pa.DataType) -> None:
     _refuse_text(values)
     names = [field.name for field in kind]
-    known = set(names)
+    known_names = set(names)
     rows = []
     for value in values:
         if isinstance(value, tuple):
@@ -352,9 +352,9 @@ def _check_structs(values: Sequence[Any], kind: pa.DataType) -> None:
             row = dict(value)
         else:
             continue
-        if not known.issuperset(row):
-            unknown = next(name for name in row if name not in known)
-            raise ValueError(f"there is no field {unknown!r}; its fields are {', '.join(names)}")
+        if not known_names.issuperset(row):
+            unknown_name = next(name for name in row if name not in known_names)
+            raise ValueError(f"there is no field {unknown_name!r}; its fields are {', '.join(names)}")
         rows.append(row)
     for field in kind:
         check_values([row.get(field.name) for row in rows], field.type)

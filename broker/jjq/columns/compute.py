@@ -16,9 +16,9 @@ def __getattr__(name: str) -> Any:
     with late_import():
         import pyarrow.compute
 
-    found = getattr(pyarrow.compute, name)
-    globals()[name] = found  # later lookups bypass __getattr__
-    return found
+    function = getattr(pyarrow.compute, name)
+    globals()[name] = function  # later lookups bypass __getattr__
+    return function
 
 
 def arange(start: int, end: int) -> pa.Array:
@@ -31,17 +31,17 @@ def arange(start: int, end: int) -> pa.Array:
     return pyarrow.compute.cumulative_sum(ones, start=pa.scalar(start - 1, pa.int64()))
 
 
-def lower_bounds(ordered: pa.Array, values: pa.Array) -> pa.Array:
+def lower_bounds(sorted_values: pa.Array, values: pa.Array) -> pa.Array:
     """The position of the first element that is not less than each value, as uint64. There must be such an element."""
     import pyarrow.compute
 
     if hasattr(pyarrow.compute, "search_sorted"):
-        return pyarrow.compute.search_sorted(ordered, values)
+        return pyarrow.compute.search_sorted(sorted_values, values)
     positions = pa.repeat(pa.scalar(0, pa.uint64()), len(values))
-    width = len(ordered)
+    width = len(sorted_values)
     while width > 1:
         half = width // 2
-        is_in_upper_half = pyarrow.compute.less(ordered[half - 1 :].take(positions), values)
+        is_in_upper_half = pyarrow.compute.less(sorted_values[half - 1 :].take(positions), values)
         upper_positions = pyarrow.compute.add(positions, pa.scalar(half, pa.uint64()))
         positions = pyarrow.compute.if_else(is_in_upper_half, upper_positions, positions)
         width -= half

@@ -21,8 +21,8 @@ from jjq.errors import Hint, InvalidArgument, SchemaMismatch
 DELETED = "_deleted"
 _SEPARATOR = b","
 _ESCAPE = b"\\"
-_PART = re.compile(rb"((?:[^\\,]|\\.)*+),?", re.DOTALL)
-_ESCAPED = re.compile(rb"\\(.)", re.DOTALL)
+_KEY_VALUE = re.compile(rb"((?:[^\\,]|\\.)*+),?", re.DOTALL)
+_ESCAPE_SEQUENCE = re.compile(rb"\\(.)", re.DOTALL)
 _CHAR = re.compile(rb'"__CHAR_VARCHAR_TYPE_STRING": "char\((\d+)\)')  # in the metadata that Spark gives a column
 
 
@@ -34,13 +34,13 @@ def declare(schema: pa.Schema | None, key: Sequence[str]) -> tuple[pa.Schema, tu
             "latest_by_key"
         )
     names = match_names(key, schema.names)
-    if unknown := [name for name in names if name not in schema.names or name == DELETED]:
-        raise SchemaMismatch(f"invalid key: the schema has {describe_unknown_columns(unknown, schema.names)}")
+    if bad_names := [name for name in names if name not in schema.names or name == DELETED]:
+        raise SchemaMismatch(f"invalid key: the schema has {describe_unknown_columns(bad_names, schema.names)}")
     if DELETED not in schema.names:
         schema = check_schema(schema.append(pa.field(DELETED, pa.bool_())))
     elif (kind := schema.field(DELETED).type) != pa.bool_():
         raise SchemaMismatch(f"in a keyed topic, the column {DELETED} marks deletes and cannot be {kind}; rename it")
-    for name, _, kind in _parts(schema, names):
+    for name, _, kind in _key_leaves(schema, names):
         if not _is_exact(kind):
             raise SchemaMismatch(
                 f"key column {name!r} cannot be {kind}; use an integer, decimal, string, binary, boolean, date or "
@@ -63,13 +63,13 @@ def declare_sequence(schema: pa.Schema, key: Sequence[str], column: str) -> str:
     return name
 
 
-def check_keeps_keys(old: pa.Schema, new: pa.Schema, key: Sequence[str]) -> None:
+def check_keeps_keys(old_schema: pa.Schema, new_schema: pa.Schema, key: Sequence[str]) -> None:
     """Raises SchemaMismatch if a schema change would give existing rows other keys."""
     for name in key:
-        parts = _parts(new, [name])
-        if len(parts) != len(_parts(old, [name])) or not all(_is_exact(kind) for _, _, kind in parts):
+        leaves = _key_leaves(new_schema, [name])
+        if len(leaves) != len(_key_leaves(old_schema, [name])) or not all(_is_exact(kind) for _, _, kind in leaves):
             raise SchemaMismatch(
-                f"key column {name!r} is {old.field(name).type} and cannot become {new.field(name).type}, because "
+                f"key column {name!r} is {old_schema.field(name).type} and cannot become {new_schema.field(name).type}, because "
                 "keys would change; cast the data first"
             )
 
@@ -82,7 +82,7 @@ def _is_exact(kind: pa.DataType) -> bool:
     return not (pa.types.is_floating(kind) or pa.types.is_nested(kind))
 
 
-def _parts(schema: pa.Schema, key: Sequence[str]) -> list[tuple[str, tuple[int, ...], pa.DataType]]:
+def _key_leaves(schema: pa.Schema, key: Sequence[str]) -> list[tuple[str, tuple[int, ...], pa.DataType]]:
     """The name, index path and type of each value in a key. A struct contributes its fields."""
 
     def walk(name: str, path: tuple[int, ...], kind: pa.DataType) -> Iterator[tuple[str, tuple[int, ...], Any]]:
@@ -92,7 +92,7 @@ def _parts(schema: pa.Schema, key: Sequence[str]) -> list[tuple[str, tuple[int, 
         else:
             yield name, path, kind
 
-    return [part for name in key for part in walk(name, (schema.get_field_index(name),), schema.field(name).type)]
+    return [leaf for name in key for leaf in walk(name, (schema.get_field_index(name),), schema.field(name).type)]
 
 
 class KeyFormat:
@@ -101,95 +101,95 @@ class KeyFormat:
     def __init__(self, schema: pa.Schema, key: Sequence[str], sequence_by: str | None = None) -> None:
         self._sequence = None if sequence_by is None else (sequence_by, schema.get_field_index(sequence_by))
         self._key = tuple(key)
-        self._parts = _parts(schema, key)
+        self._key_leaves = _key_leaves(schema, key)
         self.deleted = schema.get_field_index(DELETED)
         # Spark pads CHAR values, so a shorter key would be a second row for the same value. Deletes may remove one.
         self._char_lengths = [
-            (name, schema.get_field_index(name), int(found[1]))
+            (name, schema.get_field_index(name), int(match[1]))
             for name in key
-            if (found := _CHAR.search((schema.field(name).metadata or {}).get(b"jjq.spark", b"")))
+            if (match := _CHAR.search((schema.field(name).metadata or {}).get(b"jjq.spark", b"")))
         ]
 
-    def of_row(self, row: Any, given: bytes | None = None) -> bytes:
-        """The key of a row from `RowFormat.check`. Raises SchemaMismatch if it is null or differs from `given`."""
+    def of_row(self, row: Any, pushed_key: bytes | None = None) -> bytes:
+        """The key of a row from `RowFormat.check`. Raises SchemaMismatch if it is null or differs from `pushed_key`."""
         texts = []
-        for name, path, _ in self._parts:
+        for name, path, _ in self._key_leaves:
             value = row
             for i in path:
                 if (value := value[i]) is None:
-                    raise _null_key(name, 0, 1)
-            texts.append(b"%d" % value if type(value) is int else _text(value))
-        key = texts[0] if len(texts) == 1 else _SEPARATOR.join(map(_escaped, texts))
-        if given is not None and given != key:
-            raise self._other_key(given, key, 0, 1)
+                    raise _null_key_error(name, 0, 1)
+            texts.append(b"%d" % value if type(value) is int else _encode_value(value))
+        key = texts[0] if len(texts) == 1 else _SEPARATOR.join(map(_escape_text, texts))
+        if pushed_key is not None and pushed_key != key:
+            raise self._key_mismatch_error(pushed_key, key, 0, 1)
         if self._sequence is not None and ((value := row[self._sequence[1]]) is None or value != value):
-            raise _no_sequence(self._sequence[0], 0, 1)
+            raise _no_sequence_error(self._sequence[0], 0, 1)
         for name, column, length in self._char_lengths:
-            if len(_text(row[column]).decode()) != length and not row[self.deleted]:
-                raise _unpadded(name, length, 0, 1)
+            if len(_encode_value(row[column]).decode()) != length and not row[self.deleted]:
+                raise _char_length_error(name, length, 0, 1)
         return key
 
     def of_columns(self, columns: Sequence[Any]) -> Any:
         """The keys of a topic's columns, without checks. A key is null if any of its values is."""
         texts = []
-        for _, path, kind in self._parts:
-            texts.append(_texts(_values_at(columns, path)))
-            if len(self._parts) > 1 and kind in (pa.string(), pa.binary()):
-                for special in (_ESCAPE, _SEPARATOR):
-                    texts[-1] = pc.replace_substring(texts[-1], special, _ESCAPE + special)
+        for _, path, kind in self._key_leaves:
+            texts.append(_encode_column(_values_at(columns, path)))
+            if len(self._key_leaves) > 1 and kind in (pa.string(), pa.binary()):
+                for character in (_ESCAPE, _SEPARATOR):
+                    texts[-1] = pc.replace_substring(texts[-1], character, _ESCAPE + character)
         return texts[0] if len(texts) == 1 else pc.binary_join_element_wise(*texts, _SEPARATOR)
 
     @property
     def has_fixed_lengths(self) -> bool:
         return bool(self._char_lengths)
 
-    def apply(self, columns: Sequence[Any], given: Any = None) -> tuple[Any, list[Any]]:
+    def apply(self, columns: Sequence[Any], pushed_keys: Any = None) -> tuple[Any, list[Any]]:
         """The keys of a topic's columns, and those columns with false for a missing `_deleted`.
 
-        Raises SchemaMismatch if a key is null, or differs from a value of the binary array `given`.
+        Raises SchemaMismatch if a key is null, or differs from a value of the binary array `pushed_keys`.
         """
         keys = self.of_columns(columns)
         if keys.null_count:
-            for name, path, _ in self._parts:
+            for name, path, _ in self._key_leaves:
                 values = _values_at(columns, path)
                 if values.null_count:
-                    raise _null_key(name, pc.index(values.is_null(), True).as_py(), len(values))
-        if given is not None and (i := pc.index(pc.equal(given, keys), False).as_py()) >= 0:
-            raise self._other_key(given[i].as_py(), keys[i].as_py(), i, len(keys))
+                    raise _null_key_error(name, pc.index(values.is_null(), True).as_py(), len(values))
+        if pushed_keys is not None and (i := pc.index(pc.equal(pushed_keys, keys), False).as_py()) >= 0:
+            raise self._key_mismatch_error(pushed_keys[i].as_py(), keys[i].as_py(), i, len(keys))
         if self._sequence is not None:
-            missing = pc.is_null(columns[self._sequence[1]], nan_is_null=True)
-            if (i := pc.index(missing, True).as_py()) >= 0:
-                raise _no_sequence(self._sequence[0], i, len(keys))
+            is_missing = pc.is_null(columns[self._sequence[1]], nan_is_null=True)
+            if (i := pc.index(is_missing, True).as_py()) >= 0:
+                raise _no_sequence_error(self._sequence[0], i, len(keys))
         columns = list(columns)
         if columns[self.deleted].null_count:
             columns[self.deleted] = columns[self.deleted].fill_null(False)
         for name, column, length in self._char_lengths:
             fits = pc.or_(pc.equal(pc.utf8_length(columns[column]), length), columns[self.deleted])
             if (i := pc.index(fits, False).as_py()) >= 0:
-                raise _unpadded(name, length, i, len(keys))
+                raise _char_length_error(name, length, i, len(keys))
         return keys, columns
 
     def columns_of(self, key: bytes, schema: pa.Schema) -> dict[str, Any]:
         """The values of the key columns that give a key. Raises ValueError if it has another form."""
         texts = [key]
-        if len(self._parts) > 1:
-            texts = [_ESCAPED.sub(rb"\1", each) for each in _PART.findall(key + _SEPARATOR)[:-1]]
-        if len(texts) != len(self._parts):
-            raise ValueError(f"it has {len(texts)} parts instead of {len(self._parts)}")
+        if len(self._key_leaves) > 1:
+            texts = [_ESCAPE_SEQUENCE.sub(rb"\1", text) for text in _KEY_VALUE.findall(key + _SEPARATOR)[:-1]]
+        if len(texts) != len(self._key_leaves):
+            raise ValueError(f"it has {len(texts)} parts instead of {len(self._key_leaves)}")
         row: dict[str, Any] = {}
-        for text, (_, path, kind) in zip(texts, self._parts, strict=True):
+        for text, (_, path, kind) in zip(texts, self._key_leaves, strict=True):
             parent = row
             field = schema.field(path[0])
             for i in path[1:]:
                 parent = parent.setdefault(field.name, {})
                 field = field.type.field(i)
-            parent[field.name] = _value(text, kind)
+            parent[field.name] = _decode_value(text, kind)
         return row
 
-    def _other_key(self, given: bytes, key: bytes, record: int, rows: int) -> InvalidArgument:
+    def _key_mismatch_error(self, pushed_key: bytes, key: bytes, record: int, rows: int) -> InvalidArgument:
         return SchemaMismatch(
-            f"{_prefix(record, rows)}the topic takes its key from {', '.join(self._key)}, which gives "
-            f"{short_repr(key)}, not {short_repr(given)}; leave the key out",
+            f"{_record_prefix(record, rows)}the topic takes its key from {', '.join(self._key)}, which gives "
+            f"{short_repr(key)}, not {short_repr(pushed_key)}; leave the key out",
             record=record,
         )
 
@@ -199,13 +199,13 @@ def _values_at(columns: Sequence[Any], path: Sequence[int]) -> Any:
     return pc.struct_field(columns[column], fields) if fields else columns[column]
 
 
-def _prefix(record: int, rows: int) -> str:
+def _record_prefix(record: int, rows: int) -> str:
     return f"record {record}: " if rows > 1 else ""
 
 
-def _null_key(name: str, record: int, rows: int) -> InvalidArgument:
+def _null_key_error(name: str, record: int, rows: int) -> InvalidArgument:
     return SchemaMismatch(
-        f"{_prefix(record, rows)}key column {name!r} is null or missing",
+        f"{_record_prefix(record, rows)}key column {name!r} is null or missing",
         hint=Hint(
             "every record of a keyed topic needs its key",
             spark="a key cannot be null, so give it a placeholder with fillna or coalesce just before the write, or "
@@ -216,39 +216,39 @@ def _null_key(name: str, record: int, rows: int) -> InvalidArgument:
     )
 
 
-def _unpadded(name: str, length: int, record: int, rows: int) -> InvalidArgument:
+def _char_length_error(name: str, length: int, record: int, rows: int) -> InvalidArgument:
     return SchemaMismatch(
-        f"{_prefix(record, rows)}key column {name!r} is CHAR({length}), so it needs exactly {length} characters; pad "
+        f"{_record_prefix(record, rows)}key column {name!r} is CHAR({length}), so it needs exactly {length} characters; pad "
         "shorter values with spaces, using rpad in Spark or str.ljust in Python",
         record=record,
     )
 
 
-def _no_sequence(name: str, record: int, rows: int) -> InvalidArgument:
+def _no_sequence_error(name: str, record: int, rows: int) -> InvalidArgument:
     return SchemaMismatch(
-        f"{_prefix(record, rows)}the sequence_by column {name!r} is null, NaN or missing; every record needs a value, "
+        f"{_record_prefix(record, rows)}the sequence_by column {name!r} is null, NaN or missing; every record needs a value, "
         f"so give a delete as a row with the key and {name!r}",
         record=record,
     )
 
 
-def _escaped(text: bytes) -> bytes:
+def _escape_text(text: bytes) -> bytes:
     return text.replace(_ESCAPE, _ESCAPE + _ESCAPE).replace(_SEPARATOR, _ESCAPE + _SEPARATOR)
 
 
-def _text(value: bytes | str | bool | Decimal) -> bytes:
+def _encode_value(value: bytes | str | bool | Decimal) -> bytes:
     if isinstance(value, bytes):
         return value
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, bool):
         return b"true" if value else b"false"
-    whole, _, fraction = f"{value:f}".partition(".")
-    return f"{whole}.{fraction.rstrip('0')}".removesuffix(".").encode() if value else b"0"
+    integer_digits, _, fraction = f"{value:f}".partition(".")
+    return f"{integer_digits}.{fraction.rstrip('0')}".removesuffix(".").encode() if value else b"0"
 
 
-def _value(text: bytes, kind: pa.DataType) -> Any:
-    """The inverse of `_texts` for one value."""
+def _decode_value(text: bytes, kind: pa.DataType) -> Any:
+    """The inverse of `_encode_column` for one value."""
     if kind == pa.binary():
         return text
     value = pa.scalar(text.decode())
@@ -260,12 +260,12 @@ def _value(text: bytes, kind: pa.DataType) -> Any:
         raise ValueError("it is outside the years 1 to 9999") from error
 
 
-def _texts(values: Any) -> Any:
-    """`_text` for a column."""
+def _encode_column(values: Any) -> Any:
+    """`_encode_value` for a column."""
     kind = values.type
     if pa.types.is_decimal(kind):
-        distinct = values.unique().drop_null()
-        return pa.array(map(_text, distinct.to_pylist()), pa.binary()).take(pc.index_in(values, distinct))
+        decimals = values.unique().drop_null()
+        return pa.array(map(_encode_value, decimals.to_pylist()), pa.binary()).take(pc.index_in(values, decimals))
     if pa.types.is_temporal(kind):
         values = values.cast(pa.int32() if kind.bit_width == 32 else pa.int64())
     return values if kind == pa.binary() else values.cast(pa.string()).cast(pa.binary())

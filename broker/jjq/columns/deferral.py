@@ -26,12 +26,12 @@ Pairs = list[tuple[str, bytes | None]]
 Delay = float | timedelta | None
 
 
-def delay_us(delay: object, what: str = "delay") -> int:
+def delay_us(delay: object, name: str = "delay") -> int:
     """Validate a delay of up to a hundred years, in seconds or as a timedelta, and return microseconds."""
     seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
     if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 <= seconds <= _MAX_DELAY_S:
         raise InvalidArgument(
-            f"{what} must be seconds from 0 to a hundred years, or a timedelta, not {short_repr(delay)}"
+            f"{name} must be seconds from 0 to a hundred years, or a timedelta, not {short_repr(delay)}"
         )
     return math.ceil(seconds * 1_000_000)
 
@@ -50,19 +50,19 @@ def deferred_rows(headers: pa.Array) -> dict[int, int]:
     if headers.null_count == len(headers):
         return {}
     entries = headers.flatten()
-    chosen = pc.is_in(entries.field("key"), value_set=_NOT_BEFORE)
-    if not pc.any(chosen).as_py():
+    is_deferral = pc.is_in(entries.field("key"), value_set=_NOT_BEFORE)
+    if not pc.any(is_deferral).as_py():
         return {}
-    rows = pc.list_parent_indices(headers).filter(chosen).to_pylist()
-    values = entries.field("value").filter(chosen).to_pylist()
-    return {row: due for row, due in zip(rows, map(_time, values), strict=True) if due is not None}
+    rows = pc.list_parent_indices(headers).filter(is_deferral).to_pylist()
+    values = entries.field("value").filter(is_deferral).to_pylist()
+    return {row: due_at for row, due_at in zip(rows, map(_parse_time, values), strict=True) if due_at is not None}
 
 
 def deferred_until(headers: Sequence[tuple[str, bytes | None]]) -> int | None:
     """`deferred_rows` for the headers of one record."""
-    times = (_time(value) for name, value in reversed(headers) if name == NOT_BEFORE)
-    return next((due for due in times if due is not None), None)
+    times = (_parse_time(value) for name, value in reversed(headers) if name == NOT_BEFORE)
+    return next((due_at for due_at in times if due_at is not None), None)
 
 
-def _time(value: bytes | None) -> int | None:
+def _parse_time(value: bytes | None) -> int | None:
     return min(int(value), _MAX_TIME_US) if value is not None and value.isdigit() and len(value) < 20 else None

@@ -25,57 +25,57 @@ _INTEGER_DIGITS = {8: 3, 16: 5, 32: 10, 64: 19}  # by bit width
 _NO_SCHEMA = "cannot add columns because the topic has no schema; create a topic with one and replay into it"
 
 
-def add_columns(old: pa.Schema | None, added: pa.Schema) -> pa.Schema:
+def add_columns(schema: pa.Schema | None, new_columns: pa.Schema) -> pa.Schema:
     """The schema with columns added at the end. Raises SchemaMismatch for any other change."""
-    by_name = {field.name.lower(): field for field in old or ()}
-    for field in added:
-        known = by_name.get(field.name.lower(), field)
-        if known.name != field.name or known.type != field.type:
+    fields_by_name = {field.name.lower(): field for field in schema or ()}
+    for field in new_columns:
+        old_field = fields_by_name.get(field.name.lower(), field)
+        if old_field.name != field.name or old_field.type != field.type:
             raise SchemaMismatch(
-                f"column {known.name!r} is {known.type} and cannot become {field.name!r} of {field.type}; this change "
+                f"column {old_field.name!r} is {old_field.type} and cannot become {field.name!r} of {field.type}; this change "
                 "can only add columns. To widen a type, write data with merge_schema"
             )
-    return merge_schemas(old, added)
+    return merge_schemas(schema, new_columns)
 
 
-def change_columns(old: pa.Schema | None, changed: pa.Schema) -> pa.Schema:
+def change_columns(schema: pa.Schema | None, changes: pa.Schema) -> pa.Schema:
     """The schema with wider types and new metadata for existing columns. Raises SchemaMismatch for other changes."""
-    fields = {field.name: field for field in old or ()}
-    for name, field in zip(match_names(changed.names, list(fields)), changed, strict=True):
-        if (known := fields.get(name)) is None:
+    fields = {field.name: field for field in schema or ()}
+    for name, field in zip(match_names(changes.names, list(fields)), changes, strict=True):
+        if (old_field := fields.get(name)) is None:
             raise SchemaMismatch(f"the topic has no column {name!r} to change; add it instead")
-        wanted = plain_type(field.type, name)
-        merged = keep_key_form(known, _merge_field(known, field))
-        if not (holds(wanted, merged.type) and holds(merged.type, wanted)):
+        target_type = plain_type(field.type, name)
+        new_field = keep_key_form(old_field, _merge_field(old_field, field))
+        if not (holds(target_type, new_field.type) and holds(new_field.type, target_type)):
             raise SchemaMismatch(
-                f"column {name!r} is {known.type} and cannot become {field.type}; a type can only be widened. For other "
+                f"column {name!r} is {old_field.type} and cannot become {field.type}; a type can only be widened. For other "
                 "changes, replace the topic with a converted copy"
             )
-        if field.metadata is not None and _is_opaque(field) == _is_opaque(known):
-            form = {key: value for key, value in (merged.metadata or {}).items() if key == KEY_FORM}
-            merged = merged.with_metadata(
-                {key: value for key, value in field.metadata.items() if key != KEY_FORM} | form
+        if field.metadata is not None and _is_opaque(field) == _is_opaque(old_field):
+            key_form = {key: value for key, value in (new_field.metadata or {}).items() if key == KEY_FORM}
+            new_field = new_field.with_metadata(
+                {key: value for key, value in field.metadata.items() if key != KEY_FORM} | key_form
             )
-        fields[name] = merged
+        fields[name] = new_field
     return check_schema(pa.schema(fields.values()))
 
 
-def merge_schemas(old: pa.Schema | None, given: pa.Schema) -> pa.Schema:
-    """Add the columns and nested fields that `old` lacks, and widen its types to hold those of `given`.
+def merge_schemas(schema: pa.Schema | None, input_schema: pa.Schema) -> pa.Schema:
+    """Add the columns and nested fields that `schema` lacks, and widen its types to hold those of `input_schema`.
 
     Existing fields keep their spelling, order and metadata. Where no type holds both, the old one stays, and `cast`
     decides whether the data fits it. Raises SchemaMismatch for invalid new fields.
     """
-    if old is None:
+    if schema is None:
         raise SchemaMismatch(_NO_SCHEMA)
-    check_limits(given)
-    merged = _merge_fields(old, given)
-    return check_schema(pa.schema([*map(keep_key_form, old, merged), *merged[len(old) :]]))
+    check_limits(input_schema)
+    fields = _merge_fields(schema, input_schema)
+    return check_schema(pa.schema([*map(keep_key_form, schema, fields), *fields[len(schema) :]]))
 
 
-def _merge_fields(old: Iterable[pa.Field], given: pa.Schema | pa.StructType) -> list[pa.Field]:
-    fields = {field.name: field for field in old}
-    for name, field in zip(match_names(given.names, list(fields)), given, strict=True):
+def _merge_fields(old_fields: Iterable[pa.Field], input_fields: pa.Schema | pa.StructType) -> list[pa.Field]:
+    fields = {field.name: field for field in old_fields}
+    for name, field in zip(match_names(input_fields.names, list(fields)), input_fields, strict=True):
         fields[name] = _merge_field(fields[name], field) if name in fields else field
     return list(fields.values())
 
@@ -88,34 +88,34 @@ def _is_opaque(field: pa.Field) -> bool:
         return False
 
 
-def _merge_field(field: pa.Field, other: pa.Field) -> pa.Field:
-    """Widen a field's type to hold the values of `other` too. A type that cannot be widened stays as it is."""
-    old = field.type
-    given = unwrapped(other.type)
-    if _is_opaque(field) or (pa.types.is_struct(given) and _is_opaque(other)):
+def _merge_field(field: pa.Field, input_field: pa.Field) -> pa.Field:
+    """Widen a field's type to hold the values of `input_field` too. A type that cannot be widened stays as it is."""
+    old_type = field.type
+    input_type = unwrapped(input_field.type)
+    if _is_opaque(field) or (pa.types.is_struct(input_type) and _is_opaque(input_field)):
         return field
-    if pa.types.is_struct(old) and pa.types.is_struct(given):
-        return field.with_type(pa.struct(_merge_fields(old, given)))
-    if pa.types.is_map(old) and pa.types.is_map(given):
-        key = _merge_field(old.key_field, given.key_field)
-        item = _merge_field(old.item_field, given.item_field)
+    if pa.types.is_struct(old_type) and pa.types.is_struct(input_type):
+        return field.with_type(pa.struct(_merge_fields(old_type, input_type)))
+    if pa.types.is_map(old_type) and pa.types.is_map(input_type):
+        key = _merge_field(old_type.key_field, input_type.key_field)
+        item = _merge_field(old_type.item_field, input_type.item_field)
         return field.with_type(pa.map_(key, item))
-    if pa.types.is_list(old) and is_list(given):
-        return field.with_type(pa.list_(_merge_field(old.value_field, given.value_field)))
-    if not (pa.types.is_integer(given) or pa.types.is_floating(given) or pa.types.is_decimal(given)):
+    if pa.types.is_list(old_type) and is_list(input_type):
+        return field.with_type(pa.list_(_merge_field(old_type.value_field, input_type.value_field)))
+    if not (pa.types.is_integer(input_type) or pa.types.is_floating(input_type) or pa.types.is_decimal(input_type)):
         return field
-    given = plain_type(given, field.name)
-    candidates = [old, given, pa.float64()]
-    if (old_digits := _digits(old)) and (given_digits := _digits(given)):
-        whole, scale = map(max, old_digits, given_digits)
-        candidates.append(pa.decimal128(min(whole + scale, MAX_DIGITS), scale))
+    input_type = plain_type(input_type, field.name)
+    candidates = [old_type, input_type, pa.float64()]
+    if (old_digits := _digit_counts(old_type)) and (input_digits := _digit_counts(input_type)):
+        integer_digits, scale = map(max, old_digits, input_digits)
+        candidates.append(pa.decimal128(min(integer_digits + scale, MAX_DIGITS), scale))
     for candidate in candidates:
-        if holds(candidate, old) and holds(candidate, given):
+        if holds(candidate, old_type) and holds(candidate, input_type):
             return field.with_type(candidate)
-    return field.with_type(old)
+    return field.with_type(old_type)
 
 
-def _digits(kind: pa.DataType) -> tuple[int, int] | None:
+def _digit_counts(kind: pa.DataType) -> tuple[int, int] | None:
     """The digits of an exact numeric type before and after the decimal point."""
     if pa.types.is_signed_integer(kind):
         return _INTEGER_DIGITS[kind.bit_width], 0
@@ -131,7 +131,7 @@ def holds(wide: pa.DataType, narrow: pa.DataType) -> bool:
         return holds_fields(wide, narrow)
     if (is_.is_list(wide) or is_.is_map(wide)) and wide.id == narrow.id:
         return holds(wide.field(0).type, narrow.field(0).type)
-    if is_.is_decimal128(wide) and (digits := _digits(narrow)):
+    if is_.is_decimal128(wide) and (digits := _digit_counts(narrow)):
         return bool(digits[0] <= wide.precision - wide.scale and digits[1] <= wide.scale)
     if is_.is_signed_integer(narrow) and (is_.is_signed_integer(wide) or is_.is_floating(wide)):
         return bool(narrow.bit_width < wide.bit_width)
@@ -144,52 +144,54 @@ def holds_fields(wide: Iterable[pa.Field], narrow: Iterable[pa.Field]) -> bool:
     return all(field.name in types and holds(types.pop(field.name), field.type) for field in narrow)
 
 
-def has_fields(actual: Iterable[pa.Field], wanted: Iterable[pa.Field]) -> bool:
+def has_fields(fields: Iterable[pa.Field], wanted_fields: Iterable[pa.Field]) -> bool:
     """Whether every wanted field exists with the same type. Order and other fields do not matter, at any depth."""
-    types = {field.name: field.type for field in actual}
-    return all(field.name in types and has_type(types[field.name], field.type) for field in wanted)
+    types = {field.name: field.type for field in fields}
+    return all(field.name in types and has_type(types[field.name], field.type) for field in wanted_fields)
 
 
-def has_type(actual: pa.DataType, wanted: pa.DataType) -> bool:
+def has_type(actual_type: pa.DataType, wanted_type: pa.DataType) -> bool:
     """`has_fields` for one type."""
-    if actual.id != wanted.id or not pa.types.is_nested(actual):
-        return bool(actual == wanted)
-    if pa.types.is_struct(actual):
-        return has_fields(actual, wanted)
-    return has_type(actual.field(0).type, wanted.field(0).type)
+    if actual_type.id != wanted_type.id or not pa.types.is_nested(actual_type):
+        return bool(actual_type == wanted_type)
+    if pa.types.is_struct(actual_type):
+        return has_fields(actual_type, wanted_type)
+    return has_type(actual_type.field(0).type, wanted_type.field(0).type)
 
 
-def reordered_structs(actual: Iterable[pa.Field], wanted: Iterable[pa.Field]) -> Iterator[pa.StructType]:
+def reordered_structs(fields: Iterable[pa.Field], wanted_fields: Iterable[pa.Field]) -> Iterator[pa.StructType]:
     """The actual structs, at any depth, that have exactly the wanted fields but in another order."""
-    types = {field.name: field.type for field in actual}
-    for field in wanted:
-        own = types.get(field.name, pa.null())
-        other = field.type
-        while own.id == other.id and pa.types.is_nested(own) and not pa.types.is_struct(own):
-            own = own.field(0).type
-            other = other.field(0).type
-        if pa.types.is_struct(own) and pa.types.is_struct(other):
-            if own.names != other.names and own.num_fields == other.num_fields:
-                yield own
-            yield from reordered_structs(own, other)
+    types = {field.name: field.type for field in fields}
+    for field in wanted_fields:
+        actual_type = types.get(field.name, pa.null())
+        wanted_type = field.type
+        while (
+            actual_type.id == wanted_type.id and pa.types.is_nested(actual_type) and not pa.types.is_struct(actual_type)
+        ):
+            actual_type = actual_type.field(0).type
+            wanted_type = wanted_type.field(0).type
+        if pa.types.is_struct(actual_type) and pa.types.is_struct(wanted_type):
+            if actual_type.names != wanted_type.names and actual_type.num_fields == wanted_type.num_fields:
+                yield actual_type
+            yield from reordered_structs(actual_type, wanted_type)
 
 
-def extends(new: pa.Schema, old: pa.Schema) -> bool:
-    """Whether `new` is `old`, or could have resulted from changes to it."""
-    return new.names[: len(old)] == old.names and holds_fields(new, old)
+def extends(new_schema: pa.Schema, old_schema: pa.Schema) -> bool:
+    """Whether `new_schema` is `old_schema`, or could have resulted from changes to it."""
+    return new_schema.names[: len(old_schema)] == old_schema.names and holds_fields(new_schema, old_schema)
 
 
-def with_doubles(kind: pa.DataType, newer: pa.DataType | None = None) -> pa.DataType:
-    """Replace `float` with `double` at any depth: everywhere, or only where a `newer` version of the type does."""
+def with_doubles(kind: pa.DataType, newer_type: pa.DataType | None = None) -> pa.DataType:
+    """Replace `float` with `double` at any depth: everywhere, or only where its later version `newer_type` does."""
     if pa.types.is_float32(kind):
-        return pa.float64() if newer is None else newer
+        return pa.float64() if newer_type is None else newer_type
     if pa.types.is_struct(kind):
-        types = {field.name: field.type for field in newer or ()}
+        types = {field.name: field.type for field in newer_type or ()}
         return pa.struct([field.with_type(with_doubles(field.type, types.get(field.name))) for field in kind])
     if not pa.types.is_nested(kind):
         return kind
-    item = with_doubles(kind.field(0).type, None if newer is None else newer.field(0).type)
-    return pa.map_(*item) if pa.types.is_map(kind) else pa.list_(kind.value_field.with_type(item))
+    item_type = with_doubles(kind.field(0).type, None if newer_type is None else newer_type.field(0).type)
+    return pa.map_(*item_type) if pa.types.is_map(kind) else pa.list_(kind.value_field.with_type(item_type))
 
 
 def as_version(column: pa.Array, field: pa.Field) -> pa.Array:

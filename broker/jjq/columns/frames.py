@@ -18,10 +18,10 @@ from jjq.errors import InvalidArgument, SchemaMismatch
 _log = logging.getLogger("jjq.pushing")
 
 
-def to_table(data: object, user: pa.Schema | None = None) -> pa.Table:
+def to_table(data: object, topic_schema: pa.Schema | None = None) -> pa.Table:
     """Convert record batches, an Arrow C stream or a pandas frame (with its named index levels) to a Table.
 
-    `user` gives the types for pandas columns of Python objects.
+    `topic_schema` gives the types for pandas columns of Python objects.
     """
     if isinstance(data, pa.Table):
         return data
@@ -31,7 +31,7 @@ def to_table(data: object, user: pa.Schema | None = None) -> pa.Table:
         return data.read_all()
     try:
         if is_pandas(data):
-            return _from_pandas(data, user)
+            return _from_pandas(data, topic_schema)
         if hasattr(data, "__arrow_c_stream__"):
             return pa.table(data)
         if hasattr(data, "__arrow_c_array__"):
@@ -43,16 +43,16 @@ def to_table(data: object, user: pa.Schema | None = None) -> pa.Table:
         batches = list(data)
         if batches and all(isinstance(batch, pa.RecordBatch) for batch in batches):
             return pa.Table.from_batches(batches)
-    instead = ""
+    advice = ""
     if isinstance(data, list):
-        instead = "; push_many takes a list of rows"
+        advice = "; push_many takes a list of rows"
     elif _is_column(data) or isinstance(data, Mapping):
-        instead = "; build a table with pa.table({'name': column})"
+        advice = "; build a table with pa.table({'name': column})"
     elif type(data).__name__ == "LazyFrame":
-        instead = "; call collect() first"
+        advice = "; call collect() first"
     raise InvalidArgument(
         f"push_table takes Arrow tables or batches, pandas or Polars frames, or anything with the Arrow C stream, "
-        f"not {type(data).__name__}{instead}"
+        f"not {type(data).__name__}{advice}"
     )
 
 
@@ -65,37 +65,37 @@ def check_arrays(names: Iterable[str], columns: Iterable[Any]) -> None:
         try:
             column.validate(full=True)
         except pa.ArrowInvalid as error:
-            text = "; convert the text to UTF-8 or to a binary column first" if "UTF8" in str(error) else ""
-            raise SchemaMismatch(f"column {name!r} of type {column.type} is damaged: {error}{text}") from error
+            advice = "; convert the text to UTF-8 or to a binary column first" if "UTF8" in str(error) else ""
+            raise SchemaMismatch(f"column {name!r} of type {column.type} is damaged: {error}{advice}") from error
 
 
 def is_pandas(data: object) -> bool:
     """Return whether a value is a pandas DataFrame, without importing pandas."""
     return any(
-        each.__name__ == "DataFrame" and each.__module__.partition(".")[0] == "pandas" for each in type(data).__mro__
+        cls.__name__ == "DataFrame" and cls.__module__.partition(".")[0] == "pandas" for cls in type(data).__mro__
     )
 
 
-def _from_pandas(frame: Any, user: pa.Schema | None) -> pa.Table:
-    given = {str(name): values for name, values in frame.items()}
-    if len(given) < len(frame.columns):
+def _from_pandas(frame: Any, topic_schema: pa.Schema | None) -> pa.Table:
+    inputs = {str(name): values for name, values in frame.items()}
+    if len(inputs) < len(frame.columns):
         raise ValueError(f"Duplicate column names found: {list(frame.columns)}")
     index = {
         str(name): frame.index.get_level_values(level)
         for level, name in enumerate(frame.index.names)
-        if name is not None and str(name) not in given
+        if name is not None and str(name) not in inputs
     }
-    given |= index
+    inputs |= index
     _warn_of_dropped_index(frame.index)
-    types = {field.name: field.type for field in user or ()}
+    types = {field.name: field.type for field in topic_schema or ()}
     columns = []
     fields = []
-    for (name, values), known in zip(given.items(), match_names(list(given), list(types)), strict=True):
+    for (name, values), column_name in zip(inputs.items(), match_names(list(inputs), list(types)), strict=True):
         try:
-            columns.append(_from_series(values, types.get(known)))
+            columns.append(_from_series(values, types.get(column_name)))
         except CONVERSION_ERRORS as error:
-            drop = f"; drop this index with reset_index([{name!r}], drop=True)" if name in index else ""
-            raise ValueError(f"column {name!r}: {error}{drop}") from error
+            advice = f"; drop this index with reset_index([{name!r}], drop=True)" if name in index else ""
+            raise ValueError(f"column {name!r}: {error}{advice}") from error
         fields.append(pa.field(name, columns[-1].type, metadata=FROM_INDEX if name in index else None))
     return pa.Table.from_arrays(columns, schema=pa.schema(fields))
 
@@ -124,19 +124,19 @@ def _from_series(series: Any, kind: pa.DataType | None) -> Any:
         # Values that do not fit may suit a newer or merged schema. If not, the later cast reports them.
         with contextlib.suppress(*CONVERSION_ERRORS):
             return to_array(values, kind)
-    inferred = pa.array(values, from_pandas=True)
-    check_values(_without_nan(values) if pa.types.is_nested(inferred.type) else values, inferred.type)
-    return inferred
+    array = pa.array(values, from_pandas=True)
+    check_values(_without_nan(values) if pa.types.is_nested(array.type) else values, array.type)
+    return array
 
 
 def _without_nan(value: Any) -> Any:
     """Replace pandas' markers for missing values with None, at any depth."""
     if isinstance(value, dict):
-        return {name: _without_nan(each) for name, each in value.items()}
+        return {name: _without_nan(child) for name, child in value.items()}
     if isinstance(value, (list, tuple)):
         return list(map(_without_nan, value))
-    missing = type(value).__name__ in ("NAType", "NaTType") or (isinstance(value, float) and value != value)
-    return None if missing else value
+    is_missing = type(value).__name__ in ("NAType", "NaTType") or (isinstance(value, float) and value != value)
+    return None if is_missing else value
 
 
 def _is_column(data: object) -> bool:
@@ -182,7 +182,7 @@ def first_larger(rows: pa.Table, limit: int) -> tuple[int, int] | None:
     return _first_larger(rows, limit, 0)
 
 
-def _first_larger(rows: pa.Table, limit: int, first: int) -> tuple[int, int] | None:
+def _first_larger(rows: pa.Table, limit: int, start: int) -> tuple[int, int] | None:
     """Bisect on `nbytes`, which includes nested values."""
     size = rows.nbytes
     count = rows.num_rows
@@ -190,7 +190,7 @@ def _first_larger(rows: pa.Table, limit: int, first: int) -> tuple[int, int] | N
         return None
     if count == 1:
         # Exclude Arrow's offset buffers.
-        size = sum(longest(each) if is_variable(each.type) else each.nbytes for each in rows.columns)
-        return (first, size) if size > limit else None
+        size = sum(longest(column) if is_variable(column.type) else column.nbytes for column in rows.columns)
+        return (start, size) if size > limit else None
     half = count // 2
-    return _first_larger(rows.slice(0, half), limit, first) or _first_larger(rows.slice(half), limit, first + half)
+    return _first_larger(rows.slice(0, half), limit, start) or _first_larger(rows.slice(half), limit, start + half)

@@ -21,14 +21,16 @@ def check_headers(headers: object) -> list[tuple[str, bytes | None]] | None:
     pairs = list(headers.items()) if isinstance(headers, (dict, Mapping)) else headers
     if not isinstance(pairs, (list, tuple)):
         raise InvalidArgument("headers must be a mapping or a list of (name, value) pairs")
-    result: list[tuple[str, bytes | None]] = []
+    valid_pairs: list[tuple[str, bytes | None]] = []
     for pair in pairs:
         if not isinstance(pair, (list, tuple)) or len(pair) != 2 or not isinstance(pair[0], str):
             raise InvalidArgument(f"a header must be a (name, value) pair with a str name, not {pair!r}")
         name, value = pair
         utf8(name, "the name of a header")
-        result.append((name, value if value is None or type(value) is bytes else to_bytes(value, f"header {name!r}")))
-    return result
+        valid_pairs.append(
+            (name, value if value is None or type(value) is bytes else to_bytes(value, f"header {name!r}"))
+        )
+    return valid_pairs
 
 
 def headers_size(headers: Sequence[tuple[str, bytes | None]]) -> int:
@@ -43,34 +45,34 @@ def headers_array(headers: Sequence[list[tuple[str, bytes | None]] | None]) -> p
     return pa.array([None if h is None else [{"key": k, "value": v} for k, v in h] for h in headers], HEADERS)
 
 
-def _empty(kind: pa.DataType) -> pa.Array:
+def _empty_array(kind: pa.DataType) -> pa.Array:
     """Build an empty array from buffers."""
-    children = [_empty(kind.field(i).type) for i in range(kind.num_fields)]
+    children = [_empty_array(kind.field(i).type) for i in range(kind.num_fields)]
     buffers = [None] if children else [None, pa.py_buffer(bytes(4)), pa.py_buffer(b"")]
     return pa.Array.from_buffers(kind, 0, buffers, children=children)
 
 
-_NO_HEADERS = _empty(HEADERS.value_type)
+_NO_HEADERS = _empty_array(HEADERS.value_type)
 
 
 def null_headers(rows: int) -> pa.Array:
     """`rows` null headers whose child is empty: pa.nulls would write 8 bytes a row for the struct below."""
     bits = pa.py_buffer(bytes((rows + 7) // 8))
-    ends = pa.py_buffer(bytes(4 * (rows + 1)))
-    return pa.ListArray.from_buffers(HEADERS, rows, [bits, ends], rows, children=[_NO_HEADERS])
+    offsets = pa.py_buffer(bytes(4 * (rows + 1)))
+    return pa.ListArray.from_buffers(HEADERS, rows, [bits, offsets], rows, children=[_NO_HEADERS])
 
 
 def header_column(column: Any) -> Any:
     """Cast a headers column to its stored type. Raises SchemaMismatch, or InvalidArgument for a null name."""
-    found = cast(column, HEADERS, "headers")
-    if found.null_count < len(found) and _header_parts(found)[0].null_count:
+    headers = cast(column, HEADERS, "headers")
+    if headers.null_count < len(headers) and _names_and_values(headers)[0].null_count:
         raise InvalidArgument("a header has no name: leave it out, or name it")
-    return found
+    return headers
 
 
 def longest_headers(column: Any) -> int:
     """Return the largest header size of any row. Python objects would take forty times the memory of the column."""
-    names, values = map(pc.binary_length, _header_parts(column))
+    names, values = map(pc.binary_length, _names_and_values(column))
     rows = pc.list_parent_indices(column)
     if len(rows) > len(names):  # entries under a null list have parent indices but are not flattened
         rows = rows.filter(column.is_valid().take(rows))
@@ -78,6 +80,6 @@ def longest_headers(column: Any) -> int:
     return int(pc.max(sizes.group_by("row").aggregate([("size", "sum")]).column("size_sum")).as_py() or 0)
 
 
-def _header_parts(column: Any) -> tuple[Any, Any]:
+def _names_and_values(column: Any) -> tuple[Any, Any]:
     pairs = pc.list_flatten(column)
     return pc.struct_field(pairs, [0]), pc.struct_field(pairs, [1])

@@ -22,20 +22,20 @@ _ISO = re.compile(
     )?""",
     re.ASCII | re.VERBOSE,
 )
-_USUAL = re.compile(r"\d{4}-\d\d-\d\dT(?:[01]\d|2[0-3]):\d\d:\d\d(?:\.\d{1,6})?(Z|\+00:00)?", re.ASCII)
+_USUAL_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT(?:[01]\d|2[0-3]):\d\d:\d\d(?:\.\d{1,6})?(Z|\+00:00)?", re.ASCII)
 # Without seconds or a T, the end of 2024-03-04 09:00-10:00 is either a UTC offset or a second time.
 OFFSET_OR_RANGE = r"^[^T:]* (\d\d?):?(\d\d)?\s?-(\d\d):?(\d\d)?$"
 _OFFSET_OR_RANGE = re.compile(OFFSET_OR_RANGE)
 # No zone is west of UTC-12, so this is always a second time.
 _RANGE = re.compile(r"^[^T:]*[T ]\d\d?:?(\d\d)?\s?-(1[3-9]|2\d|12:?([1-5]|0[1-9]))")
 _NANOSECONDS = re.compile(r"[.,]\d{6}0*[1-9]")
-_IS_RANGE = "the value is a range of times, since no zone has that UTC offset; use a string column"
+_RANGE_PROBLEM = "the value is a range of times, since no zone has that UTC offset; use a string column"
 
 
 def may_be_range(text: str) -> bool:
     """Whether what looks like a UTC offset could be the end of a range of times, as in `09:00-10:00`."""
-    if ends := _OFFSET_OR_RANGE.match(text):
-        start, end = (int(ends[hour]) * 60 + int(ends[hour + 1] or 0) for hour in (1, 3))
+    if match := _OFFSET_OR_RANGE.match(text):
+        start, end = (int(match[hour]) * 60 + int(match[hour + 1] or 0) for hour in (1, 3))
         if end > start:
             return True
     return _RANGE.match(text) is not None
@@ -92,22 +92,22 @@ def cast_times(values: pa.Array, kind: pa.DataType) -> pa.Array:
     if first_out_of_range(times) is not None:
         raise ValueError("the time is outside the years 1 to 9999")
     if getattr(kind, "tz", None) and pa.types.is_string(values.type) and has_ranges(values):
-        raise ValueError(_IS_RANGE)
+        raise ValueError(_RANGE_PROBLEM)
     return times
 
 
 def cast_time(text: str, kind: pa.DataType) -> date:
     """`cast_times` for one value."""
     if (
-        (usual := _USUAL.fullmatch(text))
+        (match := _USUAL_TIMESTAMP.fullmatch(text))
         and pa.types.is_timestamp(kind)
         and kind.unit == "us"
-        and kind.tz == (usual[1] and "UTC")
+        and kind.tz == (match[1] and "UTC")
     ):
         with contextlib.suppress(ValueError):  # pyarrow explains the problem
             return datetime.fromisoformat(text)
     if _RANGE.match(text):
-        raise ValueError(_IS_RANGE)
+        raise ValueError(_RANGE_PROBLEM)
     try:
         value: date = pa.scalar(text).cast(kind).as_py()
     except OverflowError as error:

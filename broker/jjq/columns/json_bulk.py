@@ -25,7 +25,7 @@ def parse_objects(texts: pa.Array, schema: pa.Schema, times: ParseTimes = cast_t
     if not len(texts) or texts.null_count:
         return None
     try:
-        readable = pa.schema(_readable(pa.struct(schema)))
+        read_schema = pa.schema(_readable_type(pa.struct(schema)))
         # Only at the top level may "}" be followed by "{". So if the row count matches, each text is one object.
         if not (pc.all(pc.starts_with(texts, "{")).as_py() and pc.all(pc.ends_with(texts, "}")).as_py()):
             return None
@@ -34,18 +34,18 @@ def parse_objects(texts: pa.Array, schema: pa.Schema, times: ParseTimes = cast_t
         table = arrow_json.read_json(
             pa.BufferReader(data),
             arrow_json.ReadOptions(use_threads=False, block_size=len(data) + 1),
-            arrow_json.ParseOptions(explicit_schema=readable, unexpected_field_behavior="error"),
+            arrow_json.ParseOptions(explicit_schema=read_schema, unexpected_field_behavior="error"),
         )
-        if len(table) != len(texts) or table.schema != readable:
+        if len(table) != len(texts) or table.schema != read_schema:
             return None
         table.validate(full=True)  # the parser does not check UTF-8
-        columns = (each.chunk(0) if each.num_chunks == 1 else each.combine_chunks() for each in table.columns)
-        return [_converted(column, field.type, times) for column, field in zip(columns, schema, strict=True)]
+        columns = (array.chunk(0) if array.num_chunks == 1 else array.combine_chunks() for array in table.columns)
+        return [_convert_column(column, field.type, times) for column, field in zip(columns, schema, strict=True)]
     except (pa.ArrowException, ValueError, OverflowError):
         return None
 
 
-def _readable(kind: pa.DataType) -> pa.DataType:
+def _readable_type(kind: pa.DataType) -> pa.DataType:
     """The type in which to read a column. The parser ignores time zones, and can overflow a decimal."""
     is_ = pa.types
     if is_.is_timestamp(kind) or is_.is_date(kind):
@@ -53,22 +53,22 @@ def _readable(kind: pa.DataType) -> pa.DataType:
     if is_.is_floating(kind):
         return pa.float64()
     if is_.is_list(kind):
-        return pa.list_(_readable(kind.value_type))
+        return pa.list_(_readable_type(kind.value_type))
     if is_.is_struct(kind):
-        return pa.struct([(field.name, _readable(field.type)) for field in kind])
+        return pa.struct([(field.name, _readable_type(field.type)) for field in kind])
     if is_.is_integer(kind) or kind in (pa.string(), pa.bool_(), pa.null()):
         return kind
     raise ValueError(f"{kind} is parsed row by row")
 
 
-def _converted(column: pa.Array, kind: pa.DataType, times: ParseTimes) -> pa.Array:
+def _convert_column(column: pa.Array, kind: pa.DataType, parse_times: ParseTimes) -> pa.Array:
     is_ = pa.types
     if is_.is_temporal(kind):
-        return times(column, kind)
+        return parse_times(column, kind)
     if is_.is_floating(kind):
         # Declines NaN, infinities and what may be a rounded integer.
-        exact = pc.less(pc.abs(column), float(1 << 24 if kind == pa.float32() else 1 << 53))
-        if pc.all(exact).as_py() is False:
+        is_exact = pc.less(pc.abs(column), float(1 << 24 if kind == pa.float32() else 1 << 53))
+        if pc.all(is_exact).as_py() is False:
             raise ValueError("a number may have been rounded")
         if pc.min(column.view(pa.int64())).as_py() == -(1 << 63):
             raise ValueError("a negative zero may have been the integer -0")
@@ -77,7 +77,9 @@ def _converted(column: pa.Array, kind: pa.DataType, times: ParseTimes) -> pa.Arr
         return column
     mask = column.is_null() if column.null_count else None
     if is_.is_list(kind):
-        items = _converted(column.values, kind.value_type, times)
+        items = _convert_column(column.values, kind.value_type, parse_times)
         return pa.ListArray.from_arrays(column.offsets, items, kind, mask=mask)
-    children = [_converted(each, field.type, times) for each, field in zip(column.flatten(), kind, strict=True)]
+    children = [
+        _convert_column(child, field.type, parse_times) for child, field in zip(column.flatten(), kind, strict=True)
+    ]
     return pa.StructArray.from_arrays(children, fields=list(kind), mask=mask)

@@ -16,7 +16,7 @@ from jjq.columns.json_values import jsonable
 from jjq.columns.records import python_value
 
 _BULK_ROWS = 64  # fewer are encoded faster row by row
-_ESCAPED = bytes(range(0x20)) + b'"\\'
+_ESCAPED_BYTES = bytes(range(0x20)) + b'"\\'
 _EMPTY, _QUOTE, _UTC = binaries([b"", b'"', b'Z"'])
 
 
@@ -26,65 +26,65 @@ def columns_to_json(names: Sequence[str], columns: Sequence[pa.Array]) -> pa.Arr
         rows = zip(*map(_json_values, columns), strict=True)
         return binaries(list(map(msgspec.json.encode, map(dict, map(zip, itertools.repeat(names), rows)))))
     labels = [b"%b%b:" % (b"," if index else b"{", msgspec.json.encode(name)) for index, name in enumerate(names)]
-    *before, end = binaries([*labels, b"}"])
-    parts = itertools.chain.from_iterable(zip(before, map(_texts, columns), strict=True))
-    return pc.binary_join_element_wise(*parts, end, _EMPTY, null_handling="replace", null_replacement="null")
+    *prefixes, brace = binaries([*labels, b"}"])
+    texts = itertools.chain.from_iterable(zip(prefixes, map(_encode_column, columns), strict=True))
+    return pc.binary_join_element_wise(*texts, brace, _EMPTY, null_handling="replace", null_replacement="null")
 
 
 def row_to_json(row: Mapping[str, Any], types: Mapping[str, pa.DataType]) -> bytes:
     """The same text for a row of Python values."""
-    return msgspec.json.encode({name: _with_objects(jsonable(value), types[name]) for name, value in row.items()})
+    return msgspec.json.encode({name: _maps_to_objects(jsonable(value), types[name]) for name, value in row.items()})
 
 
-def _texts(column: pa.Array) -> pa.Array:
+def _encode_column(column: pa.Array) -> pa.Array:
     """The JSON text of each value, or null."""
     is_ = pa.types
     kind = column.type
     if is_.is_integer(kind) or is_.is_boolean(kind):
         return column.cast(pa.string()).view(pa.binary())
     if kind == pa.string():
-        quoted = _quoted(column)
-        text = quoted.buffers()[2][: pc.sum(pc.binary_length(quoted), min_count=0).as_py()].to_pybytes()
-        if len(text) - len(text.translate(None, _ESCAPED)) == 2 * (len(column) - column.null_count):
-            return quoted
+        strings = _add_quotes(column)
+        text = strings.buffers()[2][: pc.sum(pc.binary_length(strings), min_count=0).as_py()].to_pybytes()
+        if len(text) - len(text.translate(None, _ESCAPED_BYTES)) == 2 * (len(column) - column.null_count):
+            return strings
     if kind in (pa.date32(), pa.timestamp("us"), pa.timestamp("us", "UTC")) and first_out_of_range(column) is None:
         if is_.is_date(kind):
-            return _quoted(column.cast(pa.string()))
+            return _add_quotes(column.cast(pa.string()))
         times = pc.binary_replace_slice(column.view(pa.timestamp("us")).cast(pa.string()), 10, 11, "T")
-        return _quoted(pc.replace_substring(times, ".000000", ""), _UTC if kind.tz else _QUOTE)
+        return _add_quotes(pc.replace_substring(times, ".000000", ""), _UTC if kind.tz else _QUOTE)
     lines = msgspec.json.Encoder().encode_lines(_json_values(column))  # no JSON text has a line break
     return pc.split_pattern(binaries([lines]), "\n").values[:-1]
 
 
-def _quoted(texts: pa.Array, end: pa.Scalar = _QUOTE) -> pa.Array:
+def _add_quotes(texts: pa.Array, end: pa.Scalar = _QUOTE) -> pa.Array:
     return pc.binary_join_element_wise(_QUOTE, texts.view(pa.binary()), end, _EMPTY)
 
 
 def _json_values(column: pa.Array) -> list[Any]:
     kind = column.type
-    finite = pa.types.is_floating(kind) and pc.all(pc.is_finite(column)).as_py()
-    if finite or pa.types.is_integer(kind) or kind in (pa.string(), pa.bool_()):
+    is_finite = pa.types.is_floating(kind) and pc.all(pc.is_finite(column)).as_py()
+    if is_finite or pa.types.is_integer(kind) or kind in (pa.string(), pa.bool_()):
         return list(column.to_pylist())
     try:
         values = list(map(jsonable, column.to_pylist()))
     except OverflowError:
-        values = [jsonable(python_value(each)) for each in column]
-    return [_with_objects(each, kind) for each in values] if _has_map(kind) else values
+        values = [jsonable(python_value(scalar)) for scalar in column]
+    return [_maps_to_objects(value, kind) for value in values] if _has_map(kind) else values
 
 
 def _has_map(kind: pa.DataType) -> bool:
     return pa.types.is_map(kind) or any(_has_map(kind.field(i).type) for i in range(kind.num_fields))
 
 
-def _with_objects(value: Any, kind: pa.DataType) -> Any:
+def _maps_to_objects(value: Any, kind: pa.DataType) -> Any:
     """Turn maps with text or integer keys into objects. One that repeats a key remains a list of pairs."""
     if not isinstance(value, (dict, list)) or not pa.types.is_nested(kind):
         return value
     if pa.types.is_struct(kind):
-        return {field.name: _with_objects(value[field.name], field.type) for field in kind}
+        return {field.name: _maps_to_objects(value[field.name], field.type) for field in kind}
     if not pa.types.is_map(kind):
-        return [_with_objects(item, kind.value_type) for item in value]
-    pairs = [(key, _with_objects(item, kind.item_type)) for key, item in value]
+        return [_maps_to_objects(item, kind.value_type) for item in value]
+    pairs = [(key, _maps_to_objects(item, kind.item_type)) for key, item in value]
     if pa.types.is_string(kind.key_type) or pa.types.is_integer(kind.key_type):
         as_object = dict(pairs)
         if len(as_object) == len(pairs):

@@ -24,7 +24,7 @@ from jjq.columns.json_values import fitted, json_number
 from jjq.columns.schema import match_names
 from jjq.errors import SchemaMismatch
 
-_UNUSUAL = (ArithmeticError, RecursionError, *CONVERSION_ERRORS)
+_FALLBACK_ERRORS = (ArithmeticError, RecursionError, *CONVERSION_ERRORS)
 
 
 class JsonRow(bytes):
@@ -42,7 +42,7 @@ def decode_json(
     """
     try:
         return json.loads(
-            data, parse_constant=_no_constant, object_pairs_hook=pairs, parse_float=json_number if exact else None
+            data, parse_constant=_reject_constant, object_pairs_hook=pairs, parse_float=json_number if exact else None
         )
     except ArithmeticError as error:
         raise ValueError("invalid JSON: the exponent of a number is too large") from error
@@ -52,7 +52,7 @@ def decode_json(
         raise ValueError(f"invalid JSON: {error}") from error
 
 
-def _no_constant(name: str) -> Any:
+def _reject_constant(name: str) -> Any:
     raise ValueError(f"{name} is not a JSON value")
 
 
@@ -70,10 +70,10 @@ def fit_row(value: Any, schema: pa.Schema) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise ValueError(f"the topic expects JSON objects with the columns {', '.join(names)}")  # noqa: TRY004
     row = {}
-    for name, each in zip(match_names(list(value), names), value.values(), strict=True):
+    for name, cell in zip(match_names(list(value), names), value.values(), strict=True):
         kind = schema.field(name).type if name in names else None
         try:
-            row[name] = each if kind is None else fitted(each, kind, spelled=True)
+            row[name] = cell if kind is None else fitted(cell, kind, spelled=True)
         except RecursionError:
             raise ValueError(f"column {name!r} is nested too deeply") from None
         except (pa.ArrowInvalid, ValueError, OverflowError) as error:
@@ -93,25 +93,25 @@ def _msgspec() -> Any:
 def columns_from_json(texts: Sequence[bytes], schema: pa.Schema) -> list[Any] | None:
     """Convert all rows at once. Returns None if any is invalid or unusual, such as a name in another case."""
     try:
-        return _fields(_objects(texts, exact=any(_needs_digits(each.type) for each in schema)), schema)
-    except _UNUSUAL:
+        return _to_columns(_decode_objects(texts, exact=any(_needs_digits(field.type) for field in schema)), schema)
+    except _FALLBACK_ERRORS:
         return None
 
 
 def rows_from_json(texts: Sequence[bytes], types: Mapping[str, pa.DataType]) -> list[dict[str, Any]] | None:
     """A faster `parse_row` for a few rows. Returns None if any is invalid or unusual."""
     try:
-        rows = _objects(texts, exact=True)
+        rows = _decode_objects(texts, exact=True)
         for row in rows:
             for name, value in row.items():
-                if type(value) is not _PLAIN.get(types[name].id):
+                if type(value) is not _PLAIN_CLASSES.get(types[name].id):
                     row[name] = fitted(value, types[name])
-    except (KeyError, *_UNUSUAL):
+    except (KeyError, *_FALLBACK_ERRORS):
         return None
     return rows
 
 
-def _objects(texts: Sequence[bytes], *, exact: bool) -> list[dict[str, Any]]:
+def _decode_objects(texts: Sequence[bytes], *, exact: bool) -> list[dict[str, Any]]:
     """Raises ValueError unless msgspec is installed, and all texts are objects without duplicate keys."""
     if (msgspec := _msgspec()) is None:
         raise ValueError("msgspec is missing")
@@ -129,44 +129,46 @@ def _objects(texts: Sequence[bytes], *, exact: bool) -> list[dict[str, Any]]:
 
 def _needs_digits(kind: pa.DataType) -> bool:
     """Whether a type's values are converted one by one from numbers, which must then be exact."""
-    inside = (_needs_digits(kind.field(i).type) for i in range(kind.num_fields))
-    return pa.types.is_decimal(kind) or pa.types.is_map(kind) or any(inside)
+    child_needs = (_needs_digits(kind.field(i).type) for i in range(kind.num_fields))
+    return pa.types.is_decimal(kind) or pa.types.is_map(kind) or any(child_needs)
 
 
-def _fields(rows: Sequence[dict[str, Any]], fields: pa.Schema | pa.StructType) -> list[Any]:
+def _to_columns(rows: Sequence[dict[str, Any]], fields: pa.Schema | pa.StructType) -> list[Any]:
     names = fields.names
     if not all(map(set(names).issuperset, rows)):
         raise ValueError("an unknown name")
     get = dict.get
     repeat = itertools.repeat
-    return [_column(list(map(get, rows, repeat(name))), each.type) for name, each in zip(names, fields, strict=True)]
+    return [
+        _to_column(list(map(get, rows, repeat(name))), field.type) for name, field in zip(names, fields, strict=True)
+    ]
 
 
-def _column(values: list[Any], kind: pa.DataType) -> Any:
+def _to_column(values: list[Any], kind: pa.DataType) -> Any:
     is_ = pa.types
-    found = set(map(type, values)) - {NoneType}
-    if not found:
+    classes = set(map(type, values)) - {NoneType}
+    if not classes:
         return pa.array(values, kind)
-    if found == {_PLAIN.get(kind.id)} or (found == {int, float} and is_.is_float64(kind)):
+    if classes == {_PLAIN_CLASSES.get(kind.id)} or (classes == {int, float} and is_.is_float64(kind)):
         return pa.array(values, kind)  # refuses integers that the type cannot hold exactly
-    if found <= {int, float} and is_.is_floating(kind):
+    if classes <= {int, float} and is_.is_floating(kind):
         return to_array(values, kind)
-    if found == {str} and (is_.is_timestamp(kind) or is_.is_date(kind)):
+    if classes == {str} and (is_.is_timestamp(kind) or is_.is_date(kind)):
         return cast_times(pa.array(values, pa.string()), kind)
-    if found == {dict} and is_.is_struct(kind):
-        children = _fields([each or {} for each in values], kind)
-        return pa.StructArray.from_arrays(children, fields=list(kind), mask=_nulls(values))
-    if found == {list} and is_.is_list(kind):
-        present = [each or () for each in values]
-        ends = integers(itertools.accumulate(map(len, present), initial=0), pa.int32())
-        items = _column(list(itertools.chain.from_iterable(present)), kind.value_type)
-        return pa.ListArray.from_arrays(ends, items, kind, mask=_nulls(values))
-    if float in found or (is_.is_nested(kind) and not is_.is_map(kind)):
+    if classes == {dict} and is_.is_struct(kind):
+        children = _to_columns([value or {} for value in values], kind)
+        return pa.StructArray.from_arrays(children, fields=list(kind), mask=_null_mask(values))
+    if classes == {list} and is_.is_list(kind):
+        lists = [value or () for value in values]
+        offsets = integers(itertools.accumulate(map(len, lists), initial=0), pa.int32())
+        items = _to_column(list(itertools.chain.from_iterable(lists)), kind.value_type)
+        return pa.ListArray.from_arrays(offsets, items, kind, mask=_null_mask(values))
+    if float in classes or (is_.is_nested(kind) and not is_.is_map(kind)):
         raise ValueError("a number may have been rounded")
-    return to_array([fitted(each, kind) for each in values], kind)
+    return to_array([fitted(value, kind) for value in values], kind)
 
 
-_PLAIN = {
+_PLAIN_CLASSES = {
     pa.lib.Type_BOOL: bool,
     pa.lib.Type_STRING: str,
     pa.lib.Type_DOUBLE: float,
@@ -174,5 +176,5 @@ _PLAIN = {
 }
 
 
-def _nulls(values: list[Any]) -> pa.Array | None:
-    return pa.array([each is None for each in values], pa.bool_()) if None in values else None
+def _null_mask(values: list[Any]) -> pa.Array | None:
+    return pa.array([value is None for value in values], pa.bool_()) if None in values else None

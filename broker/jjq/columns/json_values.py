@@ -59,9 +59,9 @@ def as_number(value: Any) -> int | Decimal | None:
 def json_text(value: Any, *, strict: bool = True) -> str:
     """A decoded value as JSON, with its numbers as they were sent. With `strict`, NaN and infinities become text."""
     if isinstance(value, (list, tuple)):
-        return f"[{','.join(json_text(each, strict=strict) for each in value)}]"
+        return f"[{','.join(json_text(child, strict=strict) for child in value)}]"
     if isinstance(value, dict):
-        pairs = (f"{json_text(str(key))}:{json_text(each, strict=strict)}" for key, each in value.items())
+        pairs = (f"{json_text(str(key))}:{json_text(child, strict=strict)}" for key, child in value.items())
         return "{" + ",".join(pairs) + "}"
     if isinstance(value, Decimal):
         return str(value)
@@ -84,9 +84,9 @@ def jsonable(value: Any) -> Any:
         except UnicodeDecodeError:
             return {"base64": base64.b64encode(value).decode("ascii")}
     if isinstance(value, dict):
-        return {str(key): jsonable(each) for key, each in value.items()}
+        return {str(key): jsonable(child) for key, child in value.items()}
     if isinstance(value, (list, tuple)):
-        return [jsonable(each) for each in value]
+        return [jsonable(child) for child in value]
     if isinstance(value, dt.datetime):
         return value.isoformat().replace("+00:00", "Z")
     if isinstance(value, (dt.date, dt.time)):
@@ -112,13 +112,13 @@ def fitted(value: Any, kind: pa.DataType, spelled: bool = False) -> Any:
     if pa.types.is_binary(kind) and isinstance(value, dict):
         return decode_base64(value)
     if pa.types.is_map(kind) and (entries := entries_of(value)) is not None:
-        return [(fitted(key, kind.key_type, spelled), fitted(each, kind.item_type, spelled)) for key, each in entries]
+        return [(fitted(key, kind.key_type, spelled), fitted(child, kind.item_type, spelled)) for key, child in entries]
     if pa.types.is_list(kind) and isinstance(value, list):
-        return [fitted(each, kind.value_type, spelled) for each in value]
+        return [fitted(child, kind.value_type, spelled) for child in value]
     if pa.types.is_struct(kind) and isinstance(value, dict):
         return {
-            name: fitted(each, kind.field(name).type, spelled) if kind.get_field_index(name) >= 0 else each
-            for name, each in zip(match_names(list(value), kind.names), value.values(), strict=True)
+            name: fitted(child, kind.field(name).type, spelled) if kind.get_field_index(name) >= 0 else child
+            for name, child in zip(match_names(list(value), kind.names), value.values(), strict=True)
         }
     if pa.types.is_date(kind):
         raise ValueError(f"{value} is not a date")
@@ -126,7 +126,7 @@ def fitted(value: Any, kind: pa.DataType, spelled: bool = False) -> Any:
         if pa.types.is_decimal(kind):
             return exact_decimal(kind)(Decimal(value))
         if pa.types.is_floating(kind):
-            return _float(value, "f" if kind == pa.float32() else "d")
+            return _to_float(value, "f" if kind == pa.float32() else "d")
     return value
 
 
@@ -137,9 +137,9 @@ def _from_text(text: str, kind: pa.DataType) -> Any:
         try:
             return cast_time(text, kind)
         except ValueError:
-            if (found := parse_exactly(text, kind)) is None:
+            if (moment := parse_exactly(text, kind)) is None:
                 raise
-            return found
+            return moment
     if is_.is_decimal(kind):
         if not _NUMBER.fullmatch(text):
             raise ValueError(f"{text!r} is not a decimal number")
@@ -162,7 +162,7 @@ def entries_of(value: Any) -> list[Any] | None:
     if type(value) is dict:
         return list(value.items())
     is_pairs = type(value) is list and all(
-        isinstance(each, (list, tuple)) and len(each) == 2 and each[0] is not None for each in value
+        isinstance(pair, (list, tuple)) and len(pair) == 2 and pair[0] is not None for pair in value
     )
     return value if is_pairs else None
 
@@ -177,14 +177,14 @@ def decode_base64(value: Any) -> bytes:
         raise ValueError(f"invalid base64: {error}") from error
 
 
-def _float(value: int | Decimal, code: str) -> float:
+def _to_float(value: int | Decimal, code: str) -> float:
     """Convert a number to a float. Fractions may be rounded, but integers must be exact."""
     try:
-        found: float = struct.unpack(code, struct.pack(code, float(value)))[0]
+        nearest_float: float = struct.unpack(code, struct.pack(code, float(value)))[0]
     except OverflowError:
-        found = math.inf
-    if math.isinf(found):
+        nearest_float = math.inf
+    if math.isinf(nearest_float):
         raise ValueError(f"{Decimal(value):.6g} is too large")
-    if isinstance(value, int) and found != value:
+    if isinstance(value, int) and nearest_float != value:
         raise ValueError(f"{value} would be rounded")
-    return found
+    return nearest_float

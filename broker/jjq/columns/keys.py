@@ -17,35 +17,35 @@ KEY_FORM = b"jjq.key_form"
 _FLOAT = b"float"
 
 
-def keep_key_form(old: pa.Field, new: pa.Field) -> pa.Field:
-    """Return the widened column `new`, with the key form of `old` if the two types print equal values differently."""
-    if KEY_FORM in (old.metadata or {}):
-        return new
-    scale = getattr(old.type, "scale", 0)
-    if pa.types.is_float32(old.type) and pa.types.is_float64(new.type):
-        return new.with_metadata({**(new.metadata or {}), KEY_FORM: _FLOAT})
-    if pa.types.is_decimal(new.type) and new.type.scale != scale:
-        return new.with_metadata({**(new.metadata or {}), KEY_FORM: b"%d" % scale})
-    return new
+def keep_key_form(old_field: pa.Field, new_field: pa.Field) -> pa.Field:
+    """Return the widened column `new_field`, with the key form of `old_field` if the two types print equal values differently."""
+    if KEY_FORM in (old_field.metadata or {}):
+        return new_field
+    scale = getattr(old_field.type, "scale", 0)
+    if pa.types.is_float32(old_field.type) and pa.types.is_float64(new_field.type):
+        return new_field.with_metadata({**(new_field.metadata or {}), KEY_FORM: _FLOAT})
+    if pa.types.is_decimal(new_field.type) and new_field.type.scale != scale:
+        return new_field.with_metadata({**(new_field.metadata or {}), KEY_FORM: b"%d" % scale})
+    return new_field
 
 
 def column_keys(values: pa.ChunkedArray, field: pa.Field) -> Any:
     """The keys of values that have the type of the topic's column `field`."""
     form = (field.metadata or {}).get(KEY_FORM, b"")
     if form == _FLOAT and pa.types.is_float64(field.type):
-        narrow = values.cast(pa.float32(), safe=False)
-        return pc.if_else(pc.equal(narrow.cast(field.type), values), key_bytes(narrow), key_bytes(values))
+        floats = values.cast(pa.float32(), safe=False)
+        return pc.if_else(pc.equal(floats.cast(field.type), values), key_bytes(floats), key_bytes(values))
     if form.isdigit() and pa.types.is_decimal(field.type):
-        distinct = values.unique().drop_null()
-        texts = pa.array([_decimal_text(each, int(form)) for each in distinct.to_pylist()], pa.binary())
-        return texts.take(pc.index_in(values, distinct))
+        decimals = values.unique().drop_null()
+        texts = pa.array([_decimal_text(value, int(form)) for value in decimals.to_pylist()], pa.binary())
+        return texts.take(pc.index_in(values, decimals))
     return key_bytes(values)
 
 
 def _decimal_text(value: Decimal, scale: int) -> str:
     """The text with `scale` decimal places, or with as many more as the value needs."""
-    whole, _, fraction = f"{value:f}".partition(".")
-    return str(Decimal(f"{whole}.{fraction.rstrip('0').ljust(scale, '0')}"))
+    integer_digits, _, fraction = f"{value:f}".partition(".")
+    return str(Decimal(f"{integer_digits}.{fraction.rstrip('0').ljust(scale, '0')}"))
 
 
 def key_bytes(keys: Any) -> Any:

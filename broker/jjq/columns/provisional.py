@@ -24,8 +24,8 @@ def is_inferred(field: pa.Field) -> bool:
 
 
 def marked(field: pa.Field, inferred: bool) -> pa.Field:
-    others = {key: value for key, value in (field.metadata or {}).items() if key != INFERRED}
-    return pa.field(field.name, field.type, metadata=others | {INFERRED: b"true"} if inferred else others or None)
+    metadata = {key: value for key, value in (field.metadata or {}).items() if key != INFERRED}
+    return pa.field(field.name, field.type, metadata=metadata | {INFERRED: b"true"} if inferred else metadata or None)
 
 
 def innermost(kind: pa.DataType) -> pa.DataType:
@@ -35,12 +35,12 @@ def innermost(kind: pa.DataType) -> pa.DataType:
     return kind
 
 
-def with_innermost(kind: pa.DataType, inner: pa.DataType) -> pa.DataType:
+def with_innermost(kind: pa.DataType, inner_type: pa.DataType) -> pa.DataType:
     if pa.types.is_map(kind):
-        return pa.map_(kind.key_field, kind.item_field.with_type(with_innermost(kind.item_type, inner)))
+        return pa.map_(kind.key_field, kind.item_field.with_type(with_innermost(kind.item_type, inner_type)))
     if pa.types.is_list(kind):
-        return pa.list_(kind.value_field.with_type(with_innermost(kind.value_type, inner)))
-    return inner
+        return pa.list_(kind.value_field.with_type(with_innermost(kind.value_type, inner_type)))
+    return inner_type
 
 
 def is_placeholder(field: pa.Field) -> bool:
@@ -54,59 +54,64 @@ def known_type(field: pa.Field) -> pa.DataType:
 
 def leaves(fields: Iterable[pa.Field], parent: Path = ()) -> dict[Path, pa.Field]:
     """The fields, at any depth, that have no fields inside them."""
-    found: dict[Path, pa.Field] = {}
+    fields_by_path: dict[Path, pa.Field] = {}
     for field in fields:
-        inner = innermost(field.type)
+        inner_type = innermost(field.type)
         path = (*parent, field.name)
-        found |= leaves(inner, path) if pa.types.is_struct(inner) else {path: field}
-    return found
+        fields_by_path |= leaves(inner_type, path) if pa.types.is_struct(inner_type) else {path: field}
+    return fields_by_path
 
 
-def replacements(old: Iterable[pa.Field], new: Iterable[pa.Field], parent: Path = ()) -> dict[Path, pa.Field]:
-    """The fields of `new` that replace a provisional type in `old`."""
-    found = dict[Path, pa.Field]()
-    by_name = {field.name: field for field in new}
-    for field in old:
-        if (other := by_name.get(field.name)) is None or other.equals(field, check_metadata=True):
+def replacements(
+    old_fields: Iterable[pa.Field], new_fields: Iterable[pa.Field], parent: Path = ()
+) -> dict[Path, pa.Field]:
+    """The fields of `new_fields` that replace a provisional type in `old_fields`."""
+    changes = dict[Path, pa.Field]()
+    fields_by_name = {field.name: field for field in new_fields}
+    for field in old_fields:
+        if (new_field := fields_by_name.get(field.name)) is None or new_field.equals(field, check_metadata=True):
             continue
-        before = innermost(field.type)
-        after = innermost(other.type)
+        old_type = innermost(field.type)
+        new_type = innermost(new_field.type)
         path = (*parent, field.name)
-        if pa.types.is_struct(before) and pa.types.is_struct(after):
-            found |= replacements(before, after, path)
-        elif is_placeholder(field) and _fills(known_type(field), known_type(other)):
-            found[path] = other
-        elif is_inferred(field) and pa.types.is_int64(before) and pa.types.is_floating(after):
-            found[path] = field.with_type(with_innermost(field.type, pa.float64()))
-    return found
+        if pa.types.is_struct(old_type) and pa.types.is_struct(new_type):
+            changes |= replacements(old_type, new_type, path)
+        elif is_placeholder(field) and _refines_placeholder(known_type(field), known_type(new_field)):
+            changes[path] = new_field
+        elif is_inferred(field) and pa.types.is_int64(old_type) and pa.types.is_floating(new_type):
+            changes[path] = field.with_type(with_innermost(field.type, pa.float64()))
+    return changes
 
 
-def _fills(empty: pa.DataType, kind: pa.DataType) -> bool:
+def _refines_placeholder(placeholder: pa.DataType, kind: pa.DataType) -> bool:
     """Whether `kind` says more about the items of a placeholder's known type."""
-    if pa.types.is_list(empty) and pa.types.is_list(kind):
-        return _fills(empty.value_type, kind.value_type)
-    if pa.types.is_map(empty) and pa.types.is_map(kind):
-        return _fills(empty.item_type, kind.item_type)
-    return bool(empty != kind and (pa.types.is_null(empty) or (pa.types.is_map(empty) and pa.types.is_struct(kind))))
+    if pa.types.is_list(placeholder) and pa.types.is_list(kind):
+        return _refines_placeholder(placeholder.value_type, kind.value_type)
+    if pa.types.is_map(placeholder) and pa.types.is_map(kind):
+        return _refines_placeholder(placeholder.item_type, kind.item_type)
+    return bool(
+        placeholder != kind
+        and (pa.types.is_null(placeholder) or (pa.types.is_map(placeholder) and pa.types.is_struct(kind)))
+    )
 
 
 def replaced(fields: Iterable[pa.Field], changes: Mapping[Path, pa.Field | None]) -> pa.Schema:
     """Applies the changes. None makes a field's present type final."""
 
-    def change(field: pa.Field) -> pa.Field:
-        inside = {path[1:]: new for path, new in changes.items() if path[0] == field.name}
-        if () in inside:
-            return inside[()] or marked(field, False)
-        if not inside:
+    def change_field(field: pa.Field) -> pa.Field:
+        subchanges = {path[1:]: new_field for path, new_field in changes.items() if path[0] == field.name}
+        if () in subchanges:
+            return subchanges[()] or marked(field, False)
+        if not subchanges:
             return field
-        return field.with_type(with_innermost(field.type, pa.struct(replaced(innermost(field.type), inside))))
+        return field.with_type(with_innermost(field.type, pa.struct(replaced(innermost(field.type), subchanges))))
 
-    return pa.schema(map(change, fields))
+    return pa.schema(map(change_field, fields))
 
 
-def updated(old: pa.Schema, new: pa.Schema) -> pa.Schema:
-    """`old` with the replacements that `new` has."""
-    return replaced(old, replacements(old, new))
+def updated(old_schema: pa.Schema, new_schema: pa.Schema) -> pa.Schema:
+    """`old_schema` with the replacements that `new_schema` has."""
+    return replaced(old_schema, replacements(old_schema, new_schema))
 
 
 def can_replace(values: pa.Array, path: Path) -> bool:
@@ -119,5 +124,5 @@ def can_replace(values: pa.Array, path: Path) -> bool:
     if pa.types.is_struct(kind):
         return path[0] not in kind.names or can_replace(pc.struct_field(values, [kind.names.index(path[0])]), path[1:])
     if pa.types.is_integer(kind):
-        return all(abs(each or 0) <= 1 << 53 for each in pc.min_max(values).as_py().values())
+        return all(abs(extreme or 0) <= 1 << 53 for extreme in pc.min_max(values).as_py().values())
     return bool(values.null_count == len(values))

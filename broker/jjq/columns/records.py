@@ -54,12 +54,12 @@ def _value_count(column: pa.Array) -> int:
     return MAX_INT
 
 
-def fitting(records: Collection[Record], most: int, most_bytes: int) -> int:
+def fitting(records: Collection[Record], max_records: int, max_bytes: int) -> int:
     """Count the leading records that fit both limits. The first record always fits the byte limit."""
     count = 0
-    for record in itertools.islice(records, most):
-        most_bytes -= bytes_of(record)
-        if most_bytes < 0 and count:
+    for record in itertools.islice(records, max_records):
+        max_bytes -= bytes_of(record)
+        if max_bytes < 0 and count:
             break
         count += 1
     return count
@@ -69,21 +69,21 @@ def plain_records(
     topic: str,
     partition: int,
     start: int,
-    stamps: Iterable[int],
+    times: Iterable[int],
     keys: Iterable[bytes | None],
     values: Iterable[Any],
     headers: Iterable[Any] | None = None,
 ) -> list[Record]:
     """Build consecutive records from Python values, beginning at offset `start`."""
-    rows = zip(repeat(topic), repeat(partition), itertools.count(start), stamps, keys, headers or repeat(None), values)
+    rows = zip(repeat(topic), repeat(partition), itertools.count(start), times, keys, headers or repeat(None), values)
     return list(map(_record, rows))
 
 
 def to_records(topic: str, batch: pa.RecordBatch, raw: bool) -> list[Record]:
     """A batch of the topic's columns and METADATA, as Records."""
-    own = batch.num_columns - len(METADATA)
-    partition, offset, stamps, key, headers = batch.columns[own:]
-    values = to_values(batch.select(list(range(own))), raw)
+    column_count = batch.num_columns - len(METADATA)
+    partition, offset, timestamps, key, headers = batch.columns[column_count:]
+    values = to_values(batch.select(list(range(column_count))), raw)
     all_headers: Iterable[Any] = repeat(None)
     if headers.null_count != batch.num_rows:
         all_headers = [None if h is None else [(e["key"], e["value"]) for e in h] for h in headers.to_pylist()]
@@ -91,7 +91,7 @@ def to_records(topic: str, batch: pa.RecordBatch, raw: bool) -> list[Record]:
         repeat(topic),
         partition.to_pylist(),
         offset.to_pylist(),
-        stamps.view(pa.int64()).to_pylist(),
+        timestamps.view(pa.int64()).to_pylist(),
         key.to_pylist(),
         all_headers,
         values,
@@ -102,10 +102,10 @@ def to_records(topic: str, batch: pa.RecordBatch, raw: bool) -> list[Record]:
 
 def to_values(rows: pa.RecordBatch | pa.Table, raw: bool) -> list[Any]:
     """The topic's columns as dicts or, if it is `raw` and has no schema, as its values."""
-    return list(rows.column(0).to_pylist()) if raw and rows.num_columns else _rows(rows)
+    return list(rows.column(0).to_pylist()) if raw and rows.num_columns else _to_dicts(rows)
 
 
-def _rows(batch: pa.RecordBatch) -> list[dict[str, Any]]:
+def _to_dicts(batch: pa.RecordBatch) -> list[dict[str, Any]]:
     try:
         return cast(list[dict[str, Any]], batch.to_pylist())
     except OverflowError:  # one out-of-range time must not make the batch unreadable
@@ -120,9 +120,9 @@ def python_value(scalar: pa.Scalar) -> Any:
     except OverflowError:
         kind = scalar.type
     if pa.types.is_struct(kind):
-        return {name: python_value(each) for name, each in scalar.items()}
+        return {name: python_value(child) for name, child in scalar.items()}
     if pa.types.is_map(kind):
-        return [(python_value(each[0]), python_value(each[1])) for each in scalar.values]
+        return [(python_value(pair[0]), python_value(pair[1])) for pair in scalar.values]
     if pa.types.is_list(kind):
         return list(map(python_value, scalar))
     return scalar.value
@@ -139,7 +139,9 @@ def to_frame(table: pa.Table) -> Any:
     if not any(map(_would_round, table.columns)):
         with contextlib.suppress(ValueError):
             return table.to_pandas()
-    return pd.DataFrame({name: _series(column) for name, column in zip(table.column_names, table.columns, strict=True)})
+    return pd.DataFrame(
+        {name: _to_series(column) for name, column in zip(table.column_names, table.columns, strict=True)}
+    )
 
 
 def _would_round(column: pa.ChunkedArray) -> bool:
@@ -149,14 +151,16 @@ def _would_round(column: pa.ChunkedArray) -> bool:
         return any(map(_would_round, column.flatten()))
     if pa.types.is_list(kind) or pa.types.is_map(kind):
         # `flatten` does not support maps, and `values` ignores a chunk's slice.
-        items = [each.values[each.offsets[0].as_py() : each.offsets[-1].as_py()] for each in column.chunks if len(each)]
+        items = [
+            chunk.values[chunk.offsets[0].as_py() : chunk.offsets[-1].as_py()] for chunk in column.chunks if len(chunk)
+        ]
         return bool(items) and _would_round(pa.chunked_array(items))
     if pa.types.is_int64(kind) and 0 < column.null_count < len(column):
         return any(abs(extreme) > 2**53 for extreme in pc.min_max(column).as_py().values())
     return False
 
 
-def _series(column: pa.ChunkedArray) -> Any:
+def _to_series(column: pa.ChunkedArray) -> Any:
     import pandas as pd
 
     try:

@@ -9,41 +9,41 @@ import pyarrow as pa
 from jjq.columns import compute as pc
 
 _BYTES = pa.large_binary()
-_ROWS = 1 << 16  # converted to Python objects at a time
+_CHUNK_ROWS = 1 << 16  # converted to Python objects at a time
 
 
 def row_bytes(rows: pa.RecordBatch) -> pa.Array:
     """Return bytes that are equal only for identical rows of the same schema."""
-    return _joined(map(_encoded, rows.columns))
+    return _join_bytes(map(_encode_with_lengths, rows.columns))
 
 
 def row_hashes(rows: pa.RecordBatch) -> pa.Array:
     """Return a 64-bit SipHash of each row. Its key differs between processes, so never store the result."""
-    parts = [pa.array([], pa.int64())]
-    for start in range(0, len(rows), _ROWS):
-        encoded = row_bytes(rows.slice(start, _ROWS)).to_pylist()
-        parts.append(pa.array(list(map(hash, encoded)), pa.int64()))
-    return pa.concat_arrays(parts)
+    hash_chunks = [pa.array([], pa.int64())]
+    for start in range(0, len(rows), _CHUNK_ROWS):
+        encoded_rows = row_bytes(rows.slice(start, _CHUNK_ROWS)).to_pylist()
+        hash_chunks.append(pa.array(list(map(hash, encoded_rows)), pa.int64()))
+    return pa.concat_arrays(hash_chunks)
 
 
-def _encoded(values: pa.Array) -> pa.Array:
+def _encode_with_lengths(values: pa.Array) -> pa.Array:
     """Each value's length and bytes, so that joined values stay distinct. A null has the length -1."""
-    content = _content(values)
+    content = _to_bytes(values)
     lengths = pc.binary_length(content).cast(pa.int32()).fill_null(-1)
-    return _joined([_content(lengths), content.fill_null(_empty())])
+    return _join_bytes([_to_bytes(lengths), content.fill_null(_no_bytes())])
 
 
-def _content(values: pa.Array) -> pa.Array:
+def _to_bytes(values: pa.Array) -> pa.Array:
     kind = values.type
     if pa.types.is_struct(kind):
-        content = _joined(map(_encoded, values.flatten()))
+        content = _join_bytes(map(_encode_with_lengths, values.flatten()))
     elif pa.types.is_nested(kind):  # a list or map
-        first = values.offsets[0]
-        last = values.offsets[-1]
-        items = _encoded(values.values[first.as_py() : last.as_py()])
-        content = pc.binary_join(pa.ListArray.from_arrays(pc.subtract(values.offsets, first), items), _empty())
+        start = values.offsets[0]
+        end = values.offsets[-1]
+        items = _encode_with_lengths(values.values[start.as_py() : end.as_py()])
+        content = pc.binary_join(pa.ListArray.from_arrays(pc.subtract(values.offsets, start), items), _no_bytes())
     elif pa.types.is_boolean(kind):
-        return _content(values.cast(pa.int8()))
+        return _to_bytes(values.cast(pa.int8()))
     elif kind in (pa.string(), pa.binary(), pa.large_string(), _BYTES):
         return values.cast(_BYTES)
     else:
@@ -51,9 +51,9 @@ def _content(values: pa.Array) -> pa.Array:
     return pc.if_else(values.is_valid(), content, pa.scalar(None, _BYTES))
 
 
-def _joined(parts: Iterable[pa.Array]) -> pa.Array:
-    return pc.binary_join_element_wise(*parts, _empty())
+def _join_bytes(arrays: Iterable[pa.Array]) -> pa.Array:
+    return pc.binary_join_element_wise(*arrays, _no_bytes())
 
 
-def _empty() -> pa.Scalar:
+def _no_bytes() -> pa.Scalar:
     return pa.scalar(b"", _BYTES)

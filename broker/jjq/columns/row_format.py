@@ -79,19 +79,19 @@ class RowFormat:
         return SMALL_BYTES // 4 if any(map(pa.types.is_nested, self.types.values())) else SMALL_BYTES
 
     @cached_property
-    def _unrounded(self) -> pa.Schema:
+    def _unrounded_schema(self) -> pa.Schema:
         return pa.schema(with_doubles(pa.struct(self.schema)))
 
     @cached_property
     def rounds(self) -> bool:
         """Whether the schema has a 32-bit float, which a newer version may have widened."""
-        return bool(self._unrounded != self.schema)
+        return bool(self._unrounded_schema != self.schema)
 
-    def for_schema(self, newer: pa.Schema) -> RowFormat:
+    def for_schema(self, new_schema: pa.Schema) -> RowFormat:
         """A format for the same checked rows that rounds only where a newer schema still has `float`."""
         if not self.rounds:
             return self
-        return RowFormat(pa.schema(with_doubles(pa.struct(self.schema), pa.struct(newer))), self.version)
+        return RowFormat(pa.schema(with_doubles(pa.struct(self.schema), pa.struct(new_schema))), self.version)
 
     @cached_property
     def _check(self) -> Callable[[Any], tuple[Row, int]]:
@@ -104,10 +104,11 @@ class RowFormat:
         except CONVERSION_ERRORS:
             pass  # the general conversion accepts the row or explains the problem
         columns = rows_to_columns([row], self.schema)
-        exact = rows_to_columns([row], self._unrounded) if self.rounds else columns
+        exact_columns = rows_to_columns([row], self._unrounded_schema) if self.rounds else columns
         if self.key is not None:
-            _, exact = self.key.apply(exact)
-        return tuple(_stored(each[0]) for each in exact), _SYSTEM_BYTES + sum(each.nbytes + 1 for each in columns)
+            _, exact_columns = self.key.apply(exact_columns)
+        values = tuple(_to_row_value(column[0]) for column in exact_columns)
+        return values, _SYSTEM_BYTES + sum(column.nbytes + 1 for column in columns)
 
     def columns(self, rows: Sequence[Any]) -> list[Any]:
         return list(pa.array(rows, pa.struct(self.schema)).flatten())
@@ -115,22 +116,22 @@ class RowFormat:
 
 @functools.lru_cache(256)
 def _compile(fields: tuple[pa.Field, ...], keyed: bool) -> Callable[[Any], tuple[Row, int]]:
-    source = _Source()
+    source = _CheckGenerator()
     body = [
         f"size = {_SYSTEM_BYTES + _fixed_bytes(pa.struct(fields))}",
         f"if not {source.constant(frozenset(field.name for field in fields).issuperset)}(row): raise ValueError",
         *source.fields("row", fields, 0, DELETED if keyed else None),
         "return row, size",
     ]
-    exec("\n".join(["def check(row):", *_indented(body)]), source.constants)  # noqa: S102 - contains no user text
+    exec("\n".join(["def check(row):", *_indent(body)]), source.constants)  # noqa: S102 - contains no user text
     return cast(Callable[[Any], tuple[Row, int]], source.constants["check"])
 
 
-class _Source:
+class _CheckGenerator:
     """Generates statements that check a variable, replace it with its copy, and add its variable bytes to `size`."""
 
     def __init__(self) -> None:
-        self.constants: dict[str, Any] = {**_GLOBALS, "convert": _convert, "as_mapping": as_mapping}
+        self.constants: dict[str, Any] = {**_GLOBALS, "convert": _convert_value, "as_mapping": as_mapping}
         self._names = (f"v{number}" for number in itertools.count())
 
     def constant(self, value: object) -> str:
@@ -143,19 +144,20 @@ class _Source:
         names = [next(self._names) for _ in fields]
         lines = []
         for name, field in zip(names, fields, strict=True):
-            lines += [f"{name} = {v}.get({self.constant(field.name)})", *self._value(name, field.type, depth)]
+            lines += [f"{name} = {v}.get({self.constant(field.name)})", *self._value_lines(name, field.type, depth)]
             if field.name == flag:
                 lines.append(f"{name} = {name} or False")
         return [*lines, f"{v} = {', '.join(names)},"]
 
-    def _value(self, v: str, kind: pa.DataType, depth: int) -> list[str]:
+    def _value_lines(self, v: str, kind: pa.DataType, depth: int) -> list[str]:
         lines = [f"if {v} is None: pass"]
-        for condition, statements in self._cases(v, kind, depth + 1).items() if depth < _MAX_INLINE_DEPTH else ():
-            lines += [f"elif {condition}:", *_indented(statements)]
+        cases = self._inline_cases(v, kind, depth + 1) if depth < _MAX_INLINE_DEPTH else {}
+        for condition, statements in cases.items():
+            lines += [f"elif {condition}:", *_indent(statements)]
         kinds = f"{self.constant(kind)}, {self.constant(with_doubles(kind))}"
         return [*lines, f"else: {v}, extra = convert({v}, {kinds}); size += extra"]
 
-    def _cases(self, v: str, kind: pa.DataType, depth: int) -> dict[str, list[str]]:
+    def _inline_cases(self, v: str, kind: pa.DataType, depth: int) -> dict[str, list[str]]:
         is_ = pa.types
         if is_.is_timestamp(kind):  # the subtraction fails if only one side has a zone
             epoch = self.constant(datetime(1970, 1, 1, tzinfo=UTC if kind.tz else None))
@@ -163,27 +165,27 @@ class _Source:
         if is_.is_decimal(kind):
             return {f"type({v}) is Decimal or type({v}) is int": [f"{v} = {self.constant(exact_decimal(kind))}({v})"]}
         if is_.is_struct(kind):
-            known = self.constant(frozenset(kind.names).issuperset)
-            condition = f"(named := {v} if type({v}) is dict else as_mapping({v})) is not None and {known}(named)"
+            has_names = self.constant(frozenset(kind.names).issuperset)
+            condition = f"(named := {v} if type({v}) is dict else as_mapping({v})) is not None and {has_names}(named)"
             return {condition: [f"{v} = named", *self.fields(v, list(kind), depth)]}
         if is_.is_list(kind) or is_.is_map(kind):
-            return self._items(v, kind, depth)
-        return {test.format(v=v): [then.format(v=v)] for test, then in _CASES.get(kind.id, {}).items()}
+            return self._collection_cases(v, kind, depth)
+        return {test.format(v=v): [statement.format(v=v)] for test, statement in _CASES.get(kind.id, {}).items()}
 
-    def _items(self, v: str, kind: pa.DataType, depth: int) -> dict[str, list[str]]:
+    def _collection_cases(self, v: str, kind: pa.DataType, depth: int) -> dict[str, list[str]]:
         copy, key, item = itertools.islice(self._names, 3)
         if pa.types.is_map(kind):
             condition = f"type({v}) is dict"
             entry = f"({key}, {item})"
             entries = f"{v}.items()"
-            checks = [*self._value(key, kind.key_type, depth), f"if {key} is None: raise ValueError"]
-            checks += self._value(item, kind.item_type, depth)
+            checks = [*self._value_lines(key, kind.key_type, depth), f"if {key} is None: raise ValueError"]
+            checks += self._value_lines(item, kind.item_type, depth)
         else:
             condition = f"type({v}) is list"
             entry = item
             entries = v
-            checks = self._value(item, kind.value_type, depth)
-        loop = [f"for {entry} in {entries}:", *_indented([*checks, f"{copy}.append({entry})"])]
+            checks = self._value_lines(item, kind.value_type, depth)
+        loop = [f"for {entry} in {entries}:", *_indent([*checks, f"{copy}.append({entry})"])]
         return {
             condition: [
                 f"{copy} = []",
@@ -194,7 +196,7 @@ class _Source:
         }
 
 
-def _indented(lines: list[str]) -> list[str]:
+def _indent(lines: list[str]) -> list[str]:
     return [f"    {line}" for line in lines]
 
 
@@ -205,20 +207,20 @@ def _fixed_bytes(kind: pa.DataType) -> int:
     return 1 + (int(kind.bit_width + 7) // 8 if pa.types.is_primitive(kind) or pa.types.is_decimal(kind) else 4)
 
 
-def _convert(value: Any, kind: pa.DataType, unrounded: pa.DataType) -> tuple[Any, int]:
+def _convert_value(value: Any, kind: pa.DataType, unrounded_type: pa.DataType) -> tuple[Any, int]:
     array = to_array([value], kind)
-    exact = array if unrounded == kind else to_array([value], unrounded)
-    return _stored(exact[0]), array.get_total_buffer_size()
+    exact_array = array if unrounded_type == kind else to_array([value], unrounded_type)
+    return _to_row_value(exact_array[0]), array.get_total_buffer_size()
 
 
-def _stored(scalar: pa.Scalar) -> Any:
+def _to_row_value(scalar: pa.Scalar) -> Any:
     """A scalar as a value of a `Row`."""
     is_ = pa.types
     kind = scalar.type
     if not scalar.is_valid:
         return None
     if is_.is_struct(kind):
-        return tuple(_stored(scalar[i]) for i in range(kind.num_fields))
+        return tuple(_to_row_value(scalar[i]) for i in range(kind.num_fields))
     if is_.is_nested(kind):
-        return list(map(_stored, scalar.values))
+        return list(map(_to_row_value, scalar.values))
     return scalar.value if is_.is_temporal(kind) else scalar.as_py()

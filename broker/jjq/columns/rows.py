@@ -29,47 +29,47 @@ def _record_prefix(i: int, rows: Sequence[Any]) -> str:
     return f"record {i}: " if len(rows) > 1 else ""
 
 
-def rows_to_table(rows: Sequence[Any], user: pa.Schema) -> pa.Table:
+def rows_to_table(rows: Sequence[Any], schema: pa.Schema) -> pa.Table:
     """Convert rows to a table with the topic's schema. Raises SchemaMismatch, naming the row and column."""
-    return pa.Table.from_arrays(rows_to_columns(rows, user), schema=user)
+    return pa.Table.from_arrays(rows_to_columns(rows, schema), schema=schema)
 
 
-def rows_to_columns(rows: Sequence[Any], user: pa.Schema) -> list[Any]:
+def rows_to_columns(rows: Sequence[Any], schema: pa.Schema) -> list[Any]:
     """Like `rows_to_table`, without the cost of building a table. Columns too large for one array are chunked."""
     if rows and type(rows[0]) is JsonRow:
-        if (converted := columns_from_json(rows, user)) is not None:
-            return converted
-        rows = [parse_row(text, user, i) for i, text in enumerate(rows)]
+        if (json_columns := columns_from_json(rows, schema)) is not None:
+            return json_columns
+        rows = [parse_row(text, schema, i) for i, text in enumerate(rows)]
     columns = []
-    for field, values in zip(user, _transpose(rows, user), strict=True):
+    for field, values in zip(schema, _transpose(rows, schema), strict=True):
         try:
             columns.append(to_array(values, field.type))
         except CONVERSION_ERRORS as error:
-            i = _first_invalid(values, field.type)
-            null = Hint("use None for null", cli="use null instead", http="use null instead")
+            i = _first_invalid_index(values, field.type)
+            null_hint = Hint("use None for null", cli="use null instead", http="use null instead")
             raise SchemaMismatch(
-                f"{_record_prefix(i, rows)}column {field.name!r} takes {field.type}: {_reword(error)}",
-                hint=null if _is_missing(values[i]) else None,
+                f"{_record_prefix(i, rows)}column {field.name!r} takes {field.type}: {_reword_error(error)}",
+                hint=null_hint if _is_missing(values[i]) else None,
                 record=i,
             ) from error
     return columns
 
 
-def _transpose(rows: Sequence[Any], user: pa.Schema) -> Iterator[list[Any]]:
+def _transpose(rows: Sequence[Any], schema: pa.Schema) -> Iterator[list[Any]]:
     """Return the values of each column."""
-    names = user.names
-    known = set(user.names)
-    dicts = all_of_type(rows, dict)
-    if dicts and len(names) > 1 and sum(map(len, rows)) == len(names) * len(rows):
+    names = schema.names
+    known_names = set(schema.names)
+    are_dicts = all_of_type(rows, dict)
+    if are_dicts and len(names) > 1 and sum(map(len, rows)) == len(names) * len(rows):
         with contextlib.suppress(KeyError):  # otherwise every row has exactly the topic's columns
-            flat: list[Any] = functools.reduce(operator.iadd, map(operator.itemgetter(*names), rows), [])
-            return (flat[i :: len(names)] for i in range(len(names)))
-    if not dicts or not all(map(known.issuperset, rows)):
-        rows = [_named_values(rows, i, user, known) for i in range(len(rows))]
+            cells: list[Any] = functools.reduce(operator.iadd, map(operator.itemgetter(*names), rows), [])
+            return (cells[i :: len(names)] for i in range(len(names)))
+    if not are_dicts or not all(map(known_names.issuperset, rows)):
+        rows = [_named_values(rows, i, schema, known_names) for i in range(len(rows))]
     return ([row.get(name) for row in rows] for name in names)
 
 
-def _named_values(rows: Sequence[Any], i: int, user: pa.Schema, known: set[str]) -> Mapping[str, Any]:
+def _named_values(rows: Sequence[Any], i: int, schema: pa.Schema, known_names: set[str]) -> Mapping[str, Any]:
     """Return a row's values under the topic's column names."""
     row = as_mapping(rows[i])
     prefix = _record_prefix(i, rows)
@@ -79,26 +79,26 @@ def _named_values(rows: Sequence[Any], i: int, user: pa.Schema, known: set[str])
             f"not {type(rows[i]).__name__}{_push_advice(rows[i])}",
             record=i,
         )
-    if known.issuperset(row):
+    if known_names.issuperset(row):
         return row
     for name in row:
         if not isinstance(name, str):
             raise SchemaMismatch(f"{prefix}column names must be str, not {short_repr(name)}")
     try:
-        names = match_names(list(row), user.names)
+        names = match_names(list(row), schema.names)
     except SchemaMismatch as error:
         raise SchemaMismatch(prefix + error.message, record=i) from None
-    if unknown := [name for name in names if name not in known]:
-        raise unknown_columns_error(unknown, user, prefix=prefix, record=i)
+    if unknown_names := [name for name in names if name not in known_names]:
+        raise unknown_columns_error(unknown_names, schema, prefix=prefix, record=i)
     return dict(zip(names, row.values(), strict=True))
 
 
-def _reword(error: Exception) -> str:
+def _reword_error(error: Exception) -> str:
     """Reword pyarrow's `Expected bytes, got a 'int' object`, which it also raises for string columns."""
     return str(error).replace("Expected bytes, got a ", "got ").removesuffix(" object")
 
 
-def _first_invalid(values: Sequence[Any], kind: pa.DataType) -> int:
+def _first_invalid_index(values: Sequence[Any], kind: pa.DataType) -> int:
     """Return the index of the first value that does not fit the type."""
     for i, value in enumerate(values[:-1]):
         try:

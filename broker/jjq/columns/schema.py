@@ -63,13 +63,13 @@ _REPLACEMENTS = {
 }
 
 
-def physical(user: pa.Schema | None) -> pa.Schema:
-    return pa.schema([*SYSTEM_FIELDS, *(RAW if user is None else user)])
+def physical(topic_schema: pa.Schema | None) -> pa.Schema:
+    return pa.schema([*SYSTEM_FIELDS, *(RAW if topic_schema is None else topic_schema)])
 
 
-def pushed(user: pa.Schema) -> pa.Schema:
+def pushed(topic_schema: pa.Schema) -> pa.Schema:
     """Return the physical schema without the timestamp, which is added on append."""
-    return pa.schema([*SYSTEM_FIELDS[1:], *user])
+    return pa.schema([*SYSTEM_FIELDS[1:], *topic_schema])
 
 
 PLAIN = pushed(RAW)
@@ -88,7 +88,7 @@ def check_schema(schema: pa.Schema) -> pa.Schema:
     if not len(schema):
         raise SchemaMismatch("a schema needs at least one column; leave it out for a topic of plain values")
     check_limits(schema)
-    seen: dict[str, str] = {}
+    spellings: dict[str, str] = {}
     for name in schema.names:
         if not name or is_reserved(name):
             raise SchemaMismatch(
@@ -96,27 +96,27 @@ def check_schema(schema: pa.Schema) -> pa.Schema:
                 f"({', '.join(METADATA_TYPES)}, _jjq_*); rename or drop it"
             )
         # Spark resolves column names case-insensitively.
-        if name.lower() in seen:
+        if name.lower() in spellings:
             raise SchemaMismatch(
-                f"columns {seen[name.lower()]!r} and {name!r} have the same name for Spark; rename one"
+                f"columns {spellings[name.lower()]!r} and {name!r} have the same name for Spark; rename one"
             )
-        seen[name.lower()] = name
+        spellings[name.lower()] = name
     return pa.schema([_plain_field(field, field.name) for field in schema])
 
 
 def check_limits(schema: Iterable[pa.Field]) -> None:
     """Enforce the limits on column count and depth, before any per-column work."""
-    waiting = [(field.type, 1) for field in schema]
+    pending_types = [(field.type, 1) for field in schema]
     count = 0
-    while waiting and count <= MAX_COLUMNS:
-        kind, depth = waiting.pop()
+    while pending_types and count <= MAX_COLUMNS:
+        kind, depth = pending_types.pop()
         count += 1
         while pa.types.is_dictionary(kind):
             kind = kind.value_type
         if depth > MAX_DEPTH:
             raise SchemaMismatch(f"a column has more than {MAX_DEPTH} levels of nesting; store it as JSON")
-        waiting += [(kind.field(i).type, depth + 1) for i in range(min(kind.num_fields, MAX_COLUMNS + 1))]
-    if count + len(waiting) > MAX_COLUMNS:
+        pending_types += [(kind.field(i).type, depth + 1) for i in range(min(kind.num_fields, MAX_COLUMNS + 1))]
+    if count + len(pending_types) > MAX_COLUMNS:
         raise SchemaMismatch(
             f"a topic can have up to {MAX_COLUMNS:,} columns, including nested fields; combine rarely used ones "
             "in a map or JSON column, or use several topics"
@@ -151,7 +151,7 @@ def unwrapped(kind: pa.DataType) -> pa.DataType:
     return _EXTENSIONS.get(kind.extension_name, kind) if isinstance(kind, pa.BaseExtensionType) else kind
 
 
-def plain_type(kind: pa.DataType, where: str) -> pa.DataType:
+def plain_type(kind: pa.DataType, path: str) -> pa.DataType:
     """The type that jjq stores for a column of type `kind`. Spark can read every stored type."""
     is_ = pa.types
     kind = unwrapped(kind)
@@ -168,65 +168,66 @@ def plain_type(kind: pa.DataType, where: str) -> pa.DataType:
     if is_.is_decimal(kind) and (digits := max(kind.precision, kind.scale, kind.precision - kind.scale)) <= MAX_DIGITS:
         return pa.decimal128(digits, max(kind.scale, 0))
     if is_.is_map(kind):
-        key = _plain_field(kind.key_field, where).with_name("key").with_nullable(False)
-        return pa.map_(key, _plain_field(kind.item_field, where).with_name("value"))
+        key = _plain_field(kind.key_field, path).with_name("key").with_nullable(False)
+        return pa.map_(key, _plain_field(kind.item_field, path).with_name("value"))
     if is_list(kind):
-        return pa.list_(_plain_field(kind.value_field, where).with_name("item"))
+        return pa.list_(_plain_field(kind.value_field, path).with_name("item"))
     if is_.is_struct(kind) and kind.num_fields:
         if len({field.name for field in kind}) < kind.num_fields:
             names = ", ".join(field.name for field in kind)
-            raise SchemaMismatch(f"column {where!r} has fields of the same name: {names}; rename or drop all but one")
-        return pa.struct([_plain_field(f, f"{where}.{f.name}") for f in kind])
-    better = next((other for name, other in _REPLACEMENTS.items() if str(kind).startswith(name)), "string")
-    raise SchemaMismatch(f"column {where!r} has type {kind}, which Spark cannot read; use {better}")
+            raise SchemaMismatch(f"column {path!r} has fields of the same name: {names}; rename or drop all but one")
+        return pa.struct([_plain_field(f, f"{path}.{f.name}") for f in kind])
+    advice = next((text for name, text in _REPLACEMENTS.items() if str(kind).startswith(name)), "string")
+    raise SchemaMismatch(f"column {path!r} has type {kind}, which Spark cannot read; use {advice}")
 
 
-def _plain_field(field: pa.Field, where: str) -> pa.Field:
+def _plain_field(field: pa.Field, path: str) -> pa.Field:
     metadata = {key: value for key, value in (field.metadata or {}).items() if not key.startswith(_ENCODING_METADATA)}
     return pa.field(
-        field.name, plain_type(field.type, where), metadata=None if metadata == FROM_INDEX else metadata or None
+        field.name, plain_type(field.type, path), metadata=None if metadata == FROM_INDEX else metadata or None
     )
 
 
-def match_names(given: Sequence[str], known: Sequence[str]) -> list[str]:
+def match_names(input_names: Sequence[str], known_names: Sequence[str]) -> list[str]:
     """Return the known spelling of each name, ignoring case. Unknown and ambiguous names stay as they are.
 
     Raises SchemaMismatch if two names refer to the same field.
     """
-    exact = set(known)
-    names = list(given)
-    if not exact.issuperset(names):
-        folded: dict[str, str | None] = {}
-        for name in known:
-            folded[name.lower()] = None if name.lower() in folded else name
-        names = [name if name in exact else folded.get(name.lower()) or name for name in names]
+    exact_names = set(known_names)
+    names = list(input_names)
+    if not exact_names.issuperset(names):
+        spellings: dict[str, str | None] = {}
+        for name in known_names:
+            spellings[name.lower()] = None if name.lower() in spellings else name
+        names = [name if name in exact_names else spellings.get(name.lower()) or name for name in names]
     if len(set(names)) < len(names):
-        twice = Counter(names).most_common(1)[0][0]
-        raise SchemaMismatch(f"two columns or fields have the same name, {short_repr(twice)}; rename or drop one")
+        duplicate = Counter(names).most_common(1)[0][0]
+        raise SchemaMismatch(f"two columns or fields have the same name, {short_repr(duplicate)}; rename or drop one")
     return names
 
 
-def index_advice(unknown: Sequence[str], given: pa.Schema) -> str:
+def index_advice(unknown_names: Sequence[str], input_schema: pa.Schema) -> str:
     """Return advice for unknown columns that came from a pandas index, or an empty string."""
-    names = [name for name in unknown if given.field(name).metadata == FROM_INDEX]
+    names = [name for name in unknown_names if input_schema.field(name).metadata == FROM_INDEX]
     return f". To drop the frame's index, use reset_index({names}, drop=True)" if names else ""
 
 
-def describe_unknown_columns(unknown: Sequence[str], known: Sequence[str]) -> str:
+def describe_unknown_columns(names: Sequence[str], known_names: Sequence[str]) -> str:
     """Describe unknown columns: `no column 'a'`, or `no columns 'a' (did you mean 'b'?), 'c'`."""
-    listed = []
-    for name in unknown[:_MAX_LISTED]:
-        near = difflib.get_close_matches(name, known, 1) if len(known) * len(unknown) <= _MAX_COMPARED else []
-        listed.append(f"{short_repr(name)} (did you mean {near[0]!r}?)" if near else short_repr(name))
-    more = f" and {len(unknown) - _MAX_LISTED} more" if len(unknown) > _MAX_LISTED else ""
-    return f"no column{'s' if len(unknown) > 1 else ''} {', '.join(listed)}{more}"
+    descriptions = []
+    for name in names[:_MAX_LISTED]:
+        can_compare = len(known_names) * len(names) <= _MAX_COMPARED
+        matches = difflib.get_close_matches(name, known_names, 1) if can_compare else []
+        descriptions.append(f"{short_repr(name)} (did you mean {matches[0]!r}?)" if matches else short_repr(name))
+    suffix = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    return f"no column{'s' if len(names) > 1 else ''} {', '.join(descriptions)}{suffix}"
 
 
 def unknown_columns_error(
-    unknown: Sequence[str], user: pa.Schema, advice: str = "", prefix: str = "", **details: Any
+    names: Sequence[str], schema: pa.Schema, advice: str = "", prefix: str = "", **details: Any
 ) -> SchemaMismatch:
     return SchemaMismatch(
-        f"{prefix}the topic has {describe_unknown_columns(unknown, user.names)}; its columns are {', '.join(user.names)}",
+        f"{prefix}the topic has {describe_unknown_columns(names, schema.names)}; its columns are {', '.join(schema.names)}",
         hint=Hint(
             f"add a column with alter_topic(add_columns=...){advice}",
             cli="add a column with `jjq topic alter --add-column NAME:TYPE`",

@@ -37,13 +37,13 @@ def data_type(text: str) -> pa.DataType:
     """
     if len(text) > _MAX_CHARACTERS:
         raise InvalidArgument(f"a type can have up to {_MAX_CHARACTERS:,} characters; store wider data as JSON")
-    kind, rest = _type(text.replace(" ", "").lower() if "<" not in text else text.replace(" ", ""), 0)
+    kind, rest = _parse_type(text.replace(" ", "").lower() if "<" not in text else text.replace(" ", ""), 0)
     if rest:
         raise InvalidArgument(f"invalid type {short_repr(text)}: unexpected {short_repr(rest)}")
     return kind
 
 
-def _type(text: str, depth: int) -> tuple[pa.DataType, str]:
+def _parse_type(text: str, depth: int) -> tuple[pa.DataType, str]:
     """Parse the type at the start of `text` and return it with the remaining text."""
     if depth > MAX_DEPTH:
         raise InvalidArgument(f"a type can have up to {MAX_DEPTH} levels of nesting; store deeper data as JSON")
@@ -59,15 +59,15 @@ def _type(text: str, depth: int) -> tuple[pa.DataType, str]:
             )
         return pa.decimal128(digits, scale), rest[match.end() :]
     if match := re.match(r"\[[a-z0-9,=]*\]", rest, re.IGNORECASE):
-        whole = name + match.group().lower()
-        if whole not in _ARROW_NAMES:
+        full_name = name + match.group().lower()
+        if full_name not in _ARROW_NAMES:
             raise InvalidArgument(
-                f"unknown type {short_repr(text[: len(whole)])}; use timestamp (UTC) or timestamp_ntz (no zone), both in "
+                f"unknown type {short_repr(text[: len(full_name)])}; use timestamp (UTC) or timestamp_ntz (no zone), both in "
                 "microseconds, or date"
             )
-        return _ARROW_NAMES[whole], rest[match.end() :]
+        return _ARROW_NAMES[full_name], rest[match.end() :]
     if name in ("list", "array", "map", "struct") and rest.startswith("<"):
-        return _nested("list" if name == "array" else name, text, rest[1:], depth + 1)
+        return _parse_nested_type("list" if name == "array" else name, text, rest[1:], depth + 1)
     if name not in TYPES:
         raise InvalidArgument(
             f"unknown type {short_repr(name or text)}; use string, binary, bool, int8 to int64, float, double, date, time, "
@@ -76,7 +76,7 @@ def _type(text: str, depth: int) -> tuple[pa.DataType, str]:
     return TYPES[name], rest
 
 
-def _nested(name: str, text: str, rest: str, depth: int) -> tuple[pa.DataType, str]:
+def _parse_nested_type(name: str, text: str, rest: str, depth: int) -> tuple[pa.DataType, str]:
     fields: list[pa.Field] = []
     while True:
         label = f"f{len(fields)}"
@@ -84,7 +84,7 @@ def _nested(name: str, text: str, rest: str, depth: int) -> tuple[pa.DataType, s
             label, _, rest = rest.partition(":")
         elif name == "list" and (match := re.match(r"\w+:", rest)):
             rest = rest[match.end() :]
-        kind, rest = _type(rest, depth)
+        kind, rest = _parse_type(rest, depth)
         fields.append(pa.field(label, kind))
         separator = rest[:1]
         rest = rest[1:]

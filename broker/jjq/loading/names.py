@@ -53,9 +53,9 @@ def target_names(source: Source, names: Sequence[str], known_names: Collection[s
     return dict(zip(loaded_names, targets, strict=True))
 
 
-def describe_unknown(unknown: Sequence[str], known: Sequence[str]) -> str:
-    name = shlex.quote(unknown[0][:100])
+def describe_unknown(names: Sequence[str], columns: Sequence[str]) -> str:
+    name = shlex.quote(names[0][:100])
     return (
-        f"the topic has {describe_unknown_columns(unknown, known)}; its columns are {', '.join(known)}; use --drop {name}, "
+        f"the topic has {describe_unknown_columns(names, columns)}; its columns are {', '.join(columns)}; use --drop {name}, "
         f"--rename {name}=COLUMN or `jjq topic alter TOPIC --add-column {name}:TYPE`"
     )

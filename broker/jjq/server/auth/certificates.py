@@ -15,12 +15,11 @@ from jjq.server.settings import ServerSettings
 from jjq.system import files
 
 _POLL_S = 1.0
-_SOON = timedelta(days=14)
+_EXPIRY_WARNING = timedelta(days=14)
 _HAS_PASSWORD = "the key has a password"  # noqa: S105 - an error message
-_FIRST = re.compile(rb"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
-# tags in DER
-_VERSION = 0xA0
-_UTC_TIME = 0x17
+_PEM_CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+_DER_VERSION_TAG = 0xA0
+_DER_UTC_TIME_TAG = 0x17
 
 log = logging.getLogger("jjq.server")
 
@@ -35,7 +34,7 @@ def tls_context(settings: ServerSettings) -> ssl.SSLContext | None:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
-        context.load_cert_chain(settings.tls_cert, settings.tls_key, password=_no_password)
+        context.load_cert_chain(settings.tls_cert, settings.tls_key, password=_refuse_password)
     except (ssl.SSLError, ValueError) as error:
         raise InvalidArgument(_describe_error(settings.tls_cert, settings.tls_key, error)) from error
     try:
@@ -47,21 +46,21 @@ def tls_context(settings: ServerSettings) -> ssl.SSLContext | None:
     return context
 
 
-def _no_password() -> str:
+def _refuse_password() -> str:
     raise ValueError(_HAS_PASSWORD)
 
 
 def _check_file(name: str, path: Path) -> None:
     """Check that a file is readable and has the expected PEM header."""
     try:
-        found = files.read(path)
+        content = files.read(path)
     except OSError as error:
         raise InvalidArgument(
             f"{name} {path} cannot be read: {error.strerror or error}; check the path and its permissions"
         ) from error
-    what = "PRIVATE KEY" if name == "tls_key" else "CERTIFICATE"
-    if f"{what}-----".encode() not in found:
-        raise InvalidArgument(f"{name} {path} is not a PEM {what.lower()}: missing -----BEGIN {what}-----")
+    label = "PRIVATE KEY" if name == "tls_key" else "CERTIFICATE"
+    if f"{label}-----".encode() not in content:
+        raise InvalidArgument(f"{name} {path} is not a PEM {label.lower()}: missing -----BEGIN {label}-----")
 
 
 def _describe_error(cert: Path, key: Path, error: Exception) -> str:
@@ -78,50 +77,50 @@ def _describe_error(cert: Path, key: Path, error: Exception) -> str:
 def warn_if_expiring(settings: ServerSettings, now: datetime | None = None) -> None:
     """Warn if the certificate is not yet valid, has expired or expires soon."""
     path = settings.tls_cert
-    found = None if path is None else _validity(path)
-    if found is None:
+    validity = None if path is None else _read_validity(path)
+    if validity is None:
         return
-    (begins, ends) = found
+    (start, expiry) = validity
     now = now or datetime.now(UTC)
-    if now < begins:
-        log.warning("the certificate in %s is not valid until %s; clients will reject it", path, begins)
-    elif ends <= now:
-        log.warning("the certificate in %s expired at %s; clients will reject it until it is replaced", path, ends)
-    elif ends <= now + _SOON:
-        log.warning("the certificate in %s expires at %s; replace it, and restart the broker for Flight", path, ends)
+    if now < start:
+        log.warning("the certificate in %s is not valid until %s; clients will reject it", path, start)
+    elif expiry <= now:
+        log.warning("the certificate in %s expired at %s; clients will reject it until it is replaced", path, expiry)
+    elif expiry <= now + _EXPIRY_WARNING:
+        log.warning("the certificate in %s expires at %s; replace it, and restart the broker for Flight", path, expiry)
 
 
-def _validity(cert: Path) -> tuple[datetime, datetime] | None:
+def _read_validity(cert: Path) -> tuple[datetime, datetime] | None:
     """Parse the first certificate's validity period, which `ssl` exposes only for trusted certificates."""
     try:
-        match = _FIRST.search(cert.read_bytes())
+        match = _PEM_CERTIFICATE.search(cert.read_bytes())
         if match is None:
             return None
         # RFC 5280 order: optional version, serial number, algorithm, issuer, validity.
-        signed = _elements(_elements(_elements(ssl.PEM_cert_to_DER_cert(match.group().decode()))[0][1])[0][1])
-        begins, ends = _elements(signed[4 if signed[0][0] == _VERSION else 3][1])
-        return _time(*begins), _time(*ends)
+        signed_fields = _split_der(_split_der(_split_der(ssl.PEM_cert_to_DER_cert(match.group().decode()))[0][1])[0][1])
+        start, expiry = _split_der(signed_fields[4 if signed_fields[0][0] == _DER_VERSION_TAG else 3][1])
+        return _parse_time(*start), _parse_time(*expiry)
     except (OSError, ValueError, IndexError):
         return None
 
 
-def _elements(data: bytes) -> list[tuple[int, bytes]]:
+def _split_der(data: bytes) -> list[tuple[int, bytes]]:
     """Split DER data into (tag, content) pairs."""
-    found = []
-    at = 0
-    while at < len(data):
-        length = data[at + 1]
-        start = at + 2
+    elements = []
+    position = 0
+    while position < len(data):
+        length = data[position + 1]
+        start = position + 2
         if length > 127:  # long form: the low bits count the length bytes
             start += length - 128
-            length = int.from_bytes(data[at + 2 : start], "big")
-        found.append((data[at], data[start : start + length]))
-        at = start + length
-    return found
+            length = int.from_bytes(data[position + 2 : start], "big")
+        elements.append((data[position], data[start : start + length]))
+        position = start + length
+    return elements
 
 
-def _time(tag: int, text: bytes) -> datetime:
-    year = "%y" if tag == _UTC_TIME else "%Y"
+def _parse_time(tag: int, text: bytes) -> datetime:
+    year = "%y" if tag == _DER_UTC_TIME_TAG else "%Y"
     return datetime.strptime(text.decode("ascii"), f"{year}%m%d%H%M%SZ").replace(tzinfo=UTC)
 
 
@@ -129,14 +128,15 @@ async def reload_certificates(context: ssl.SSLContext, settings: ServerSettings)
     """Reload the certificate whenever its files change. Unusable files are logged once and ignored."""
     assert settings.tls_cert is not None
     assert settings.tls_key is not None
-    used = seen = _signature(settings)
+    loaded_signature = signature = _file_signature(settings)
     while True:
         await asyncio.sleep(_POLL_S)
-        before = seen
-        seen = _signature(settings)
-        if seen == used or seen != before:  # wait until both files have stopped changing
+        previous_signature = signature
+        signature = _file_signature(settings)
+        # Wait until both files have stopped changing.
+        if signature == loaded_signature or signature != previous_signature:
             continue
-        used = seen
+        loaded_signature = signature
         try:
             # Try a scratch context first: a failed load would leave the live one without a key.
             tls_context(settings)
@@ -148,7 +148,7 @@ async def reload_certificates(context: ssl.SSLContext, settings: ServerSettings)
             log.info("certificate reloaded for new connections; Flight uses it after a restart")
 
 
-def _signature(settings: ServerSettings) -> object:
+def _file_signature(settings: ServerSettings) -> object:
     """Return a value that changes whenever either file does."""
     try:
         stats = [os.stat(path) for path in (settings.tls_cert, settings.tls_key) if path is not None]

@@ -100,7 +100,7 @@ class Caller:
     def __init__(self, name: str, guard: Guard | None = None, secret_hash: str | None = None) -> None:
         self.name = name
         self._guard = guard
-        self._hash = secret_hash
+        self._secret_hash = secret_hash
         self.begun: list[tuple[str, str | None]] = []  # audited operations that may still fail
 
     def __repr__(self) -> str:
@@ -118,7 +118,7 @@ class Caller:
 
     def audit(self, operation: str, topic: str | None, **details: Any) -> None:
         """Record in the audit log that an authorized operation begins."""
-        self._known().audit(self, operation, topic, **details)
+        self._require_guard().audit(self, operation, topic, **details)
 
     def can(self, action: str, topic: str | None) -> bool:
         """Whether the caller has a permission on a topic (None: every topic).
@@ -127,16 +127,18 @@ class Caller:
         """
         if action not in (*ACTIONS, ANY):
             raise ValueError(f"unknown action {action!r}")
-        token = self._known().token(self._hash)
+        token = self._require_guard().token(self._secret_hash)
         if token is None or allows(token, action, topic):
             return True
         # A token that could create a pipe may read its dead letters.
-        routes = self._known().letter_routes(topic) if topic and token.admin and action in ("read", ANY) else ()
-        return bool(routes) and all(allows(token, "read", each) and allows(token, "admin", to) for each, to in routes)
+        routes = self._require_guard().letter_routes(topic) if topic and token.admin and action in ("read", ANY) else ()
+        return bool(routes) and all(
+            allows(token, "read", source) and allows(token, "admin", target) for source, target in routes
+        )
 
     def is_granted(self, action: str, topic: str) -> bool:
         """Like `can`, by the token's own patterns alone, so that it never asks the store."""
-        token = self._known().token(self._hash)
+        token = self._require_guard().token(self._secret_hash)
         return token is None or allows(token, action, topic)
 
     def may(self, action: str, topic: str | None, *, named: bool = True) -> None:
@@ -149,19 +151,22 @@ class Caller:
 
     def can_somewhere(self, action: str) -> bool:
         """Whether the caller has a permission on at least one topic."""
-        token = self._known().token(self._hash)
+        token = self._require_guard().token(self._secret_hash)
         return token is None or bool(patterns_of(token, action))
 
     def patterns(self, action: str) -> tuple[str, ...]:
         """The topic patterns that grant the caller an action. There are none if the broker has no tokens."""
-        token = self._known().token(self._hash)
+        token = self._require_guard().token(self._secret_hash)
         return () if token is None else patterns_of(token, action)
 
     def shares(self, action: str, patterns: tuple[str, ...]) -> bool:
         """Whether one of the caller's patterns for an action equals, includes or is included in one of these."""
-        own = self.patterns(action)
+        own_patterns = self.patterns(action)
         return any(
-            self.is_granted(action, other) or other in own or any(map(_matcher(other).match, own)) for other in patterns
+            self.is_granted(action, pattern)
+            or pattern in own_patterns
+            or any(map(_matcher(pattern).match, own_patterns))
+            for pattern in patterns
         )
 
     def may_somewhere(self, action: str) -> None:
@@ -170,13 +175,13 @@ class Caller:
             raise Forbidden(f"token {self.name!r} has no {action} permission for any topic")
 
     def _refuse(self, action: str, topic: str | None, named: bool) -> NoReturn:
-        right = "permission" if action == ANY else f"{action} permission"
-        where = f"topic {topic!r}" if topic is not None else f"every topic (the pattern {EVERY_TOPIC!r})"
+        permission = "permission" if action == ANY else f"{action} permission"
+        subject = f"topic {topic!r}" if topic is not None else f"every topic (the pattern {EVERY_TOPIC!r})"
         if not named and not self.can(ANY, topic):
-            where = "the topic concerned"
+            subject = "the topic concerned"
         if action == "admin":
             audit_log.warning("refused", extra={"fields": {"caller": self.name, "needs": action, "topic": topic}})
-        raise Forbidden(f"token {self.name!r} has no {right} for {where}")
+        raise Forbidden(f"token {self.name!r} has no {permission} for {subject}")
 
     def failed(self, error: Exception) -> None:
         """Record in the audit log that this request's operations failed."""
@@ -197,18 +202,18 @@ class Caller:
 
     def spend(self, records: int, bytes_: int) -> None:
         """Charge a push to the rate limit, or raise TooManyRequests."""
-        guard = self._known()
-        guard.spend(guard.token(self._hash), records, bytes_)
+        guard = self._require_guard()
+        guard.spend(guard.token(self._secret_hash), records, bytes_)
 
     def may_push(self, topic: str, records: int, bytes_: int, *, named: bool = True) -> None:
         """Require write permission and charge the rate limit with one token lookup."""
-        guard = self._known()
-        token = guard.token(self._hash)
+        guard = self._require_guard()
+        token = guard.token(self._secret_hash)
         if token is not None and not allows(token, "write", topic):
             self._refuse("write", topic, named)
         guard.spend(token, records, bytes_)
 
-    def _known(self) -> Guard:
+    def _require_guard(self) -> Guard:
         if self._guard is None:
             raise Unauthorized(f"{self.name} is not authenticated")
         return self._guard
@@ -242,17 +247,17 @@ class _Bucket:
     """
 
     def __init__(self, rate: float, now: float) -> None:
-        self.rate = self._left = rate
-        self._at = now
+        self.rate = self._balance = rate
+        self._refilled_at = now
 
     def wait_s(self, now: float) -> float:
         """Return the seconds until the next request may pass."""
-        self._left = min(self.rate, self._left + (now - self._at) * self.rate)
-        self._at = now
-        return 0.0 if self._left > 0 else (1 - self._left) / self.rate
+        self._balance = min(self.rate, self._balance + (now - self._refilled_at) * self.rate)
+        self._refilled_at = now
+        return 0.0 if self._balance > 0 else (1 - self._balance) / self.rate
 
     def take(self, amount: float) -> None:
-        self._left -= amount
+        self._balance -= amount
 
 
 class Guard:
@@ -281,8 +286,8 @@ class Guard:
         self._file = tokens or TokenFile(settings.tokens_file)
         self._now = now or self._file.now_us
         self._tokens: dict[str, Token] | None = None  # by current or previous secret hash
-        self._seen = self._file.signature()
-        self._read(self._seen)
+        self._file_signature = self._file.signature()
+        self._load_tokens(self._file_signature)
 
     def __repr__(self) -> str:
         return f"<Guard {'open' if self._tokens is None else counted(len(self._tokens), 'token')}>"
@@ -293,11 +298,11 @@ class Guard:
 
     @property
     def needs_tokens(self) -> bool:
-        return self._current() is not None
+        return self._current_tokens() is not None
 
     def caller(self, token: str | None) -> Caller:
         """Authenticate a secret, or raise Unauthorized."""
-        if self._current() is None:
+        if self._current_tokens() is None:
             return Caller(ANYBODY, self)
         if not token:
             raise Unauthorized(
@@ -305,59 +310,59 @@ class Guard:
                 "Spark, or the header Authorization: Bearer; an operator creates one with `jjq token create`"
             )
         secret_hash = hashed(token)
-        found = self.token(secret_hash)
-        return Caller(ANYBODY if found is None else found.name, self, secret_hash)
+        stored_token = self.token(secret_hash)
+        return Caller(ANYBODY if stored_token is None else stored_token.name, self, secret_hash)
 
     def signer(self, signed: Callable[[str], bool]) -> Caller:
         """Authenticate the token whose secret hash satisfies `signed`, or raise Unauthorized."""
-        secret_hash = next(filter(signed, self._current() or ()), None)
+        secret_hash = next(filter(signed, self._current_tokens() or ()), None)
         if secret_hash is None and self.needs_tokens:
             raise Unauthorized("the ticket is for another URL, or its token was rotated or revoked")
-        found = self.token(secret_hash)
-        return Caller(ANYBODY if found is None else found.name, self, secret_hash)
+        token = self.token(secret_hash)
+        return Caller(ANYBODY if token is None else token.name, self, secret_hash)
 
     def token(self, secret_hash: str | None) -> Token | None:
         """Return the valid token for a hash, or None if authentication is off. Raises Unauthorized."""
-        tokens = self._current()
+        tokens = self._current_tokens()
         if tokens is None:
             return None
-        found = tokens.get(secret_hash) if secret_hash is not None else None
+        token = tokens.get(secret_hash) if secret_hash is not None else None
         now = self.now_us()
-        if found is None or (secret_hash == found.previous_hash and now >= found.previous_until):
+        if token is None or (secret_hash == token.previous_hash and now >= token.previous_until):
             raise Unauthorized("unknown token; it may have been rotated or revoked")
-        if found.expired(now):
+        if token.expired(now):
             raise Unauthorized(
-                f"token {found.name!r} has expired; create a new one, as `jjq token rotate` does not extend it"
+                f"token {token.name!r} has expired; create a new one, as `jjq token rotate` does not extend it"
             )
-        return found
+        return token
 
-    def _current(self) -> dict[str, Token] | None:
-        if self._file.signature() != self._seen:
+    def _current_tokens(self) -> dict[str, Token] | None:
+        if self._file.signature() != self._file_signature:
             with self._mutex:
-                seen = self._file.signature()
-                if seen != self._seen:
+                signature = self._file.signature()
+                if signature != self._file_signature:
                     try:
-                        self._read(seen)
+                        self._load_tokens(signature)
                     except JjqError as error:
                         # Fail closed: even an unreadable file turns authentication on.
                         self._tokens = self._tokens or {}
                         log.error("cannot read the token file; keeping the previous tokens: %s", error.message)  # noqa: TRY400
                     # Set last, so that concurrent requests wait for the reload. A damaged file is logged only once.
-                    self._seen = seen
+                    self._file_signature = signature
         return self._tokens
 
-    def _read(self, seen: object) -> None:
-        if seen is None:
+    def _load_tokens(self, signature: object) -> None:
+        if signature is None:
             if self._tokens is not None:
                 log.error("token file %s is missing; keeping the previous tokens", self._file.path)
             return
-        found: dict[str, Token] = {}
-        for each in self._file.tokens():
-            found[each.hash] = each
-            if each.previous_hash is not None:
-                found[each.previous_hash] = each
-        self._tokens = found
-        log.info("tokens read", extra={"fields": {"tokens": sorted({each.name for each in found.values()})}})
+        tokens: dict[str, Token] = {}
+        for token in self._file.tokens():
+            tokens[token.hash] = token
+            if token.previous_hash is not None:
+                tokens[token.previous_hash] = token
+        self._tokens = tokens
+        log.info("tokens read", extra={"fields": {"tokens": sorted({token.name for token in tokens.values()})}})
 
     def spend(self, token: Token | None, records: int, bytes_: int) -> None:
         """See `Caller.spend`. Without authentication, all clients share one limit."""
@@ -367,26 +372,26 @@ class Guard:
             return
         name = ANYBODY if token is None else token.name
         rates = {"records": records_per_s, "bytes": bytes_per_s}
-        limited = {what: rate for what, rate in rates.items() if rate is not None}
+        limits = {unit: rate for unit, rate in rates.items() if rate is not None}
         amounts = {"records": records, "bytes": bytes_}
         with self._mutex:
             now = self._clock()
-            buckets = {what: self._bucket(name, what, rate, now) for what, rate in limited.items()}
-            waits = {what: bucket.wait_s(now) for what, bucket in buckets.items()}
-            slowest = max(waits, key=lambda what: waits[what])
-            if waits[slowest] > 0:
+            buckets = {unit: self._get_bucket(name, unit, rate, now) for unit, rate in limits.items()}
+            waits = {unit: bucket.wait_s(now) for unit, bucket in buckets.items()}
+            slowest_unit = max(waits, key=lambda unit: waits[unit])
+            if waits[slowest_unit] > 0:
                 raise TooManyRequests(
-                    f"{name} is limited to {limited[slowest]:,} {slowest} a second; try again in "
-                    f"{waits[slowest]:.3g} s",
-                    retry_after=waits[slowest],
+                    f"{name} is limited to {limits[slowest_unit]:,} {slowest_unit} a second; try again in "
+                    f"{waits[slowest_unit]:.3g} s",
+                    retry_after=waits[slowest_unit],
                 )
-            for what, bucket in buckets.items():
-                bucket.take(amounts[what])
+            for unit, bucket in buckets.items():
+                bucket.take(amounts[unit])
 
-    def _bucket(self, name: str, what: str, rate: float, now: float) -> _Bucket:
-        bucket = self._buckets.get((name, what))
+    def _get_bucket(self, name: str, unit: str, rate: float, now: float) -> _Bucket:
+        bucket = self._buckets.get((name, unit))
         if bucket is None or bucket.rate != rate:
-            bucket = self._buckets[name, what] = _Bucket(rate, now)
+            bucket = self._buckets[name, unit] = _Bucket(rate, now)
         return bucket
 
     def subscription(self, caller: Caller) -> Slots:

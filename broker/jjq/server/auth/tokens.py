@@ -25,7 +25,7 @@ from jjq.system import files
 
 ACTIONS = ("read", "write", "admin")
 TOKEN_PREFIX = "jjq_"  # noqa: S105 - makes leaked tokens recognizable
-_BYTES = 32
+_SECRET_BYTES = 32
 _VERSION = 1
 
 
@@ -57,13 +57,13 @@ class Token:
     def __post_init__(self) -> None:
         check_name(self.name, "token")
         for action in ACTIONS:
-            object.__setattr__(self, action, _patterns(action, getattr(self, action)))
+            object.__setattr__(self, action, _check_patterns(action, getattr(self, action)))
         for limit in ("records_per_s", "bytes_per_s"):
             if getattr(self, limit) is not None:
                 check_int(getattr(self, limit), limit, 1)
         hashes: tuple[object, ...] = (self.hash, self.previous_hash)  # unvalidated file content
-        for each in hashes:
-            if each is not None and (not isinstance(each, str) or len(each) != 64):
+        for digest in hashes:
+            if digest is not None and (not isinstance(digest, str) or len(digest) != 64):
                 raise InvalidArgument(f"the hash of token {self.name} is not a SHA-256 digest")
         for moment in ("created_at", "expires_at", "rotated_at", "previous_until"):
             if getattr(self, moment) is not None:
@@ -74,16 +74,16 @@ class Token:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields that are safe to display."""
-        found = asdict(self)
-        del found["hash"], found["previous_hash"]
-        return found
+        public_fields = asdict(self)
+        del public_fields["hash"], public_fields["previous_hash"]
+        return public_fields
 
 
-def _patterns(action: str, value: object) -> tuple[str, ...]:
-    if not isinstance(value, (list, tuple)) or not all(isinstance(each, str) and each for each in value):
+def _check_patterns(action: str, value: object) -> tuple[str, ...]:
+    if not isinstance(value, (list, tuple)) or not all(isinstance(pattern, str) and pattern for pattern in value):
         raise InvalidArgument(f"{action} must be topic patterns, such as 'orders.*', not {short_repr(value)}")
-    for each in value:
-        glob(each)
+    for pattern in value:
+        glob(pattern)
     return tuple(value)
 
 
@@ -91,8 +91,8 @@ def hashed(token: str) -> str:
     return hashlib.sha256(token.encode(errors="surrogateescape")).hexdigest()
 
 
-def _new() -> str:
-    return TOKEN_PREFIX + secrets.token_urlsafe(_BYTES)
+def _new_secret() -> str:
+    return TOKEN_PREFIX + secrets.token_urlsafe(_SECRET_BYTES)
 
 
 class TokenFile:
@@ -109,10 +109,10 @@ class TokenFile:
     def signature(self) -> object:
         """Return a value that changes with the file, or None if it is missing."""
         try:
-            found = os.stat(self._name)
+            status = os.stat(self._name)
         except (FileNotFoundError, NotADirectoryError):
             return None
-        return found.st_ino, found.st_mtime_ns, found.st_size
+        return status.st_ino, status.st_mtime_ns, status.st_size
 
     def tokens(self) -> list[Token]:
         """Return all tokens, sorted by name. Raises InvalidArgument for a malformed file."""
@@ -128,11 +128,11 @@ class TokenFile:
             body = json.loads(data)
             if not isinstance(body, dict) or body.get("version") != _VERSION:
                 raise InvalidArgument(f"expected version {_VERSION}")
-            known = {each.name for each in fields(Token)}
-            found = [Token(**{key: value for key, value in each.items() if key in known}) for each in body["tokens"]]
+            names = {attribute.name for attribute in fields(Token)}
+            tokens = [Token(**{key: value for key, value in row.items() if key in names}) for row in body["tokens"]]
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
             raise InvalidArgument(f"invalid token file {self._name}: {error}") from error
-        return sorted(found, key=lambda each: each.name)
+        return sorted(tokens, key=lambda token: token.name)
 
     @staticmethod
     def _format(tokens: Mapping[str, Token]) -> str:
@@ -150,7 +150,7 @@ class TokenFile:
         bytes_per_s: int | None = None,
     ) -> tuple[str, Token]:
         """Return a new secret and its stored token. Raises TokenExists, InvalidName or InvalidArgument."""
-        secret = _new()
+        secret = _new_secret()
         now = self.now_us()
         if not (read or write or admin):
             raise InvalidArgument(
@@ -159,7 +159,7 @@ class TokenFile:
                     "pass read, write or admin patterns", cli="add --read, --write or --admin, such as --read '*'"
                 ),
             )
-        created = Token(
+        token = Token(
             name=name,
             hash=hashed(secret),
             read=read,
@@ -173,20 +173,20 @@ class TokenFile:
         with self._changing() as tokens:
             if name in tokens:
                 raise TokenExists(f"token {name!r} already exists in {self._name}; rotate or revoke it")
-            tokens[name] = created
-        return secret, created
+            tokens[name] = token
+        return secret, token
 
     def rotate(self, name: str, *, keep_us: int = 0) -> tuple[str, Token]:
         """Replace a token's secret. The old secret stays valid for `keep_us`."""
-        secret = _new()
+        secret = _new_secret()
         now = self.now_us()
         with self._changing() as tokens:
-            old = self._find(tokens, name)
+            old_token = self._find_token(tokens, name)
             tokens[name] = replace(
-                old,
+                old_token,
                 hash=hashed(secret),
                 rotated_at=now,
-                previous_hash=old.hash if keep_us else None,
+                previous_hash=old_token.hash if keep_us else None,
                 previous_until=min(now + keep_us, MAX_INT) if keep_us else 0,
             )
             return secret, tokens[name]
@@ -194,12 +194,12 @@ class TokenFile:
     def revoke(self, name: str) -> Token:
         """Invalidate a token immediately."""
         with self._changing() as tokens:
-            return tokens.pop(self._find(tokens, name).name)
+            return tokens.pop(self._find_token(tokens, name).name)
 
-    def _find(self, tokens: Mapping[str, Token], name: str) -> Token:
+    def _find_token(self, tokens: Mapping[str, Token], name: str) -> Token:
         if name not in tokens:
-            existing = ", ".join(sorted(tokens)[:5]) or "none"
-            raise TokenNotFound(f"no token {name!r} in {self._name}; existing tokens: {existing}")
+            token_names = ", ".join(sorted(tokens)[:5]) or "none"
+            raise TokenNotFound(f"no token {name!r} in {self._name}; existing tokens: {token_names}")
         return tokens[name]
 
     @contextlib.contextmanager
@@ -210,7 +210,7 @@ class TokenFile:
             fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             files.lock(fd)
-            tokens = {each.name: each for each in self.tokens()}
+            tokens = {token.name: token for token in self.tokens()}
             yield tokens
             with files.translated("write", self.path):
                 files.write_small(self.path, self._format(tokens).encode(), mode=0o600)

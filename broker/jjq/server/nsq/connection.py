@@ -34,26 +34,26 @@ class Connection(asyncio.Protocol):
 
     def __init__(
         self,
-        connected: Callable[[Connection], None],
+        on_connected: Callable[[Connection], None],
         tls: ssl.SSLContext | None,
         buffer_bytes: int,
         memory: Hold,
     ) -> None:
         self._memory = memory
-        self._connected = connected
+        self._on_connected = on_connected
         self._pending_tls = tls
         self._buffer_bytes = buffer_bytes
         self._input = bytearray()
-        self._changed = asyncio.Event()
+        self._state_changed = asyncio.Event()
         self._connected_at = self._read_at = self._heartbeat_at = time.monotonic()
-        self._writable = True
+        self._is_writable = True
         self._blocked_bytes = 0  # written since the client stopped reading
-        self._ended = False  # no more input will arrive
-        self._stopping = False
+        self._input_ended = False  # no more input will arrive
+        self._is_stopping = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = self._socket_transport = cast(asyncio.Transport, transport)
-        self._connected(self)
+        self._on_connected(self)
 
     def data_received(self, data: bytes) -> None:
         self._input += data
@@ -61,41 +61,41 @@ class Connection(asyncio.Protocol):
         self._memory.grow(len(data))
         if len(self._input) >= _INPUT_BYTES or not self._memory.has_room:
             self.transport.pause_reading()
-        self._changed.set()
+        self._state_changed.set()
 
     def eof_received(self) -> bool:
         self.connection_lost(None)
         return self.transport.can_write_eof()  # stay open for the replies, which TLS does not support
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._ended = True
-        self._changed.set()
+        self._input_ended = True
+        self._state_changed.set()
 
     def pause_writing(self) -> None:
-        self._writable = False
+        self._is_writable = False
 
     def resume_writing(self) -> None:
-        self._writable = True
+        self._is_writable = True
         self._blocked_bytes = 0
-        self._changed.set()
+        self._state_changed.set()
 
     def stop(self) -> None:
         """Close after answering the commands received so far."""
-        self._stopping = True
-        self._changed.set()
+        self._is_stopping = True
+        self._state_changed.set()
 
     async def serve(self, session: Session) -> None:
         loop = asyncio.get_running_loop()
 
         def wake() -> None:
             with contextlib.suppress(RuntimeError):  # the loop is already closed
-                loop.call_soon_threadsafe(self._changed.set)
+                loop.call_soon_threadsafe(self._state_changed.set)
 
         session.wake = wake
         try:
             with contextlib.suppress(OSError):  # a failed TLS handshake or a reset
                 try:
-                    await self._exchange(session)
+                    await self._run_session(session)
                 finally:
                     self._memory.close()
                     work.set(Work.OTHER)
@@ -108,13 +108,13 @@ class Connection(asyncio.Protocol):
                 self.transport.close()  # sends TLS's closing alert
             self._socket_transport.abort()
 
-    async def _exchange(self, session: Session) -> None:
+    async def _run_session(self, session: Session) -> None:
         while True:
-            last = self._ended or self._stopping
+            is_last_step = self._input_ended or self._is_stopping
             data = self._take_input()
             if data or session.consumer is not None:
-                await self._step(session, data, self._writable and not last)
-            if last or session.failed:
+                await self._step(session, data, self._is_writable and not is_last_step)
+            if is_last_step or session.failed:
                 return
             if session.tls and self._pending_tls is not None:
                 await self._start_tls(self._pending_tls)
@@ -125,45 +125,45 @@ class Connection(asyncio.Protocol):
             await self._sleep(seconds if session.consumer is None else min(seconds, _CONSUMER_S))
 
     async def _step(self, session: Session, data: bytes, deliver: bool) -> None:
-        began = time.monotonic()
-        output, rest = session.step_now(data, deliver)
+        started_at = time.monotonic()
+        output, remaining_input = session.step_now(data, deliver)
         self._write(output)
-        if rest is not None:  # it may wait for a sync, a lock or a bucket, so it gets a thread of its own
-            writing = Work.LARGE_WRITE if self._memory.size > LARGE_WRITE_BYTES else Work.WRITE
-            work.set(writing if session.consumer is None else Work.READ)
-            self._write(await asyncio.get_running_loop().run_in_executor(None, session.step, rest, deliver))
-        self._excuse(began)
+        if remaining_input is not None:  # it may wait for a sync, a lock or a bucket, so it gets a thread of its own
+            write_work = Work.LARGE_WRITE if self._memory.size > LARGE_WRITE_BYTES else Work.WRITE
+            work.set(write_work if session.consumer is None else Work.READ)
+            self._write(await asyncio.get_running_loop().run_in_executor(None, session.step, remaining_input, deliver))
+        self._discount_broker_delay(started_at)
 
-    def _excuse(self, began: float) -> None:
+    def _discount_broker_delay(self, started_at: float) -> None:
         """A slow broker delays heartbeats and input, so that time does not count as the client's silence."""
-        if (now := time.monotonic()) - began > _QUIET_S:
-            self._read_at = min(now, self._read_at + now - began)
+        if (now := time.monotonic()) - started_at > _QUIET_S:
+            self._read_at = min(now, self._read_at + now - started_at)
             self._memory.restart_clock()
 
     async def _await_memory(self, session: Session) -> None:
         """Give back the memory of executed commands, and continue reading once there is room."""
         memory = self._memory
-        began = time.monotonic()
-        if (held := session.parser.held_bytes + len(self._input)) < memory.size:
-            memory.settle(held)
+        started_at = time.monotonic()
+        if (buffered_bytes := session.parser.held_bytes + len(self._input)) < memory.size:
+            memory.settle(buffered_bytes)
         if memory.is_overdue:
             log.info("closing an NSQ connection: %s", TOO_SLOW)
             raise ConnectionAbortedError(TOO_SLOW)
-        if not (self._input or self._ended or self._stopping):
+        if not (self._input or self._input_ended or self._is_stopping):
             await memory.admit_async()
-            self._excuse(began)
+            self._discount_broker_delay(started_at)
             self.transport.resume_reading()
 
     def _take_input(self) -> bytes:
         data = bytes(self._input)
         self._input.clear()
-        self._changed.clear()
-        if self._memory.has_room and not self._ended:
+        self._state_changed.clear()
+        if self._memory.has_room and not self._input_ended:
             self.transport.resume_reading()
         return data
 
     def _write(self, data: bytes) -> None:
-        if not self._writable:
+        if not self._is_writable:
             self._blocked_bytes += len(data)
             if self._blocked_bytes > self._buffer_bytes:
                 raise ConnectionAbortedError("the client does not read its replies")
@@ -171,14 +171,14 @@ class Connection(asyncio.Protocol):
             self.transport.write(data)
 
     async def _start_tls(self, context: ssl.SSLContext) -> None:
-        if self._input or self._ended:
+        if self._input or self._input_ended:
             raise ConnectionAbortedError("the client did not wait for the TLS handshake")
-        upgraded = await asyncio.get_running_loop().start_tls(
+        tls_transport = await asyncio.get_running_loop().start_tls(
             self.transport, self, context, server_side=True, ssl_handshake_timeout=HANDSHAKE_S
         )
-        if upgraded is None:
+        if tls_transport is None:
             raise ConnectionAbortedError("the client left during the TLS handshake")
-        self.transport = upgraded
+        self.transport = tls_transport
         self._pending_tls = None
         self._write(OK)
 
@@ -200,11 +200,11 @@ class Connection(asyncio.Protocol):
         return min(deadlines) - now
 
     async def _sleep(self, seconds: float) -> None:
-        if self._changed.is_set():
+        if self._state_changed.is_set():
             return
-        timer = asyncio.get_running_loop().call_later(seconds, self._changed.set)
+        timer = asyncio.get_running_loop().call_later(seconds, self._state_changed.set)
         try:
-            await self._changed.wait()
+            await self._state_changed.wait()
         finally:
             timer.cancel()
 
@@ -214,8 +214,8 @@ class Connection(asyncio.Protocol):
         if not self.transport.is_closing() and self.transport.can_write_eof():
             self.transport.write_eof()
         while not self.transport.is_closing() and (now := time.monotonic()) < deadline:
-            discarded = self._take_input()
-            quiet = self._ended or (not discarded and now - self._read_at >= _QUIET_S)
-            if quiet and not self.transport.get_write_buffer_size():
+            discarded_input = self._take_input()
+            is_quiet = self._input_ended or (not discarded_input and now - self._read_at >= _QUIET_S)
+            if is_quiet and not self.transport.get_write_buffer_size():
                 return
             await self._sleep(_QUIET_S)

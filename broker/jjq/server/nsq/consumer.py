@@ -40,7 +40,8 @@ class Consumer:
         self.channel = self._tracker.channel
         self.wake: Callable[[], object] = lambda: None  # called in any thread
         self._receive: Receive | None = None
-        self._fins: deque[tuple[Future[None], dict[str, Delivery]]] = deque()  # not yet committed, or not yet reported
+        # These FINs are not yet committed, or not yet reported.
+        self._pending_fins: deque[tuple[Future[None], dict[str, Delivery]]] = deque()
         self._sample_rate = options.sample_rate
         self.ready = 0  # the latest RDY count
         self.closing = False  # after CLS
@@ -52,7 +53,7 @@ class Consumer:
         return bool(self._sample_rate) or (self._receive is not None and len(self._receive.deliveries) > _LOOP_MESSAGES)
 
     def deliver(self, max_bytes: int) -> bytes:
-        """Return the frames of the messages that the channel has dealt, and wait for as many more as RDY allows."""
+        """Return the frames of the messages that the channel has dispatched, and wait for as many more as RDY allows."""
         frames = self._report_fins(wait=False)
         receive = self._receive
         room = max(0, self.ready - self._tracker.prune()) if max_bytes else 0
@@ -61,11 +62,11 @@ class Consumer:
             if room < receive.most:  # the client has lowered RDY or stopped reading
                 self.channel.cancel_receive(receive)
             else:
-                sent = self._track(self.channel.end_receive(receive))
-                room -= len(sent)
+                deliveries = self._track_deliveries(self.channel.end_receive(receive))
+                room -= len(deliveries)
                 frames += b"".join(
-                    message_frame(name, delivery.record.timestamp, delivery.attempts, body_of(delivery.record))
-                    for name, delivery in sent.items()
+                    message_frame(message_id, delivery.record.timestamp, delivery.attempts, body_of(delivery.record))
+                    for message_id, delivery in deliveries.items()
                 )
         if self._receive is not None:
             self._receive.most = room
@@ -73,57 +74,57 @@ class Consumer:
             self._receive = self.channel.begin_receive(room, max_bytes, self.wake)
         return frames
 
-    def _track(self, received: list[Delivery]) -> dict[str, Delivery]:
-        deliveries = self._tracker.add(received)
+    def _track_deliveries(self, new_deliveries: list[Delivery]) -> dict[str, Delivery]:
+        deliveries = self._tracker.add(new_deliveries)
         if self._sample_rate:
-            skipped = [name for name in deliveries if random.randrange(100) >= self._sample_rate]  # noqa: S311
-            self._tracker.settle("ack", skipped)
-            for name in skipped:
+            skipped_ids = [name for name in deliveries if random.randrange(100) >= self._sample_rate]  # noqa: S311
+            self._tracker.settle("ack", skipped_ids)
+            for name in skipped_ids:
                 del deliveries[name]
         self.counts["sent"] += len(deliveries)
         return deliveries
 
     def finish_soon(self, ids: Sequence[str]) -> bool:
         """Apply FIN in the channel's next transaction, since it has no reply. Return False if an ID is not in flight."""
-        if len(set(ids)) < len(ids) or not all(name in self._tracker for name in ids):
+        if len(set(ids)) < len(ids) or not all(message_id in self._tracker for message_id in ids):
             return False
         deliveries = self._tracker.take(ids)
-        committed = self.channel.ack_soon(list(deliveries.values()))
-        self._fins.append((committed, deliveries))
+        commit = self.channel.ack_soon(list(deliveries.values()))
+        self._pending_fins.append((commit, deliveries))
         self.counts["FIN"] += len(deliveries)
 
         def wake_on_failure(_: object) -> None:
-            if committed.exception() or any(delivery.expired for delivery in deliveries.values()):
+            if commit.exception() or any(delivery.expired for delivery in deliveries.values()):
                 self.wake()
 
-        committed.add_done_callback(wake_on_failure)
+        commit.add_done_callback(wake_on_failure)
         return True
 
     def _report_fins(self, *, wait: bool) -> bytes:
         frames = b""
-        if wait and self._fins:
+        if wait and self._pending_fins:
             self.channel.flush_acks()
-        while self._fins and (wait or self._fins[0][0].done()):
-            committed, deliveries = self._fins.popleft()
-            committed.result()
-            if failed := [name for name, delivery in deliveries.items() if delivery.expired]:
-                self.counts["FIN"] -= len(failed)
-                frames += _errors("FIN", failed)
+        while self._pending_fins and (wait or self._pending_fins[0][0].done()):
+            commit, deliveries = self._pending_fins.popleft()
+            commit.result()
+            if failed_ids := [message_id for message_id, delivery in deliveries.items() if delivery.expired]:
+                self.counts["FIN"] -= len(failed_ids)
+                frames += _not_in_flight_errors("FIN", failed_ids)
         return frames
 
     def settle(self, command: str, ids: Sequence[str], delay_ms: int) -> bytes:
         """Apply FIN, REQ or TOUCH. Return an error frame for each message that is not in flight."""
         options = {"delay": delay_ms / 1000} if command == "REQ" else {}
-        earlier = self._report_fins(wait=True)
-        failed = self._tracker.settle(ACTIONS[command], ids, **options)
-        self.counts[command] += len(ids) - len(failed)
-        return earlier + _errors(command, failed)
+        fin_errors = self._report_fins(wait=True)
+        failed_ids = self._tracker.settle(ACTIONS[command], ids, **options)
+        self.counts[command] += len(ids) - len(failed_ids)
+        return fin_errors + _not_in_flight_errors(command, failed_ids)
 
     def close(self) -> None:
         self._tracker.close()
 
 
-def _errors(command: str, ids: Sequence[str]) -> bytes:
+def _not_in_flight_errors(command: str, ids: Sequence[str]) -> bytes:
     return b"".join(error_frame(f"E_{command}_FAILED", f"message {name} is not in flight") for name in ids)
 
 
@@ -131,21 +132,25 @@ def _open_channel(store: Store, caller: Caller, topic: str, name: str) -> Channe
     """Open a channel without changing its settings, or create it with nsqd's."""
     with contextlib.suppress(TopicNotFound, ChannelNotFound):
         return store.channel(topic, name, max_in_flight=MAX_READY)
-    settings: dict[str, Any] = {"start": _start(store, topic, name), "max_attempts": None, "max_in_flight": MAX_READY}
+    settings: dict[str, Any] = {
+        "start": _choose_start(store, topic, name),
+        "max_attempts": None,
+        "max_in_flight": MAX_READY,
+    }
     return get_channel(store, caller, topic, name, create=True, settings=settings)
 
 
-def _start(store: Store, topic: str, name: str) -> str:
+def _choose_start(store: Store, topic: str, name: str) -> str:
     """As in nsqd, only the first channel receives the backlog.
 
     An ephemeral channel of a durable topic never does, or it would replay the entire history at each reconnection.
     """
     try:
-        others = [each.name for each in store.channels(topic)]
+        other_names = [channel.name for channel in store.channels(topic)]
     except TopicNotFound:
         return "earliest"
     if topic.endswith(EPHEMERAL):
-        first = not others
+        is_first = not other_names
     else:
-        first = not name.endswith(EPHEMERAL) and all(each.endswith(EPHEMERAL) for each in others)
-    return "earliest" if first else "latest"
+        is_first = not name.endswith(EPHEMERAL) and all(other_name.endswith(EPHEMERAL) for other_name in other_names)
+    return "earliest" if is_first else "latest"

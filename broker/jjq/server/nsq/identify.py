@@ -34,15 +34,15 @@ class Options:
 def parse_options(body: bytes) -> Options:
     """Unknown options are ignored. Null and zero select the default."""
     try:
-        given = json.loads(body)
+        request = json.loads(body)
     except (ValueError, RecursionError):
-        given = None
-    if not isinstance(given, dict):
+        request = None
+    if not isinstance(request, dict):
         raise ProtocolError("E_BAD_BODY", "the body of IDENTIFY must be a JSON object")
     options: dict[str, Any] = {}
     for field in fields(Options):
         name = field.name
-        value = given.get(field.name)
+        value = request.get(field.name)
         kind = type(getattr(Options(), field.name))
         if value is not None and type(value) is not kind:
             raise ProtocolError("E_BAD_BODY", f"{name} must be of type {field.type}, not {short_repr(value)}")

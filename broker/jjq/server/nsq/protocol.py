@@ -93,25 +93,25 @@ class Parser:
         self._max_body_bytes = max_body_bytes
         self._data = b""
         self._position = 0
-        self._received = bytearray()  # joined to `_data` only when there is enough, which keeps copying linear
-        self._fed = self._body_at = 0  # positions in the whole input
-        self._commands = self._parse()
+        self._new_input = bytearray()  # joined to `_data` only when there is enough, which keeps copying linear
+        self._input_bytes = self._body_start = 0  # positions in the whole input
+        self._commands = self._parse_commands()
         self.started = False  # the version has arrived
         self.incomplete: Command | None = None  # the command whose body is still arriving
 
     @property
     def unparsed_bytes(self) -> int:
-        return len(self._data) - self._position + len(self._received)
+        return len(self._data) - self._position + len(self._new_input)
 
     @property
     def held_bytes(self) -> int:
         """The input that has not become a command yet."""
-        return self.unparsed_bytes if self.incomplete is None else self._fed - self._body_at
+        return self.unparsed_bytes if self.incomplete is None else self._input_bytes - self._body_start
 
     def feed(self, data: bytes) -> Iterator[Command]:
         """Add input and iterate over the commands that it completes."""
-        self._fed += len(data)
-        self._received += data
+        self._input_bytes += len(data)
+        self._new_input += data
         while (command := next(self._commands)) is not None:
             yield command
 
@@ -119,12 +119,12 @@ class Parser:
         """Parse the complete body of a binary HTTP /mpub instead of a connection."""
         self._data = body
         try:
-            next(self._messages())
-        except StopIteration as parsed:
-            return list(parsed.value)
+            next(self._read_messages())
+        except StopIteration as stop:
+            return list(stop.value)
         raise ProtocolError("E_BAD_BODY" if len(body) < 4 else "E_BAD_MESSAGE", "the body is truncated")
 
-    def _parse(self) -> Iterator[Command | None]:
+    def _parse_commands(self) -> Iterator[Command | None]:
         if (yield from self._read(len(MAGIC))) != MAGIC:
             raise ProtocolError("E_BAD_PROTOCOL", "")
         self.started = True
@@ -134,60 +134,60 @@ class Parser:
             if end < 0:
                 if len(self._data) - start >= _MAX_LINE_BYTES:
                     raise ProtocolError("E_INVALID", f"the command exceeds {_MAX_LINE_BYTES:,} bytes")
-                yield from self._fill(len(self._data) - start + 1)
+                yield from self._fill_buffer(len(self._data) - start + 1)
                 continue
             self._position = end + 1
-            command = _command(self._data[start:end].decode("latin-1").removesuffix("\r"))
+            command = _parse_command(self._data[start:end].decode("latin-1").removesuffix("\r"))
             if command.name in ("PUB", "MPUB", "DPUB", "IDENTIFY", "AUTH"):
-                self.incomplete, self._body_at = command, self._fed - self.unparsed_bytes
-                command = command._replace(bodies=(yield from self._bodies(command.name)))
+                self.incomplete, self._body_start = command, self._input_bytes - self.unparsed_bytes
+                command = command._replace(bodies=(yield from self._read_bodies(command.name)))
                 self.incomplete = None
             yield command
             del command  # an idle connection must not keep its last bodies
 
-    def _fill(self, size: int) -> Generator[None, None, None]:
+    def _fill_buffer(self, size: int) -> Generator[None, None, None]:
         """Wait until `_data` has `size` unparsed bytes."""
         if len(self._data) - self._position < size:
             self._data = self._data[self._position :]
             self._position = 0
             while self.unparsed_bytes < size:
                 yield
-            self._data += self._received
-            self._received.clear()
+            self._data += self._new_input
+            self._new_input.clear()
 
     def _read(self, size: int) -> Generator[None, None, bytes]:
-        yield from self._fill(size)
+        yield from self._fill_buffer(size)
         self._position += size
         return self._data[self._position - size : self._position]
 
-    def _size(self, code: str, subject: str, limit: int) -> Generator[None, None, int]:
+    def _read_size(self, code: str, subject: str, limit: int) -> Generator[None, None, int]:
         size = int.from_bytes((yield from self._read(4)), signed=True)
         if not 0 < size <= limit:
             raise ProtocolError(code, f"{subject} must be from 1 to {limit:,}, not {size:,}")
         return size
 
-    def _bodies(self, name: str) -> Generator[None, None, list[bytes]]:
+    def _read_bodies(self, name: str) -> Generator[None, None, list[bytes]]:
         if name == "MPUB":
             # nsqd finds the end from the message sizes, so a client may miscalculate the total.
-            yield from self._size("E_BAD_BODY", "the body size", self._max_body_bytes)
-            return (yield from self._messages())
+            yield from self._read_size("E_BAD_BODY", "the body size", self._max_body_bytes)
+            return (yield from self._read_messages())
         if name in ("PUB", "DPUB"):
-            size = yield from self._size("E_BAD_MESSAGE", "the message size", self.max_message_bytes)
+            size = yield from self._read_size("E_BAD_MESSAGE", "the message size", self.max_message_bytes)
         else:
-            size = yield from self._size("E_BAD_BODY", "the body size", _MAX_HANDSHAKE_BYTES)
+            size = yield from self._read_size("E_BAD_BODY", "the body size", _MAX_HANDSHAKE_BYTES)
         return [(yield from self._read(size))]
 
-    def _messages(self) -> Generator[None, None, list[bytes]]:
-        remaining = self._max_body_bytes - 4
-        count = yield from self._size("E_BAD_BODY", "the message count", remaining // 5)
+    def _read_messages(self) -> Generator[None, None, list[bytes]]:
+        remaining_bytes = self._max_body_bytes - 4
+        count = yield from self._read_size("E_BAD_BODY", "the message count", remaining_bytes // 5)
         messages: list[bytes] = []
         while len(messages) < count:
-            size = yield from self._size("E_BAD_MESSAGE", "the message size", self.max_message_bytes)
-            remaining -= 4 + size
-            if remaining < 0:
+            size = yield from self._read_size("E_BAD_MESSAGE", "the message size", self.max_message_bytes)
+            remaining_bytes -= 4 + size
+            if remaining_bytes < 0:
                 raise ProtocolError("E_BAD_BODY", f"the body exceeds {self._max_body_bytes:,} bytes")
             messages.append((yield from self._read(size)))
-            remaining -= self._take_buffered(messages, count - len(messages), remaining)
+            remaining_bytes -= self._take_buffered(messages, count - len(messages), remaining_bytes)
         return messages
 
     def _take_buffered(self, messages: list[bytes], count: int, max_bytes: int) -> int:
@@ -207,32 +207,32 @@ class Parser:
                 break
             messages.append(data[start:end])
             position = end
-        consumed = position - self._position
+        consumed_bytes = position - self._position
         self._position = position
-        return consumed
+        return consumed_bytes
 
 
-def _command(line: str) -> Command:
+def _parse_command(line: str) -> Command:
     """Parse a command line. Like nsqd, ignore surplus arguments, except those of AUTH."""
     match line.split(" "):
         case ["FIN" | "TOUCH" as name, message_id, *_]:
-            return Command(name, ids=[_id(message_id)])
+            return Command(name, ids=[_check_id(message_id)])
         case ["REQ", message_id, delay, *_]:
-            return Command("REQ", ids=[_id(message_id)], number=min(_number(delay, 2**64), MAX_DELAY_MS))
+            return Command("REQ", ids=[_check_id(message_id)], number=min(_parse_number(delay, 2**64), MAX_DELAY_MS))
         case ["PUB" | "MPUB" as name, topic, *_]:
-            return Command(name, _name(topic, "topic"))
+            return Command(name, _check_name(topic, "topic"))
         case ["DPUB", topic, delay, *_]:
-            return Command("DPUB", _name(topic, "topic"), number=_number(delay, MAX_DELAY_MS))
+            return Command("DPUB", _check_name(topic, "topic"), number=_parse_number(delay, MAX_DELAY_MS))
         case ["SUB", topic, channel, *_]:
-            return Command("SUB", _name(topic, "topic"), _name(channel, "channel"))
+            return Command("SUB", _check_name(topic, "topic"), _check_name(channel, "channel"))
         case ["RDY", *count]:
-            return Command("RDY", number=_number(count[0], MAX_READY) if count else 1)
+            return Command("RDY", number=_parse_number(count[0], MAX_READY) if count else 1)
         case ["IDENTIFY" | "NOP" | "CLS" as name, *_] | ["AUTH" as name]:
             return Command(name)
     raise ProtocolError("E_INVALID", f"unknown command or wrong number of arguments: {short_repr(line)}")
 
 
-def _name(name: str, kind: str) -> str:
+def _check_name(name: str, kind: str) -> str:
     if not is_name(name):
         raise ProtocolError(
             f"E_BAD_{kind.upper()}",
@@ -241,13 +241,13 @@ def _name(name: str, kind: str) -> str:
     return name
 
 
-def _id(text: str) -> str:
+def _check_id(text: str) -> str:
     if len(text) != _ID_LENGTH:
         raise ProtocolError("E_INVALID", f"a message ID must have {_ID_LENGTH} bytes, not {len(text)}")
     return text
 
 
-def _number(text: str, limit: int) -> int:
+def _parse_number(text: str, limit: int) -> int:
     if not (text.isdecimal() and len(text) <= 20 and int(text) <= limit):
         raise ProtocolError("E_INVALID", f"expected a number from 0 to {limit}, not {short_repr(text)}")
     return int(text)

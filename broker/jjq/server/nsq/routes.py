@@ -50,18 +50,18 @@ def nsq_errors(handler: Callable[[Request], Awaitable[Any]]) -> Callable[[Reques
     return handle
 
 
-def _names(request: Request, *wanted: str) -> list[str]:
+def _read_names(request: Request, *parameters: str) -> list[str]:
     names = []
-    for each in wanted:
-        name = request.arguments[each]
+    for parameter in parameters:
+        name = request.arguments[parameter]
         if not is_name(name):
-            prefix = "INVALID_ARG" if "channel" in wanted else "INVALID"
-            raise RequestError(f"{prefix}_{each.upper()}", "invalid_name")
+            prefix = "INVALID_ARG" if "channel" in parameters else "INVALID"
+            raise RequestError(f"{prefix}_{parameter.upper()}", "invalid_name")
         names.append(name)
     return names
 
 
-def _ok() -> Response:
+def _ok_response() -> Response:
     return Response(b"OK", media_type="text/plain")
 
 
@@ -77,8 +77,8 @@ def _ok() -> Response:
 )
 @nsq_errors
 async def pub(request: Request) -> Response:
-    (topic,) = _names(request, "topic")
-    delay = _deferred(request.arguments["defer"])
+    (topic,) = _read_names(request, "topic")
+    delay = _parse_delay(request.arguments["defer"])
     body = await request.body()
     if not body:
         raise RequestError("MSG_EMPTY")
@@ -86,11 +86,11 @@ async def pub(request: Request) -> Response:
         await push_value(request, topic, body, delay=delay)
     except SchemaMismatch:  # the topic has a schema, so the body must be a row
         with values_as_bytes(topic):
-            await request.run(request.state.push, topic, lambda found: push_bodies(found, [body], delay))
-    return _ok()
+            await request.run(request.state.push, topic, lambda handle: push_bodies(handle, [body], delay))
+    return _ok_response()
 
 
-def _deferred(text: str | None) -> float | None:
+def _parse_delay(text: str | None) -> float | None:
     if text is None:
         return None
     if not (text.isdecimal() and text.isascii() and len(text) < 12 and int(text) <= MAX_DELAY_MS):
@@ -111,17 +111,17 @@ def _deferred(text: str | None) -> float | None:
 )
 @nsq_errors
 async def mpub(request: Request) -> Response:
-    (topic,) = _names(request, "topic")
+    (topic,) = _read_names(request, "topic")
     with values_as_bytes(topic):
         await request.run(_push_messages, request, topic, await request.body())
-    return _ok()
+    return _ok_response()
 
 
 def _push_messages(request: Request, topic: str, body: bytes) -> None:
     """Runs in a thread, because splitting a large body would block the event loop."""
     binary = request.arguments["binary"]
     if binary is None or binary.lower() in ("0", "f", "false"):
-        messages = [each for each in body.split(b"\n") if each]
+        messages = [line for line in body.split(b"\n") if line]
     else:
         limit = request.state.settings.max_request_bytes
         try:
@@ -130,22 +130,28 @@ def _push_messages(request: Request, topic: str, body: bytes) -> None:
             raise RequestError(error.code.removeprefix("E_"), status=413) from error
     request.check_record(max(map(len, messages), default=0))
     request.caller.spend(len(messages), len(body))
-    request.state.push(topic, lambda found: push_bodies(found, messages))
+    request.state.push(topic, lambda handle: push_bodies(handle, messages))
 
 
-def _admin_route(action: str, about: str, call: Callable[..., object], *, whole_request: bool = False) -> None:
+def _admin_route(action: str, description: str, call: Callable[..., object], *, whole_request: bool = False) -> None:
     """Declare the route for an action. `call` receives the store (or request), the topic name and any channel name."""
     kind, verb = action.split(".")
     names = ["topic"] if kind == "topic" else ["topic", "channel"]
 
     @nsq_errors
     async def handle(request: Request) -> Response:
-        await request.run(call, request if whole_request else request.store, *_names(request, *names))
+        await request.run(call, request if whole_request else request.store, *_read_names(request, *names))
         return Response(status_code=200)
 
     handle.__name__ = f"nsq_{kind}_{verb}"
     table.operation(
-        "POST", f"/{kind}/{verb}", action, about, parameters=list(map(name_parameter, names)), returns={}, lenient=True
+        "POST",
+        f"/{kind}/{verb}",
+        action,
+        description,
+        parameters=list(map(name_parameter, names)),
+        returns={},
+        lenient=True,
     )(handle)
 
 

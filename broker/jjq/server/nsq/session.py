@@ -44,10 +44,10 @@ log = logging.getLogger("jjq.server.nsq")
 _BATCH_KEY = operator.attrgetter("name", "topic", "number")
 _FINS = re.compile(rb"(?:FIN [0-9a-f]{16}\n){0,256}")  # more of them are worth a thread of their own
 _PUB = re.compile(rb"PUB ([.\w-]{1,64})\n(.{4})", re.DOTALL)
-# more input goes to a thread, which writes it in batches
+# Input beyond these limits goes to a thread, which writes it in batches.
 _LOOP_BYTES = 16 << 10
 _LOOP_PUBS = 4
-# client states in nsqd's /stats
+# These are the client states in nsqd's /stats.
 _INITIAL = 0
 _SUBSCRIBED = 3
 _CLOSING = 4
@@ -64,7 +64,7 @@ class Session:
         self._guard = guard
         self._topics = topics
         self._peer = peer
-        self._authenticated: Caller | None = None
+        self._token_caller: Caller | None = None
         self._resources = contextlib.ExitStack()
         self.published: Counter[str] = Counter()
         self._connected_at = int(time.time())
@@ -82,17 +82,17 @@ class Session:
         """Execute the commands that `data` completes. Return the replies and, with `deliver`, any messages."""
         try:
             self._execute_all(data)
-            self._deliver(deliver)
+            self._deliver_messages(deliver)
         except ProtocolError as error:
             self._fail(error)
         if not self.established and self.parser.started and self.tls == self._settings.tls:
-            self.established = self._authenticated is not None or not self._guard.needs_tokens
+            self.established = self._token_caller is not None or not self._guard.needs_tokens
         return self._take_output()
 
-    def _deliver(self, deliver: bool) -> None:
+    def _deliver_messages(self, deliver: bool) -> None:
         if self.consumer is not None:
-            with self._errors("SUB"):
-                self._caller().authorize("channel.use", self.consumer.channel.topic.name)  # it may be revoked
+            with self._translate_errors("SUB"):
+                self._require_caller().authorize("channel.use", self.consumer.channel.topic.name)  # it may be revoked
                 self._output.append(self.consumer.deliver(self._max_bytes if deliver else 0))
 
     def step_now(self, data: bytes, deliver: bool) -> tuple[bytes, bytes | None]:
@@ -104,11 +104,11 @@ class Session:
             return b"", data
         try:
             if data:
-                with self._errors("FIN"):
-                    self._caller().authorize("channel.use", consumer.channel.topic.name)
+                with self._translate_errors("FIN"):
+                    self._require_caller().authorize("channel.use", consumer.channel.topic.name)
                     if not consumer.finish_soon(data.decode().split()[1::2]):
                         return b"", data
-            self._deliver(deliver)
+            self._deliver_messages(deliver)
         except ProtocolError as error:
             self._fail(error)
         return self._take_output(), None
@@ -127,7 +127,7 @@ class Session:
                 if not 0 < size <= min(len(data) - match.end(), self.parser.max_message_bytes):
                     break
                 # These errors mean that nothing was written, and `step` deals with them.
-                with self._errors("PUB"), contextlib.suppress(WouldBlock, TopicDeleted):
+                with self._translate_errors("PUB"), contextlib.suppress(WouldBlock, TopicDeleted):
                     self._push_now(match[1].decode(), data[match.end() : match.end() + size])
                     data = data[match.end() + size :]
                     continue
@@ -138,7 +138,7 @@ class Session:
 
     def _push_now(self, name: str, body: bytes) -> None:
         topic = self._topics.get(name)
-        caller = self._caller()
+        caller = self._require_caller()
         # With several partitions, an attempt that must be repeated would skip one in the rotation.
         if topic is None or topic.partitions > 1:
             raise WouldBlock
@@ -172,33 +172,33 @@ class Session:
             for command in self.parser.feed(data):
                 commands.append(command)
                 if command.name == "IDENTIFY":  # it decides how the following bytes are read
-                    complete = commands
+                    ready_commands = commands
                     commands = []
-                    self._execute(complete)
+                    self._execute(ready_commands)
         finally:  # commands before a malformed one still take effect
             self._execute(commands)
-        if (incomplete := self.parser.incomplete) is not None and incomplete.topic:
-            with self._errors(incomplete.name):  # refuse before buffering a large body
-                self._check_tls(incomplete.name)
-                self._caller().authorize("push", incomplete.topic)
+        if (partial_command := self.parser.incomplete) is not None and partial_command.topic:
+            with self._translate_errors(partial_command.name):  # refuse before buffering a large body
+                self._check_tls(partial_command.name)
+                self._require_caller().authorize("push", partial_command.topic)
 
     def _execute(self, commands: Sequence[Command]) -> None:
         """Consecutive commands of one kind share a write or a transaction."""
         for (name, topic, number), batch in itertools.groupby(commands, _BATCH_KEY):
             self._check_tls(name)
-            with self._errors(name):
+            with self._translate_errors(name):
                 if name in ACTIONS:
-                    ids = [each for command in batch for each in command.ids]
-                    consumer = self._subscribed(name)
-                    self._caller().authorize("channel.use", consumer.channel.topic.name)
+                    ids = [message_id for command in batch for message_id in command.ids]
+                    consumer = self._require_consumer(name)
+                    self._require_caller().authorize("channel.use", consumer.channel.topic.name)
                     self._output.append(consumer.settle(name, ids, number))
                 elif name in ("PUB", "MPUB", "DPUB"):
-                    self._publish(topic, [each.bodies for each in batch], number / 1000 or None)
+                    self._publish(topic, [command.bodies for command in batch], number / 1000 or None)
                 else:
                     for command in batch:
-                        self._control(command)
+                        self._execute_control(command)
 
-    def _control(self, command: Command) -> None:
+    def _execute_control(self, command: Command) -> None:
         name = command.name
         if name in ("IDENTIFY", "AUTH", "SUB") and self.consumer is not None:
             raise ProtocolError("E_INVALID", f"{name} is not allowed after SUB")
@@ -210,10 +210,10 @@ class Session:
             self._subscribe(command.topic, command.channel)
             self._output.append(OK)
         elif name == "RDY":
-            consumer = self._subscribed(name)
+            consumer = self._require_consumer(name)
             consumer.ready = 0 if consumer.closing else command.number
         elif name == "CLS":
-            consumer = self._subscribed(name)
+            consumer = self._require_consumer(name)
             if consumer.closing:
                 raise ProtocolError("E_INVALID", "CLS was already sent")
             consumer.ready = 0
@@ -233,12 +233,12 @@ class Session:
         return response_frame(features(options, tls=upgrade, auth_required=self._guard.needs_tokens))
 
     def _authenticate(self, secret: str) -> bytes:
-        if self._authenticated is not None:
+        if self._token_caller is not None:
             raise ProtocolError("E_INVALID", "AUTH was already sent")
         token = self._guard.token(hashed(secret))
         if token is None:
             raise ProtocolError("E_AUTH_DISABLED", "this broker has no tokens")
-        self._authenticated = self._guard.caller(secret)
+        self._token_caller = self._guard.caller(secret)
         count = len({*token.read, *token.write, *token.admin})
         reply = {"identity": token.name, "identity_url": "", "permission_count": count}
         return response_frame(json.dumps(reply).encode())
@@ -246,7 +246,7 @@ class Session:
     def _subscribe(self, topic: str, channel: str) -> None:
         if self.options.heartbeat_interval < 0:
             raise ProtocolError("E_INVALID", "SUB requires heartbeats")
-        caller = self._caller()
+        caller = self._require_caller()
         caller.authorize("channel.create", topic)
         self._resources.enter_context(self._guard.subscription(caller))
         arguments = self._store, caller, topic, channel, self.options, self.options.hostname or self._peer[0]
@@ -263,33 +263,33 @@ class Session:
             self.published[topic] += len(bodies)
             self._output.append(OK * replies)
 
-        combined = list(itertools.chain.from_iterable(requests))
-        self._caller().may_push(topic, len(combined), sum(map(len, combined)))
+        all_bodies = list(itertools.chain.from_iterable(requests))
+        self._require_caller().may_push(topic, len(all_bodies), sum(map(len, all_bodies)))
         try:
-            push(combined, len(requests))
+            push(all_bodies, len(requests))
         except (SchemaMismatch, RecordTooLarge):
             if len(requests) == 1:
                 raise
-            for each in requests:  # nothing was written, and the error must answer the command that caused it
-                push(each, 1)
+            for request in requests:  # nothing was written, and the error must answer the command that caused it
+                push(request, 1)
 
     def _check_tls(self, name: str) -> None:
         if self._settings.tls and not self.tls and name != "IDENTIFY":
             raise ProtocolError("E_INVALID", "this broker requires TLS; enable tls_v1 in the client")
 
-    def _subscribed(self, name: str) -> Consumer:
+    def _require_consumer(self, name: str) -> Consumer:
         if self.consumer is None:
             raise ProtocolError("E_INVALID", f"{name} is not allowed before SUB")
         return self.consumer
 
-    def _caller(self) -> Caller:
+    def _require_caller(self) -> Caller:
         try:
-            return self._authenticated or self._guard.caller(None)
+            return self._token_caller or self._guard.caller(None)
         except Unauthorized:
             raise ProtocolError("E_AUTH_FIRST", "this broker needs a token; set it as the auth secret") from None
 
     @contextlib.contextmanager
-    def _errors(self, name: str) -> Iterator[None]:
+    def _translate_errors(self, name: str) -> Iterator[None]:
         """Translate a command's errors to NSQ's codes."""
         try:
             yield
@@ -303,8 +303,8 @@ class Session:
             else:
                 code = f"E_{name}_FAILED"
                 log.warning("%s from %s failed: %s", name, self._peer[0], error)
-            visible = error if self._authenticated is None else self._authenticated.redact(error)
-            reason = without_paths(visible.message_for("cli"), self._store.location)
+            visible_error = error if self._token_caller is None else self._token_caller.redact(error)
+            reason = without_paths(visible_error.message_for("cli"), self._store.location)
             raise ProtocolError(code, shortened(reason)) from error
 
     def describe(self) -> dict[str, Any]:
@@ -329,5 +329,5 @@ class Session:
             "tls": self.tls,
             "deflate": False,
             "snappy": False,
-            "authed": self._authenticated is not None,
+            "authed": self._token_caller is not None,
         }

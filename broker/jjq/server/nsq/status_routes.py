@@ -45,7 +45,7 @@ async def nsq_lookup(request: Request) -> Json:
     channels = await request.run(_channel_names, request)
     if channels is None:
         raise RequestError("TOPIC_NOT_FOUND", "topic_not_found")
-    return _json({"channels": channels, "producers": await request.run(_brokers, request)})
+    return _json({"channels": channels, "producers": await request.run(_list_brokers, request)})
 
 
 @table.operation("GET", "/topics", "topic.list", "List topic names.", returns=dict, scope="list", lenient=True)
@@ -72,12 +72,12 @@ async def nsq_channels(request: Request) -> Json:
 async def nsq_nodes(request: Request) -> Json:
     names = await request.run(_topic_names, request)
     topics = {"topics": names, "tombstones": [False] * len(names)}
-    return _json({"producers": [each | topics for each in await request.run(_brokers, request)]})
+    return _json({"producers": [broker | topics for broker in await request.run(_list_brokers, request)]})
 
 
 def _topic_names(request: Request) -> list[str]:
     names = internals(request.store).topic_ids().values()
-    return sorted(each for each in names if is_name(each) and request.caller.can("any", each))
+    return sorted(name for name in names if is_name(name) and request.caller.can("any", name))
 
 
 def _channel_names(request: Request) -> list[str] | None:
@@ -87,28 +87,29 @@ def _channel_names(request: Request) -> list[str] | None:
         channels = request.store.channels(topic)
     except (TopicNotFound, InvalidName):
         return None
-    return [each.name for each in channels] if request.can_read(topic) else []
+    return [channel.name for channel in channels] if request.can_read(topic) else []
 
 
-def _brokers(request: Request) -> list[dict[str, Any]]:
+def _list_brokers(request: Request) -> list[dict[str, Any]]:
     brokers = []
-    for each in request.store.brokers():  # none are registered in a directory store
-        if each.nsq is not None:
-            tcp = urlsplit(each.nsq)
-            http = urlsplit(each.http or "")
-            brokers.append(_broker(tcp.hostname or "", tcp.port or 0, http.port or 0, each.version))
-    return brokers if brokers or _server(request) is None else [_this_broker(request)]
+    for broker in request.store.brokers():  # none are registered in a directory store
+        if broker.nsq is not None:
+            tcp = urlsplit(broker.nsq)
+            http = urlsplit(broker.http or "")
+            brokers.append(_describe_broker(tcp.hostname or "", tcp.port or 0, http.port or 0, broker.version))
+    return brokers if brokers or _nsq_server(request) is None else [_this_broker(request)]
 
 
 def _this_broker(request: Request) -> dict[str, Any]:
     """Advertise the name that the client used, which is known to be reachable and to match the certificate."""
     address, http_port = request.scope.get("server") or ("", 0)
-    nsq = _server(request)
+    nsq = _nsq_server(request)
     host = request.host_name or address
-    return _broker(host, 0 if nsq is None else nsq.port, http_port, VERSION) | {"hostname": socket.gethostname()}
+    broker = _describe_broker(host, 0 if nsq is None else nsq.port, http_port, VERSION)
+    return broker | {"hostname": socket.gethostname()}
 
 
-def _broker(host: str, tcp_port: int, http_port: int, version: str) -> dict[str, Any]:
+def _describe_broker(host: str, tcp_port: int, http_port: int, version: str) -> dict[str, Any]:
     return {
         "hostname": host,
         "broadcast_address": host,
@@ -120,10 +121,10 @@ def _broker(host: str, tcp_port: int, http_port: int, version: str) -> dict[str,
 
 
 def _sessions(request: Request) -> list[Session]:
-    return [] if (server := _server(request)) is None else server.sessions()
+    return [] if (server := _nsq_server(request)) is None else server.sessions()
 
 
-def _server(request: Request) -> NsqServer | None:
+def _nsq_server(request: Request) -> NsqServer | None:
     server = request.state.peers.get("nsq")
     return server if isinstance(server, NsqServer) else None
 
@@ -167,111 +168,116 @@ async def info(request: Request) -> Json:
 )
 async def nsq_stats(request: Request) -> Response:
     verdict = await request.state.health.check()
-    topics, damaged = await request.run(_stats, request)
+    topics, damage = await request.run(_collect_stats, request)
     health = "OK" if verdict.ok else f"NOK - {verdict.reason}"
-    started = int(request.state.counters.started_at)
+    started_at = int(request.state.counters.started_at)
     if request.arguments["format"] == "json":
         return _json(
             {
                 "version": VERSION,
                 "health": health,
-                "start_time": started,
+                "start_time": started_at,
                 "topics": topics,
-                "producers": _publishers(request) if _with_clients(request) else [],
-                "damaged": damaged,
+                "producers": _list_publishers(request) if _includes_clients(request) else [],
+                "damaged": damage,
             }
         )
-    lines = _lines(health, topics) + [f"   damaged: {each['what']} {each['name']}: {each['error']}" for each in damaged]
+    lines = _format_stats(health, topics)
+    lines += [f"   damaged: {fault['what']} {fault['name']}: {fault['error']}" for fault in damage]
     return Response("\n".join(lines) + "\n", media_type="text/plain")
 
 
-def _with_clients(request: Request) -> bool:
+def _includes_clients(request: Request) -> bool:
     return request.arguments["include_clients"] not in ("false", "0")
 
 
-def _publishers(request: Request) -> list[dict[str, Any]]:
-    only = request.arguments["topic"]
+def _list_publishers(request: Request) -> list[dict[str, Any]]:
+    topic_filter = request.arguments["topic"]
     publishers = []
     for session in _sessions(request):
         counts = [
             {"topic": topic, "count": count}
             for topic, count in dict(session.published).items()
-            if (not only or topic == only) and request.can_read(topic)
+            if (not topic_filter or topic == topic_filter) and request.can_read(topic)
         ]
         if counts:
             publishers.append(session.describe() | {"pub_counts": counts})
     return publishers
 
 
-def _stats(request: Request) -> tuple[list[dict[str, Any]], Damaged]:
-    only = request.arguments["topic"]
-    channel = request.arguments["channel"]
-    if only:
-        request.allow("stats", only)
+def _collect_stats(request: Request) -> tuple[list[dict[str, Any]], Damaged]:
+    topic_filter = request.arguments["topic"]
+    channel_filter = request.arguments["channel"]
+    if topic_filter:
+        request.allow("stats", topic_filter)
     try:
-        found = request.store.stats(only or None)
+        stats = request.store.stats(topic_filter or None)
     except (TopicNotFound, InvalidName):
         return [], []
-    connected = {each.consumer.id: each.describe() for each in _sessions(request) if each.consumer is not None}
+    clients_by_id = {
+        session.consumer.id: session.describe() for session in _sessions(request) if session.consumer is not None
+    }
     channels: dict[str, list[dict[str, Any]]] = {}
-    for each in found["channels"]:
-        listed = channels.setdefault(each["topic"], [])
-        if not channel or each["name"] == channel:
-            listed.append(_channel(each, connected, _with_clients(request), found["at"]))
-    damaged = [each for each in request.visible_damage(found["damaged"]) if request.can_read(each["topic"])]
+    for channel_stats in stats["channels"]:
+        topic_channels = channels.setdefault(channel_stats["topic"], [])
+        if not channel_filter or channel_stats["name"] == channel_filter:
+            topic_channels.append(
+                _describe_channel(channel_stats, clients_by_id, _includes_clients(request), stats["at"])
+            )
+    damage = [fault for fault in request.visible_damage(stats["damaged"]) if request.can_read(fault["topic"])]
     topics = [
         {
-            "topic_name": each["name"],
-            "channels": channels.get(each["name"], []),
-            "depth": 0 if each["name"] in channels else each["records"],
-            "backend_depth": 0 if each["name"] in channels else each["records"],
-            "message_count": each["pushed_records"],
-            "message_bytes": each["pushed_bytes"],
-            "paused": each["paused"],
+            "topic_name": topic["name"],
+            "channels": channels.get(topic["name"], []),
+            "depth": 0 if topic["name"] in channels else topic["records"],
+            "backend_depth": 0 if topic["name"] in channels else topic["records"],
+            "message_count": topic["pushed_records"],
+            "message_bytes": topic["pushed_bytes"],
+            "paused": topic["paused"],
             "e2e_processing_latency": _NO_LATENCIES,
         }
-        for each in found["topics"]
-        if request.can_read(each["name"])
+        for topic in stats["topics"]
+        if request.can_read(topic["name"])
     ]
-    return topics, damaged
+    return topics, damage
 
 
-def _channel(
-    each: Mapping[str, Any], connected: Mapping[str, dict[str, Any]], with_clients: bool, now_us: int
+def _describe_channel(
+    channel: Mapping[str, Any], clients_by_id: Mapping[str, dict[str, Any]], with_clients: bool, now_us: int
 ) -> dict[str, Any]:
     clients = [
         {
-            "client_id": one["id"],
-            "hostname": one["host"],
-            "in_flight_count": one["in_flight"],
-            "connect_ts": int(one["started_at"] / 1_000_000),
-            "connected_s": int((now_us - one["started_at"]) / 1_000_000),
+            "client_id": consumer["id"],
+            "hostname": consumer["host"],
+            "in_flight_count": consumer["in_flight"],
+            "connect_ts": int(consumer["started_at"] / 1_000_000),
+            "connected_s": int((now_us - consumer["started_at"]) / 1_000_000),
         }
-        | connected.get(one["id"], {})
-        for one in each["consumers"]
+        | clients_by_id.get(consumer["id"], {})
+        for consumer in channel["consumers"]
     ]
     return {
-        "channel_name": each["name"],
-        "depth": each["depth"],
-        "backend_depth": each["depth"],
-        "in_flight_count": each["in_flight"],
-        "deferred_count": each["deferred"],
-        "message_count": sum(each[state] for state in _MESSAGE_STATES),
-        "requeue_count": each["requeued"],
-        "timeout_count": each["timed_out"],
+        "channel_name": channel["name"],
+        "depth": channel["depth"],
+        "backend_depth": channel["depth"],
+        "in_flight_count": channel["in_flight"],
+        "deferred_count": channel["deferred"],
+        "message_count": sum(channel[state] for state in _MESSAGE_STATES),
+        "requeue_count": channel["requeued"],
+        "timeout_count": channel["timed_out"],
         "client_count": len(clients),
         "clients": clients if with_clients else [],
-        "paused": each["paused"],
+        "paused": channel["paused"],
         "e2e_processing_latency": _NO_LATENCIES,
     }
 
 
-def _lines(health: str, topics: list[dict[str, Any]]) -> list[str]:
+def _format_stats(health: str, topics: list[dict[str, Any]]) -> list[str]:
     lines = [f"jjq {VERSION}", f"Health: {health}", "", "Topics:"]
-    for each in topics:
-        prefix = "*P " if each["paused"] else "   "
-        lines.append(f"{prefix}[{each['topic_name']}] depth: {each['depth']} msgs: {each['message_count']}")
-        for channel in each["channels"]:
+    for topic in topics:
+        prefix = "*P " if topic["paused"] else "   "
+        lines.append(f"{prefix}[{topic['topic_name']}] depth: {topic['depth']} msgs: {topic['message_count']}")
+        for channel in topic["channels"]:
             prefix = "*P " if channel["paused"] else "   "
             lines.append(
                 f"   {prefix}[{channel['channel_name']}] depth: {channel['depth']} inflt: {channel['in_flight_count']} "

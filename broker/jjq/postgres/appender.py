@@ -92,7 +92,7 @@ class PostgresAppender:
         self._lifecycle = lifecycle
         self._notifications = notifications
         self._followers = followers
-        self.partitions: OnFirstUse[tuple[str, int], _PartitionAppender] = OnFirstUse(self._partition)
+        self.partitions: OnFirstUse[tuple[str, int], _PartitionAppender] = OnFirstUse(self._open_partition)
         self.after_fork()
 
     def after_fork(self) -> None:
@@ -104,7 +104,7 @@ class PostgresAppender:
             with mutex:  # waits for a running append
                 pass
 
-    def _partition(self, key: tuple[str, int]) -> _PartitionAppender:
+    def _open_partition(self, key: tuple[str, int]) -> _PartitionAppender:
         self._lifecycle.check_open(write=True)
         return self.partitions.setdefault(key, _PartitionAppender(self, *key))
 
@@ -125,20 +125,23 @@ class PostgresAppender:
         self._lifecycle.check_open(write=True)
         while requests:
             # Each statement takes the requests of one kind that no earlier one of their partition holds back.
-            small, large, later = self._split(topic_id, requests)
-            attempted: Sequence[tuple[int, Request]] = small or large
+            small_requests, large_requests, later_requests = self._split_by_size(topic_id, requests)
+            attempted_requests: Sequence[tuple[int, Request]] = small_requests or large_requests
             try:
-                if small:
-                    self._submit(topic_id, _Push(small, partition_count, sum(each.size for _, each in small)))
-                    attempted = large
+                if small_requests:
+                    self._submit(
+                        topic_id,
+                        _Push(small_requests, partition_count, sum(request.size for _, request in small_requests)),
+                    )
+                    attempted_requests = large_requests
                     partition_count = 0
-                if large:
-                    self._append_objects(topic_id, large, partition_count)
+                if large_requests:
+                    self._append_objects(topic_id, large_requests, partition_count)
             except JjqError as error:
-                for _, request in attempted:
+                for _, request in attempted_requests:
                     request.error = error if request.offset < 0 else None
                 raise
-            requests = later
+            requests = later_requests
             partition_count = 0
 
     def append_topics(self, writes: Sequence[TopicAppend]) -> None:
@@ -149,56 +152,56 @@ class PostgresAppender:
         # The first topic is sent at once, and the concurrent others share one more round trip.
         list(overlapped(append, writes) if len(writes) > 2 else map(append, writes))
 
-    def _split(
+    def _split_by_size(
         self, topic_id: str, requests: Sequence[tuple[int, Request]]
     ) -> tuple[list[tuple[int, Request]], list[tuple[int, Append]], list[tuple[int, Request]]]:
         """Splits each partition's requests into leading small ones, the large ones that follow, and the rest."""
-        small: list[tuple[int, Request]] = []
-        large: list[tuple[int, Append]] = []
-        later: list[tuple[int, Request]] = []
-        has_large = set()
-        has_later = set()
+        small_requests: list[tuple[int, Request]] = []
+        large_requests: list[tuple[int, Append]] = []
+        later_requests: list[tuple[int, Request]] = []
+        large_partitions = set()
+        deferred_partitions = set()
         for partition, request in requests:
             is_large = request.size > INLINE_BYTES and not self._definitions.of(topic_id).is_ephemeral
-            if partition in has_later or (partition in has_large and not is_large):
-                has_later.add(partition)
-                later.append((partition, request))
+            if partition in deferred_partitions or (partition in large_partitions and not is_large):
+                deferred_partitions.add(partition)
+                later_requests.append((partition, request))
             elif is_large:
                 assert isinstance(request, Append)
-                has_large.add(partition)
-                large.append((partition, request))
+                large_partitions.add(partition)
+                large_requests.append((partition, request))
             else:
-                small.append((partition, request))
-        return small, large, later
+                small_requests.append((partition, request))
+        return small_requests, large_requests, later_requests
 
     # Inline appends
 
     def _submit(self, topic_id: str, push: _Push) -> None:
-        if (found := self._groups.get(topic_id)) is None:
+        if (mutex_and_group := self._groups.get(topic_id)) is None:
             mutex = threading.Lock()
-            found = self._groups.setdefault(topic_id, (mutex, GroupCommit(mutex)))
-        found[1].submit(push, lambda pushes: self._write(topic_id, pushes))
+            mutex_and_group = self._groups.setdefault(topic_id, (mutex, GroupCommit(mutex)))
+        mutex_and_group[1].submit(push, lambda pushes: self._write(topic_id, pushes))
 
     def _write(self, topic_id: str, pushes: list[_Push]) -> None:
         """Sets the result of each push. The caller holds the topic's mutex."""
         may_roll = False
         try:
-            while pending := [each for each in pushes if each.offset < 0 and each.error is None]:
-                definition = self._writable(topic_id)
+            while pending_pushes := [push for push in pushes if push.offset < 0 and push.error is None]:
+                definition = self._writable_definition(topic_id)
                 if not (may_roll or definition.is_ephemeral):
                     self._backlog.make_room()
-                routed = [each for each in pending if self._is_routed(each, definition.row)]
-                self._send(definition, routed, may_roll)
-                for each in routed:
-                    each.offset = 0 if all(request.offset >= 0 for _, request in each.requests) else -1
+                routed_pushes = [push for push in pending_pushes if self._check_routing(push, definition.row)]
+                self._send(definition, routed_pushes, may_roll)
+                for push in routed_pushes:
+                    push.offset = 0 if all(request.offset >= 0 for _, request in push.requests) else -1
                 may_roll = True
         except JjqError as error:
             if pushes[0].offset < 0:
                 raise
-            for each in pushes:  # this thread's own push was written by an earlier statement
-                each.error = each.error or error
+            for push in pushes:  # this thread's own push was written by an earlier statement
+                push.error = push.error or error
 
-    def _writable(self, topic_id: str) -> Definition:
+    def _writable_definition(self, topic_id: str) -> Definition:
         """Raises TopicDeleted if the topic was replaced or renamed."""
         definition = self._definitions.of(topic_id)
         metadata = self._metadata.of(topic_id)
@@ -208,18 +211,20 @@ class PostgresAppender:
             metadata.check_writable(definition.row)
         return definition
 
-    def _is_routed(self, push: _Push, topic: TopicRow) -> bool:
+    def _check_routing(self, push: _Push, topic: TopicRow) -> bool:
         """Returns False, after setting its error, if partitions were added before any of the push was written."""
         if not 0 < push.partition_count < topic.partitions:
             return True
-        tagged = {
-            receipt_id(topic.id, partition, each.producer, each.sequence): each
-            for partition, each in push.requests
-            if isinstance(each, Append) and each.producer
+        requests_by_receipt = {
+            receipt_id(topic.id, partition, request.producer, request.sequence): request
+            for partition, request in push.requests
+            if isinstance(request, Append) and request.producer
         }
-        for name, offset, timestamp in self._driver.rows("receipts", ids=list(tagged)) if tagged else ():
-            tagged[name].offset = offset
-            tagged[name].timestamp = timestamp
+        for receipt, offset, timestamp in (
+            self._driver.rows("receipts", ids=list(requests_by_receipt)) if requests_by_receipt else ()
+        ):
+            requests_by_receipt[receipt].offset = offset
+            requests_by_receipt[receipt].timestamp = timestamp
         if all(request.offset < 0 for _, request in push.requests):
             push.error = MorePartitions()
         return push.error is None
@@ -227,16 +232,16 @@ class PostgresAppender:
     def _send(self, definition: Definition, pushes: list[_Push], may_roll: bool) -> None:
         """Appends in one statement. Requests stay unwritten if the definition is stale or a segment has filled up."""
         topic = definition.row
-        by_partition = dict[int, list[Request]]()
+        requests_by_partition = dict[int, list[Request]]()
         for push in pushes:
             for partition, request in push.requests:
                 if request.offset < 0:
-                    by_partition.setdefault(partition, []).append(request)
+                    requests_by_partition.setdefault(partition, []).append(request)
         batches = list[_Batch]()
         bodies = bytearray()
-        for partition, requests in sorted(by_partition.items()):
-            encoded = encode_all(requests, self._metadata.of(topic.id), topic.schema_version)
-            for group, message in zip(*encoded, strict=True):
+        for partition, requests in sorted(requests_by_partition.items()):
+            encoding = encode_all(requests, self._metadata.of(topic.id), topic.schema_version)
+            for group, message in zip(*encoding, strict=True):
                 producer = b"" if group[0].sequenced else message.producer
                 receipt = receipt_id(topic.id, partition, producer, message.sequence)
                 batches.append(_Batch(partition, group, message, receipt))
@@ -247,77 +252,81 @@ class PostgresAppender:
             "may_roll": may_roll,
             "sequenced": any(batch.requests[0].sequenced for batch in batches),
             "resendable": [batch.receipt for batch in batches if batch.message.producer],
-            "batches": [_describe(batch, bodies) for batch in batches],
+            "batches": [_describe_batch(batch, bodies) for batch in batches],
         }
         sent_at = time.monotonic()
-        appended = set()
-        unread = set()
-        sent = self._statements.send(fields, bodies)
-        reply = sent["reply"]
-        new = set(sent["new"])
+        appended_partitions = set()
+        uncached_partitions = set()
+        response = self._statements.send(fields, bodies)
+        reply = response["reply"]
+        new_receipts = set(response["new"])
         for batch, result in zip(batches, reply["results"], strict=True):
-            if result and not _refuse(batch.requests[0], result):
-                is_new = reply["current"] and (not batch.message.producer or batch.receipt in new)
-                new.discard(batch.receipt)  # a resend may be in the same statement as its original
-                _settle(batch, result[0], result[1])
-                appended.add(batch.partition)
+            if result and not _settle_refusal(batch.requests[0], result):
+                is_new = reply["current"] and (not batch.message.producer or batch.receipt in new_receipts)
+                new_receipts.discard(batch.receipt)  # a resend may be in the same statement as its original
+                _acknowledge_batch(batch, result[0], result[1])
+                appended_partitions.add(batch.partition)
                 # For a resend, the log holds an earlier copy, which may differ.
                 if not (is_new and self._hand_over(definition, batch, sent_at)):
-                    unread.add(batch.partition)
+                    uncached_partitions.add(batch.partition)
         self._backlog.may_have_grown |= reply["rolled"] and not definition.is_ephemeral
         if not reply["current"]:
             self._definitions.forget(topic.id)
-        if appended:
-            self._notifications.on_change(topic.id, unread)
-            self._notifications.announce_to_others(topic.id, appended)
+        if appended_partitions:
+            self._notifications.on_change(topic.id, uncached_partitions)
+            self._notifications.announce_to_others(topic.id, appended_partitions)
 
     def _hand_over(self, definition: Definition, batch: _Batch, sent_at: float) -> bool:
         """Gives a committed batch to its partition's follower. Returns False if readers must get it from the store."""
         topic = definition.row
-        first = batch.requests[0]
+        request = batch.requests[0]
         if (follower := self._followers.get(topic.id, batch.partition)) is None:
             return False
-        message = batch.message.stamped(first.timestamp) if first.stamps is None else batch.message
-        if len(data := b"".join((message.head, *message.body))) > MAX_BYTES:
+        message = batch.message.stamped(request.timestamp) if request.stamps is None else batch.message
+        if len(message_bytes := b"".join((message.head, *message.body))) > MAX_BYTES:
             return False
         metadata = self._metadata.of(topic.id)
         version = topic.schema_version
         try:
-            recent = RecentBatch(first.offset, message.rows, data, len(data), metadata, version)
+            recent_batch = RecentBatch(
+                request.offset, message.rows, message_bytes, len(message_bytes), metadata, version
+            )
         except JjqError:  # a failover drops the cached schemas, but a committed append must not fail
             return False
-        self._followers.add(follower, (topic.name, definition.fields["tag"]), [recent], sent_at)
+        self._followers.add(follower, (topic.name, definition.fields["tag"]), [recent_batch], sent_at)
         return True
 
     # Large appends
 
     def _append_objects(self, topic_id: str, requests: list[tuple[int, Append]], partition_count: int) -> None:
-        requests = sorted(requests, key=lambda each: each[0])
+        requests = sorted(requests, key=lambda routed_request: routed_request[0])
         topic = self._metadata.of(topic_id).row()
-        staged = list[StagedFile]()
+        staged_files = list[StagedFile]()
         self._metadata.of(topic_id).check_writable(topic)
-        ends = self._tails.ends(topic_id, [partition for partition, _ in requests])
-        described = []
-        counts = list[int]()
+        partition_ends = self._tails.ends(topic_id, [partition for partition, _ in requests])
+        descriptions = []
+        file_counts = list[int]()
         writer = None
         try:
-            for (partition, request), end in zip(requests, ends, strict=True):
-                writer = PartitionWriter(self._sink, topic, partition, None, staged)
-                writer.add(self._stamped(topic, request, end.prefix_max_ts))
+            for (partition, request), end in zip(requests, partition_ends, strict=True):
+                writer = PartitionWriter(self._sink, topic, partition, None, staged_files)
+                writer.add(self._build_physical_batch(topic, request, end.prefix_max_ts))
                 writer.finish()
-                counts.append(len(staged) - sum(counts))
-            staged = self._sink.persist(staged)
-            remaining = iter(staged)
-            for (partition, request), count in zip(requests, counts, strict=True):
-                files = [asdict(each) | {"key": staged_key(each)} for each in itertools.islice(remaining, count)]
+                file_counts.append(len(staged_files) - sum(file_counts))
+            staged_files = self._sink.persist(staged_files)
+            remaining_files = iter(staged_files)
+            for (partition, request), count in zip(requests, file_counts, strict=True):
+                files = [asdict(file) | {"key": staged_key(file)} for file in itertools.islice(remaining_files, count)]
                 receipt = receipt_id(topic_id, partition, request.producer, request.sequence)
-                described.append(
+                descriptions.append(
                     {"partition": partition, "request": receipt, "first_ts": request.timestamp, "files": files}
-                    | {"rows": request.rows, "sequenced": _sequenced(request)}
+                    | {"rows": request.rows, "sequenced": _sequence_fields(request)}
                 )
-            function = "append_sequenced_uploads" if any(each.sequenced for _, each in requests) else "append_uploads"
+            function = (
+                "append_sequenced_uploads" if any(request.sequenced for _, request in requests) else "append_uploads"
+            )
             reply = self._driver.call(
-                function, topic_id=topic_id, partition_count=partition_count, requests=json.dumps(described)
+                function, topic_id=topic_id, partition_count=partition_count, requests=json.dumps(descriptions)
             )
             if reply["results"] is None:
                 self._metadata.of(topic_id).row()  # raises TopicDeleted
@@ -326,57 +335,59 @@ class PostgresAppender:
             if writer is not None:
                 writer.abandon()
             with contextlib.suppress(JjqError):
-                self._sink.discard(staged)
+                self._sink.discard(staged_files)
             raise
         for (_, request), result in zip(requests, reply["results"], strict=True):
-            if not _refuse(request, result):
+            if not _settle_refusal(request, result):
                 request.offset, request.timestamp = result
         self._backlog.may_have_grown = True
         self._notifications.announce(topic_id, {partition for partition, _ in requests})
 
-    def _stamped(self, topic: TopicRow, request: Append, prefix_max_ts: int) -> pa.RecordBatch:
+    def _build_physical_batch(self, topic: TopicRow, request: Append, prefix_max_ts: int) -> pa.RecordBatch:
         """The request's physical columns. Also sets its timestamp."""
         if request.stamps is None:
             request.timestamp = max(self._driver.now_us(), prefix_max_ts)
-            stamps = pa.repeat(integers([request.timestamp], pa.int64())[0], request.rows)
+            timestamps = pa.repeat(integers([request.timestamp], pa.int64())[0], request.rows)
         else:
-            request.timestamp, stamps = request.stamps[0], integers(request.stamps, pa.int64())
+            request.timestamp, timestamps = request.stamps[0], integers(request.stamps, pa.int64())
         schema = self._metadata.of(topic.id).physical(topic.schema_version)
-        return batch_for(request, schema, topic.schema_version).add_column(0, schema.field(0), stamps.view(TIMESTAMP))
+        return batch_for(request, schema, topic.schema_version).add_column(
+            0, schema.field(0), timestamps.view(TIMESTAMP)
+        )
 
 
-def _describe(batch: _Batch, bodies: bytearray) -> dict[str, object]:
+def _describe_batch(batch: _Batch, bodies: bytearray) -> dict[str, object]:
     """Adds a batch's message to `bodies`, and returns its entry for the SQL function `append_batches`."""
     message = batch.message
-    first = batch.requests[0]
+    first_request = batch.requests[0]
     body = b"".join((message.head, *message.body))
-    stamps = first.stamps
-    at = len(bodies)
+    timestamps = first_request.stamps
+    position = len(bodies)
     bodies += body
     return {
         "partition": batch.partition,
         "request": batch.receipt,
-        "sequenced": _sequenced(first),
+        "sequenced": _sequence_fields(first_request),
         "rows": message.rows,
-        "times": None if stamps is None else [stamps[0], message.min_ts, message.max_ts],
+        "times": None if timestamps is None else [timestamps[0], message.min_ts, message.max_ts],
         "crc": crc32c(body),
-        "at": at,
+        "at": position,
         "length": len(body),
     }
 
 
-def _settle(batch: _Batch, offset: int, timestamp: int) -> None:
+def _acknowledge_batch(batch: _Batch, offset: int, timestamp: int) -> None:
     for request in batch.requests:
         request.timestamp = timestamp if request is batch.requests[0] or request.stamps is None else request.stamps[0]
         request.offset = offset
         offset += request.rows
 
 
-def _sequenced(request: Request) -> list[int] | None:
+def _sequence_fields(request: Request) -> list[int] | None:
     return None if request.sequenced is None else list(map(int, request.sequenced))
 
 
-def _refuse(request: Request, result: list[int]) -> bool:
+def _settle_refusal(request: Request, result: list[int]) -> bool:
     """Settles a request, and returns True, if its result is a refusal."""
     if result[0] < 0 and isinstance(request, Append):
         request.refuse(_REFUSALS[result[0]]())
@@ -389,10 +400,10 @@ class _PartitionAppender:
     def __init__(self, appender: PostgresAppender, topic_id: str, partition: int) -> None:
         self._appender = appender
         self._topic_id = topic_id
-        self._partition = partition
+        self._open_partition = partition
 
     def append(self, request: Request) -> None:
-        self._appender.append(self._topic_id, ((self._partition, request),), request.partition_count)
+        self._appender.append(self._topic_id, ((self._open_partition, request),), request.partition_count)
 
     def append_value(
         self,

@@ -23,37 +23,41 @@ class PostgresBulkReads:
 
     def cover(self, ranges: Sequence[tuple[str, OffsetRange]]) -> tuple[list[Coverage | None], dict[str, str]]:
         rows = self._tails.cover_all(ranges)
-        found = [row and coverage(each, *row) for (_, each), row in zip(ranges, rows, strict=True)]
-        return found, {topic_id: str(row[0].name) for (topic_id, _), row in zip(ranges, rows, strict=True) if row}
+        coverages = [row and coverage(offset_range, *row) for (_, offset_range), row in zip(ranges, rows, strict=True)]
+        return coverages, {topic_id: str(row[0].name) for (topic_id, _), row in zip(ranges, rows, strict=True) if row}
 
     def reader(self, topic_id: str, segment: Segment) -> InlineReader:
         return InlineReader(self._driver, segment.uuid, self._metadata.of(topic_id).physical(segment.schema_version))
 
     def scan(self, ranges: Sequence[tuple[str, StreamRange]]) -> list[Batches]:
-        segments, starts, ends = zip(*(each for _, each in ranges), strict=True)
-        found = self._fetch("batches_in_ranges", segments, starts=array(starts), ends=array(ends))
+        segments, start_offsets, end_offsets = zip(*(stream_range for _, stream_range in ranges), strict=True)
+        rows_by_range = self._fetch("batches_in_ranges", segments, starts=array(start_offsets), ends=array(end_offsets))
 
-        def decode(wanted: tuple[str, StreamRange], rows: list[Row]) -> Batches:
-            yield from self.reader(wanted[0], wanted[1].segment).decode(rows, wanted[1].start)
+        def decode(topic_range: tuple[str, StreamRange], rows: list[Row]) -> Batches:
+            yield from self.reader(topic_range[0], topic_range[1].segment).decode(rows, topic_range[1].start)
 
-        return list(map(decode, ranges, found))
+        return list(map(decode, ranges, rows_by_range))
 
     def seek(self, topic_id: str, segments: Sequence[Segment], ts: int) -> dict[str, int]:
-        offsets = {each.uuid: each.base for each in segments if each.min_ts >= ts}
-        others = [each for each in segments if each.uuid not in offsets]
-        for segment, rows in zip(others, self._fetch("batches_reaching", others, ts=ts), strict=True):
+        offsets = {segment.uuid: segment.base for segment in segments if segment.min_ts >= ts}
+        searched_segments = [segment for segment in segments if segment.uuid not in offsets]
+        for segment, rows in zip(
+            searched_segments, self._fetch("batches_reaching", searched_segments, ts=ts), strict=True
+        ):
             if rows:
                 offsets[segment.uuid] = self.reader(topic_id, segment).seek_in(rows, ts)
         return offsets
 
     def _fetch(self, query: str, segments: Sequence[Segment], **values: object) -> list[list[Row]]:
-        found: list[list[Row]] = [[] for _ in segments]
-        for row in self._driver.rows(query, segments=[each.uuid for each in segments], **values) if segments else ():
-            found[row[0] - 1].append(row[1:])
-        return [sorted(rows) for rows in found]
+        rows_by_segment: list[list[Row]] = [[] for _ in segments]
+        for row in (
+            self._driver.rows(query, segments=[segment.uuid for segment in segments], **values) if segments else ()
+        ):
+            rows_by_segment[row[0] - 1].append(row[1:])
+        return [sorted(rows) for rows in rows_by_segment]
 
 
-def coverage(wanted: OffsetRange, end: End, closed: list[Segment]) -> Coverage:
-    if end.active is not None and max(wanted.start, end.active.base) < min(wanted.end, end.active.end):
-        return Coverage(end.offsets, [*closed, end.active])
-    return Coverage(end.offsets, closed)
+def coverage(offset_range: OffsetRange, end: End, closed_segments: list[Segment]) -> Coverage:
+    if end.active is not None and max(offset_range.start, end.active.base) < min(offset_range.end, end.active.end):
+        return Coverage(end.offsets, [*closed_segments, end.active])
+    return Coverage(end.offsets, closed_segments)

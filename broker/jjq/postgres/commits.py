@@ -26,7 +26,7 @@ from jjq.storage.schema_changes import SchemaChanges
 from jjq.storage.stage_writer import decode_rows
 from jjq.storage.topic_cache import TopicCache
 
-_FIELDS = [each.name for each in fields(StagedFile)]
+_FIELDS = [field.name for field in fields(StagedFile)]
 
 
 class Commits:
@@ -48,22 +48,22 @@ class Commits:
 
     def commit(self, batch: CommitBatch) -> Committed:
         """See `SegmentSink.commit`. The caller has checked that the uploaded files exist."""
-        seen: set[str] = set()
+        seen_ids: set[str] = set()
         for file in batch.staged:
-            if file.uuid in seen:
-                raise committed_before(file.uuid, _path(file))
-            seen.add(file.uuid)
+            if file.uuid in seen_ids:
+                raise committed_before(file.uuid, _garbage_key(file))
+            seen_ids.add(file.uuid)
         inline_topics = {file.topic_id for file in batch.staged if isinstance(file, StagedRows)}
         if not all(self._definitions.of(topic_id).is_ephemeral for topic_id in inline_topics):
             self._backlog.make_room()
         is_plain = batch.also is None and batch.check is None and not append_times(batch.staged)
         if is_plain and not SchemaChanges(self._catalog, batch.staged).topic_ids:
-            done = self._send(batch, batch.staged)
+            commit = self._send(batch, batch.staged)
         else:
-            done = self._driver.retry(lambda: self._commit_with_changes(batch))
+            commit = self._driver.retry(lambda: self._commit_with_changes(batch))
         for topic_id in {file.topic_id for file in batch.staged}:
             self._notify(topic_id)
-        return done
+        return commit
 
     def _commit_with_changes(self, batch: CommitBatch) -> Committed:
         changes = SchemaChanges(self._catalog, batch.staged)
@@ -72,24 +72,28 @@ class Commits:
             scope = None
         with (self._driver if scope is None else self._driver.scoped(scope)).enclose() as tx:
             if batch.check is not None:
-                written = sorted({(file.topic_id, file.partition) for file in batch.staged})
-                files = json.dumps([{"topic_id": topic_id, "partition": each} for topic_id, each in written])
+                partitions = sorted({(file.topic_id, file.partition) for file in batch.staged})
+                files = json.dumps(
+                    [{"topic_id": topic_id, "partition": partition} for topic_id, partition in partitions]
+                )
                 self._driver.call("lock_for_commit", writer=batch.writer and batch.writer[0], files=files)
                 batch.check()
             for topic_id in changes.topic_ids:
                 changes.plan(self._metadata.of(topic_id).row())
-            done = self._send(batch, [changes.versioned(file) for file in batch.staged], changes.topics)
-            if done.transaction is not None:
+            commit = self._send(batch, [changes.versioned(file) for file in batch.staged], changes.topics)
+            if commit.transaction is not None:
                 for topic in changes.topics:
                     self._driver.call("close_tails", topic_id=topic.id, due=None)
                 changes.apply(tx)
                 if times := append_times(batch.staged):
                     tx.run("set_append_times", times=json.dumps(times))
                 if batch.also is not None:
-                    batch.also(tx, done.positions)
-        return done
+                    batch.also(tx, commit.positions)
+        return commit
 
-    def _send(self, batch: CommitBatch, staged: Sequence[StagedFile], altered: Sequence[TopicRow] = ()) -> Committed:
+    def _send(
+        self, batch: CommitBatch, staged: Sequence[StagedFile], altered_topics: Sequence[TopicRow] = ()
+    ) -> Committed:
         staged = sorted(staged, key=lambda file: (file.topic_id, file.partition))  # stable, so files keep their order
         inline_topics = {file.topic_id for file in staged if isinstance(file, StagedRows)}
         transaction = uuid.uuid4().hex
@@ -100,15 +104,15 @@ class Commits:
         while True:
             definitions = {topic_id: self._definitions.of(topic_id) for topic_id in inline_topics}
             bodies = bytearray()
-            files = [self._describe(file, definitions, bodies) for file in staged]
+            files = [self._describe_file(file, definitions, bodies) for file in staged]
             reply = self._driver.call(
                 "commit_files",
                 request=transaction,
                 writer=json.dumps(writer),
-                definitions=json.dumps({topic_id: each.fields for topic_id, each in definitions.items()}),
+                definitions=json.dumps({topic_id: definition.fields for topic_id, definition in definitions.items()}),
                 files=json.dumps(files),
                 bodies=bodies,
-                changes=_changes(batch, altered),
+                changes=_encode_changes(batch, altered_topics),
             )
             if (refusal := reply.get("refused")) is None:
                 self._backlog.may_have_grown |= reply["rolled"]
@@ -117,13 +121,15 @@ class Commits:
                 for topic_id in inline_topics:
                     self._definitions.forget(topic_id)
             elif refusal != "known":
-                raise self._refusal(refusal, next(file for file in staged if file.uuid == reply["uuid"]))
-            elif batch.writer is not None and (known := self._catalog.find_batch(*batch.writer)) is not None:
-                return Committed(known, None)  # otherwise the writer has just been reset
+                raise self._refusal_error(refusal, next(file for file in staged if file.uuid == reply["uuid"]))
+            elif batch.writer is not None and (positions := self._catalog.find_batch(*batch.writer)) is not None:
+                return Committed(positions, None)  # otherwise the writer has just been reset
 
-    def _describe(self, file: StagedFile, definitions: dict[str, Definition], bodies: bytearray) -> dict[str, object]:
+    def _describe_file(
+        self, file: StagedFile, definitions: dict[str, Definition], bodies: bytearray
+    ) -> dict[str, object]:
         """A file's entry for the SQL function `commit_files`. Rows are added to `bodies`, in the current schema."""
-        entry: dict[str, object] = {name: getattr(file, name) for name in _FIELDS} | {"path": _path(file)}
+        entry: dict[str, object] = {name: getattr(file, name) for name in _FIELDS} | {"path": _garbage_key(file)}
         if not isinstance(file, StagedRows):
             return entry | {"key": staged_key(file)}
         metadata = self._metadata.of(file.topic_id)
@@ -131,28 +137,28 @@ class Commits:
         rows = decode_rows(file, metadata)
         if file.schema_version < version:  # if it is newer, the definition is stale and the statement says so
             schema = metadata.physical(version)
-            given = dict(zip(rows.schema.names, rows.columns, strict=True))
-            columns = [as_version(given.get(field.name, pa.nulls(len(rows))), field) for field in schema]
+            columns_by_name = dict(zip(rows.schema.names, rows.columns, strict=True))
+            columns = [as_version(columns_by_name.get(field.name, pa.nulls(len(rows))), field) for field in schema]
             rows = pa.RecordBatch.from_arrays(columns, schema=schema)
         message = encode(rows, file.min_ts, file.max_ts)
         body = b"".join((message.head, *message.body))
-        at = len(bodies)
+        position = len(bodies)
         bodies += body
-        return entry | {"at": at, "length": len(body), "crc": crc32c(body)}
+        return entry | {"at": position, "length": len(body), "crc": crc32c(body)}
 
-    def _refusal(self, reason: str, file: StagedFile) -> JjqError:
+    def _refusal_error(self, reason: str, file: StagedFile) -> JjqError:
         if reason == "deleted":
             return self._catalog.deleted(file.topic_id)
         if reason == "committed":
-            return committed_before(file.uuid, _path(file))
+            return committed_before(file.uuid, _garbage_key(file))
         key = staged_key(file)
         return StagedFileMissing(f"the upload {key} was aborted or has expired; write it again", path=key)
 
     def committed_at(self, staged: Sequence[StagedFile]) -> list[int] | None:
         """Implements `Receipts`."""
         names = [f"file {file.uuid}" for file in staged]
-        found = {name: base for name, base, _ in self._driver.rows("receipts", ids=names)}
-        return [found[name] for name in names] if found.keys() == set(names) else None
+        base_offsets = {name: offset for name, offset, _ in self._driver.rows("receipts", ids=names)}
+        return [base_offsets[name] for name in names] if base_offsets.keys() == set(names) else None
 
     def are_committed(self, staged: Sequence[StagedFile]) -> bool:
         """Receipts expire, and compaction replaces segments, so either counts."""
@@ -162,9 +168,9 @@ class Commits:
         ) == len(uuids)
 
 
-def _changes(batch: CommitBatch, altered: Sequence[TopicRow]) -> str:
+def _encode_changes(batch: CommitBatch, altered_topics: Sequence[TopicRow]) -> str:
     """The argument from which the SQL function records versions."""
-    schemas = {topic.id: topic.schema_version for topic in altered}
+    schemas = {topic.id: topic.schema_version for topic in altered_topics}
     return json.dumps(
         {
             topic_id: change._asdict() | {"schema_version": schemas.get(topic_id), "written": batch.written(topic_id)}
@@ -173,6 +179,6 @@ def _changes(batch: CommitBatch, altered: Sequence[TopicRow]) -> str:
     )
 
 
-def _path(file: StagedFile) -> str:
+def _garbage_key(file: StagedFile) -> str:
     """The key of the garbage row that remains for a while after compaction has replaced the file."""
     return f"{partition_key(file.topic_id, file.partition)}/{file.uuid}{SEALED}"

@@ -41,7 +41,7 @@ class Connection(psycopg.Connection[tuple[Any, ...]]):
         """psycopg runs every exchange with the server through this method."""
         self._cancelled_waits.clear()
         try:
-            result = super().wait(_limited(gen, self.reply_s), *arguments, **options)
+            result = super().wait(_limit_silence(gen, self.reply_s), *arguments, **options)
         except NoReply:
             self._abandon()
             raise
@@ -59,15 +59,15 @@ class Connection(psycopg.Connection[tuple[Any, ...]]):
             self.pgconn.finish()
 
 
-def _limited(exchange: Generator[Any, Any, Any], seconds: float) -> Generator[Any, Any, Any]:
+def _limit_silence(exchange: Generator[Any, Any, Any], seconds: float) -> Generator[Any, Any, Any]:
     """Wraps one of psycopg's generators, which is resumed with a false value while its socket is not ready."""
     try:
-        wanted, heard = next(exchange), time.monotonic()
+        awaited_events, heard_at = next(exchange), time.monotonic()
         while True:
-            if ready := (yield wanted):
-                heard = time.monotonic()
-            elif time.monotonic() - heard > seconds:
+            if ready_events := (yield awaited_events):
+                heard_at = time.monotonic()
+            elif time.monotonic() - heard_at > seconds:
                 raise NoReply(f"the server did not answer for {seconds:.0f} s (the limit grows with retry_s)")
-            wanted = exchange.send(ready)
+            awaited_events = exchange.send(ready_events)
     except StopIteration as end:
         return end.value

@@ -40,7 +40,7 @@ class _Registration:
         self._heartbeat = self.id = None
 
 
-class _Hold:
+class _TopicHold:
     """Implements `TopicHold`."""
 
     def __init__(self, heartbeat: Heartbeat) -> None:
@@ -81,14 +81,14 @@ class PostgresCoordinator:
 
     @contextlib.contextmanager
     def maintenance_lock(self) -> Iterator[bool]:
-        with self.claim("cleanup", ["store"]) as held:
-            yield bool(held)
+        with self.claim("cleanup", ["store"]) as claimed_names:
+            yield bool(claimed_names)
 
     def claim(self, duty: Duty, names: Collection[str]) -> contextlib.AbstractContextManager[set[str]]:
         return self.heartbeats.claim(f"maintenance {duty}", names)
 
     @contextlib.contextmanager
-    def _locked(self, scope: str) -> Iterator[bool]:
+    def _try_lock(self, scope: str) -> Iterator[bool]:
         lock = self.heartbeats.lock(scope)
         with contextlib.nullcontext() if lock is None else contextlib.closing(lock):
             yield lock is not None
@@ -102,8 +102,8 @@ class PostgresCoordinator:
                     time.sleep(0.05)
                 yield True
         else:
-            with self._locked("upload cleanup") as held:
-                yield held and not self.heartbeats.members("uploads")
+            with self._try_lock("upload cleanup") as is_locked:
+                yield is_locked and not self.heartbeats.members("uploads")
 
     def lock_subscriber(self, subscriber_id: str) -> Heartbeat | None:
         return self.heartbeats.lock(f"subscriber {subscriber_id}")
@@ -122,8 +122,8 @@ class PostgresCoordinator:
     def dead_consumers(self, channel_id: int, consumers: Collection[str]) -> list[str]:
         self.heartbeats.flush()
         scopes = {f"consumer {consumer}": consumer for consumer in consumers}
-        live = {scope for (scope,) in self._driver.rows("live_scopes", scopes=list(scopes))} if scopes else set()
-        return [consumer for scope, consumer in scopes.items() if scope not in live]
+        live_scopes = {scope for (scope,) in self._driver.rows("live_scopes", scopes=list(scopes))} if scopes else set()
+        return [consumer for scope, consumer in scopes.items() if scope not in live_scopes]
 
     def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> WatchLock | None:
         return self.notifications.watch_lock(f"channel {channel_id}", acquired)
@@ -138,14 +138,16 @@ class PostgresCoordinator:
         return _Registration(self.heartbeats)
 
     def subscriptions(self) -> list[Subscription]:
-        live = self.heartbeats.members("subscriptions").values()
-        return [Subscription(set(names), {each: glob(each) for each in patterns}) for names, patterns in live]
+        members = self.heartbeats.members("subscriptions").values()
+        return [
+            Subscription(set(names), {pattern: glob(pattern) for pattern in patterns}) for names, patterns in members
+        ]
 
-    def hold_topic(self, topic_id: str, *, publish: bool) -> _Hold:
-        return _Hold(self.heartbeats.join(f"holders {topic_id}", []))
+    def hold_topic(self, topic_id: str, *, publish: bool) -> _TopicHold:
+        return _TopicHold(self.heartbeats.join(f"holders {topic_id}", []))
 
     def holders(self, topic_id: str) -> list[dict[int, int]]:
-        return [dict(each) for each in self.heartbeats.members(f"holders {topic_id}").values()]
+        return [dict(positions) for positions in self.heartbeats.members(f"holders {topic_id}").values()]
 
     def add_dropped(self, topic_id: str, rows: int) -> None:
         self._driver.scoped(topic_id).run("add_dropped", durable=False, topic_id=topic_id, records=rows)

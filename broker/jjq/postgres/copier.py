@@ -21,7 +21,9 @@ class PostgresCopier:
         self._bucket = bucket
 
     def copy(self, source_id: str, wanted: Sequence[KeptFile]) -> list[KeptFile]:
-        copies = [file for file in wanted if packs.part_of(file.source.key) is None] + self._whole_packs(wanted)
+        copies = [file for file in wanted if packs.part_of(file.source.key) is None] + self._members_of_complete_packs(
+            wanted
+        )
         if not copies:
             return []
         keys = [staged_key(file) for file in copies]
@@ -29,29 +31,29 @@ class PostgresCopier:
             packs.object_of(key): packs.object_of(str(file.source.key)) for key, file in zip(keys, copies, strict=True)
         }
         self._driver.rows(
-            "begin_uploads", keys=keys, subjects=[f.uuid for f in copies], sizes=[f.length for f in copies]
+            "begin_uploads", keys=keys, subjects=[file.uuid for file in copies], sizes=[file.length for file in copies]
         )
-        refused = set(sources)
+        refused_keys = set(sources)
         try:
-            refused = copy_objects(self._bucket.objects(), sources)  # the commit checks their lengths
+            refused_keys = copy_objects(self._bucket.objects(), sources)  # the commit checks their lengths
         finally:
-            if refused:
+            if refused_keys:
                 with contextlib.suppress(JjqError):  # pending uploads expire
-                    self.discard([file for file in copies if packs.object_of(staged_key(file)) in refused])
-        return [file for file in copies if packs.object_of(staged_key(file)) not in refused]
+                    self.discard([file for file in copies if packs.object_of(staged_key(file)) in refused_keys])
+        return [file for file in copies if packs.object_of(staged_key(file)) not in refused_keys]
 
-    def _whole_packs(self, wanted: Sequence[KeptFile]) -> list[KeptFile]:
-        """The files of the packs that have nothing else, as parts of new packs. Another part may hold removed values."""
-        found: dict[str, dict[int, KeptFile]] = {}
-        for file in wanted:
-            if (part := packs.part_of(file.source.key)) is not None:
-                found.setdefault(part.pack, {})[part.start] = file
-        sizes = self._bucket.objects().sizes(found) if found else {}
+    def _members_of_complete_packs(self, files: Sequence[KeptFile]) -> list[KeptFile]:
+        """Returns the files that fill a pack, as members of new packs. Other packs may hold removed values."""
+        members_by_pack: dict[str, dict[int, KeptFile]] = {}
+        for file in files:
+            if (member := packs.part_of(file.source.key)) is not None:
+                members_by_pack.setdefault(member.pack, {})[member.start] = file
+        sizes = self._bucket.objects().sizes(members_by_pack) if members_by_pack else {}
         return [
             file
-            for pack, parts in found.items()
-            if sum(part.length for part in parts.values()) == sizes[pack]
-            for file in packs.as_parts([parts[start] for start in sorted(parts)])
+            for pack, members in members_by_pack.items()
+            if sum(member.length for member in members.values()) == sizes[pack]
+            for file in packs.as_parts([members[start] for start in sorted(members)])
         ]
 
     def committed(self, copies: Sequence[KeptFile]) -> None:

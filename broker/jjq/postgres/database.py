@@ -31,13 +31,19 @@ Result = TypeVar("Result")
 NEW_SERVER = "JQ001"
 NEW_FORMAT = "JQ002"
 NEW_STORE = "JQ003"
-_TRANSIENT = ("08", "25P03", "40", "53300", "57P")  # lost connections, deadlocks, restarts
+_TRANSIENT_STATES = ("08", "25P03", "40", "53300", "57P")  # lost connections, deadlocks, restarts
 # A failed login has no SQLSTATE. These are the words of PostgreSQL, PgBouncer and Supavisor.
 _NO_SLOT = re.compile(
     "too many (clients|connections)|connection slots|no more connections|max client(s| connections) reached",
     re.IGNORECASE,
 )
-_REJECTED = ("authentication failed", "no password supplied", "does not exist", "pg_hba.conf", "permission denied")
+_REJECTION_PHRASES = (
+    "authentication failed",
+    "no password supplied",
+    "does not exist",
+    "pg_hba.conf",
+    "permission denied",
+)
 _CLOCK = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, pg_backend_pid()"
 # Maps each PostgreSQL keepalive setting to the libpq option whose value it copies. With the default settings, the
 # server keeps the session of an unreachable client open for over two hours.
@@ -48,11 +54,11 @@ _KEEPALIVES = {
     "tcp_user_timeout": "tcp_user_timeout",
 }
 _CLOCK_STEP_US = 500_000
-# between a waiting caller's checks for a failure to connect
+# A caller that waits for the pool checks for a failure to connect at these intervals.
 _POOL_WAIT_S = 0.25
 _BUSY_POOL_WAIT_S = 3.0
 MIN_REPLY_S = 12.0  # a statement may have to wait until a frozen client has lost its locks
-_inherited: list[object] = []  # pools of parent processes, which must be neither used nor closed
+_inherited_pools: list[object] = []  # pools of parent processes, which must be neither used nor closed
 
 # Callers get these failures as errors, so Python need not print the pool's warnings as well.
 logging.getLogger("psycopg.pool").addHandler(logging.NullHandler())
@@ -91,35 +97,35 @@ class _Connector:
         self.behind_pooler = False
 
     def connect(self, *_: object, **__: object) -> Connection:
-        started = time.monotonic()
+        started_at = time.monotonic()
         try:
             connection = Connection.connect(autocommit=True, prepare_threshold=None, **self._url.parameters)
-            process = self.read_clock(connection, self._keepalives(connection))
+            backend_pid = self.read_clock(connection, self._keepalive_columns(connection))
         except psycopg.Error as error:
-            self.failure = started, error.with_traceback(None)  # its frames hold the password
+            self.failure = started_at, error.with_traceback(None)  # its frames hold the password
             raise
-        self.behind_pooler = process != connection.info.backend_pid
+        self.behind_pooler = backend_pid != connection.info.backend_pid
         connection.adapters.register_loader("numeric", IntLoader)  # the type of a sum of integers
         return connection
 
-    def _keepalives(self, connection: Connection) -> str:
+    def _keepalive_columns(self, connection: Connection) -> str:
         """SELECT expressions that set the server's keepalives. They do nothing behind a pooler, which shares sessions."""
-        given = {name: str(value) for name, value in self._url.parameters.items()}
-        direct = f"pg_backend_pid() = {connection.info.backend_pid}"
+        options = {name: str(value) for name, value in self._url.parameters.items()}
+        is_direct = f"pg_backend_pid() = {connection.info.backend_pid}"
         return "".join(
-            f", CASE WHEN {direct} THEN set_config('{setting}', '{int(given[name])}', false) END"
+            f", CASE WHEN {is_direct} THEN set_config('{setting}', '{int(options[name])}', false) END"
             for setting, name in _KEEPALIVES.items()
-            if given[name].isdecimal() and given.get("keepalives") != "0"
+            if options[name].isdecimal() and options.get("keepalives") != "0"
         )
 
     def read_clock(self, connection: Connection, more_columns: str = "") -> int:
         """Measures the offset of the server's clock, and returns the ID of the server's process."""
-        before = now_us()
-        ((server, process, *_),) = connection.execute(_CLOCK + more_columns)
-        after = now_us()
-        self.clock_offset_us = server - min(max(server, before), after)  # zero if the clocks may be equal
-        self.uptime_offset_us = after - time.monotonic_ns() // 1000
-        return int(process)
+        sent_at = now_us()
+        ((server_us, backend_pid, *_),) = connection.execute(_CLOCK + more_columns)
+        received_at = now_us()
+        self.clock_offset_us = server_us - min(max(server_us, sent_at), received_at)  # zero if the clocks may be equal
+        self.uptime_offset_us = received_at - time.monotonic_ns() // 1000
+        return int(backend_pid)
 
 
 class Database:
@@ -133,7 +139,7 @@ class Database:
         self.reply_s = max(url.retry_s / 2, MIN_REPLY_S)  # leaves time for a second attempt, on another server
         self._mutex = threading.Lock()
         self._pools: dict[bool, tuple[_Pool, weakref.finalize[Any, Any]]] = {}  # by `reserved`
-        self._served = {False: 0, True: 0}  # how many connections each pool has handed out
+        self._loan_counts = {False: 0, True: 0}  # how many connections each pool has handed out
         self._distrusted_at = 0.0  # connections opened before this time are not used again
 
     def now_us(self) -> int:
@@ -146,8 +152,8 @@ class Database:
         with self._mutex:
             if self.closed:
                 raise StoreClosed(f"the store at {self.url.location} was closed; open it again with jjq.open")
-            previous = self._pools.get(reserved)
-            if previous is None or previous[0].has_leaked:
+            old_entry = self._pools.get(reserved)
+            if old_entry is None or old_entry[0].has_leaked:
                 pool = _Pool(
                     connection_class=self.connector,  # type: ignore[arg-type] # only `connect` is used
                     name="jjq-database",
@@ -161,17 +167,17 @@ class Database:
                 finalizer = weakref.finalize(self, pool.close, 0)
                 finalizer.atexit = False  # producers still flush at exit
                 self._pools[reserved] = pool, finalizer
-                if previous is not None and previous[1].detach():
+                if old_entry is not None and old_entry[1].detach():
                     # Its waiters move to the new pool. Closing may block if the interrupt left one of its locks held.
-                    threading.Thread(target=previous[0].close, name="jjq-database-close", daemon=True).start()
+                    threading.Thread(target=old_entry[0].close, name="jjq-database-close", daemon=True).start()
             return self._pools[reserved][0]
 
     def _acquire(self, reserved: bool, loan: _Loan) -> Connection:
-        asked = time.monotonic()
-        earlier = self.connector.failure
+        requested_at = time.monotonic()
+        earlier_failure = self.connector.failure
         wait_s = _POOL_WAIT_S
         while True:
-            served = self._served[reserved]
+            loan_count = self._loan_counts[reserved]
             loan.pool = self._open_pool(reserved)
             try:
                 connection = loan.pool.getconn(wait_s)
@@ -181,16 +187,18 @@ class Database:
                 connection.loan = loan
                 connection.reply_s = self.reply_s
                 if connection.opened_at > self._distrusted_at:
-                    self._served[reserved] += 1
+                    self._loan_counts[reserved] += 1
                     return connection
                 connection.close()
                 self.release(connection)
-            if (failure := self.connector.failure) is not None and failure is not earlier:
-                started, error = failure
-                if started >= asked or _is_transient(error):  # an older attempt may have had an older password
+            if (failure := self.connector.failure) is not None and failure is not earlier_failure:
+                started_at, error = failure
+                if started_at >= requested_at or _is_transient(
+                    error
+                ):  # an older attempt may have had an older password
                     raise psycopg.OperationalError(str(error))
             # A timeout sends the caller to the back of the pool's queue, so it waits longer while that queue moves.
-            wait_s = _POOL_WAIT_S if served == self._served[reserved] else _BUSY_POOL_WAIT_S
+            wait_s = _POOL_WAIT_S if loan_count == self._loan_counts[reserved] else _BUSY_POOL_WAIT_S
 
     def release(self, connection: Connection) -> None:
         """Returns a connection to the pool, and rolls back its transaction if it has one."""
@@ -207,11 +215,11 @@ class Database:
             finally:
                 loan.write_off()
 
-    def _distrust(self, error: psycopg.Error) -> bool:
+    def _distrust_connections(self, error: psycopg.Error) -> bool:
         """Replaces all connections if the error suggests that they lead to a former primary. Returns whether it did."""
-        if suspect := isinstance(error, NoReply | psycopg.errors.ReadOnlySqlTransaction):
+        if is_suspect := isinstance(error, NoReply | psycopg.errors.ReadOnlySqlTransaction):
             self._distrusted_at = time.monotonic()
-        return suspect
+        return is_suspect
 
     def call(
         self,
@@ -229,40 +237,42 @@ class Database:
         """
         backoff = None
         deadline = 0.0
-        stale = self.url.pool_size
-        sent = False
-        reconnected = False
+        stale_retries = self.url.pool_size
+        may_be_written = False
+        has_reconnected = False
         while True:
             connection = None
             loan = _Loan()
-            kept = False
-            started = time.monotonic()
+            caller_releases = False
+            started_at = time.monotonic()
             try:
                 connection = self._acquire(reserved, loan)
                 result = work(connection)
-                kept = keep
+                caller_releases = keep
                 return result
             except psycopg.Error as error:
                 if backoff is None:
                     backoff = Backoff(0.02, 1.0, jitter=True)
-                    deadline = started + self.url.retry_s
-                broken = connection is not None and connection.broken
-                sent = sent or (writes and (broken or isinstance(error, Unconfirmed)))
-                if self._distrust(error):
-                    if not (reconnected or broken):  # a new connection may be writable
-                        reconnected = True
+                    deadline = started_at + self.url.retry_s
+                is_broken = connection is not None and connection.broken
+                may_be_written = may_be_written or (writes and (is_broken or isinstance(error, Unconfirmed)))
+                if self._distrust_connections(error):
+                    if not (has_reconnected or is_broken):  # a new connection may be writable
+                        has_reconnected = True
                         continue
-                elif broken and (stale := stale - 1) >= 0:  # after a restart, every pooled connection fails once
+                elif (
+                    is_broken and (stale_retries := stale_retries - 1) >= 0
+                ):  # after a restart, every pooled connection fails once
                     continue
-                waits = (self.retries and _is_transient(error)) or _NO_SLOT.search(str(error))
-                if not (retry and waits) or time.monotonic() >= deadline:
-                    raise self.translate(error, unknown=sent) from None
+                should_wait = (self.retries and _is_transient(error)) or _NO_SLOT.search(str(error))
+                if not (retry and should_wait) or time.monotonic() >= deadline:
+                    raise self.translate(error, unknown=may_be_written) from None
             finally:
                 try:
-                    if connection is not None and not kept:
+                    if connection is not None and not caller_releases:
                         self.release(connection)
                 finally:
-                    if not kept:
+                    if not caller_releases:
                         loan.write_off()
             time.sleep(backoff.next())
 
@@ -289,17 +299,17 @@ class Database:
             return StoreError(f"{message}; {advice}", path=location, errno=errno.EACCES)
         if state in (NEW_STORE, "3F000", "42P01"):
             return StoreError(f"{message}; it was removed or replaced", path=location, errno=errno.ENOTDIR)
-        if state is None and any(each in reason for each in _REJECTED):
+        if state is None and any(phrase in reason for phrase in _REJECTION_PHRASES):
             return StoreError(f"{message}; check the URL and the password", path=location, errno=errno.EACCES)
         return StoreError(message, path=location)
 
     def rolled_back(self, error: psycopg.Error) -> JjqError:
         """The error for a transaction that failed part-way, marked if starting it again may help."""
-        translated = self.translate(error)
-        self._distrust(error)
+        store_error = self.translate(error)
+        self._distrust_connections(error)
         # A statement that is too slow would be so again, and would hold its locks each time.
-        translated.details["interrupted"] = _is_transient(error) and not isinstance(error, NoReply)
-        return translated
+        store_error.details["interrupted"] = _is_transient(error) and not isinstance(error, NoReply)
+        return store_error
 
     def close(self) -> None:
         with self._mutex:
@@ -312,11 +322,13 @@ class Database:
         self._mutex = threading.Lock()
         for pool, finalizer in self._pools.values():
             finalizer.detach()
-            _inherited.append(pool)
+            _inherited_pools.append(pool)
         self._pools = {}
 
 
 def _is_transient(error: psycopg.Error) -> bool:
     if error.sqlstate is None:
-        return isinstance(error, psycopg.OperationalError) and not any(each in str(error) for each in _REJECTED)
-    return error.sqlstate.startswith(_TRANSIENT)
+        return isinstance(error, psycopg.OperationalError) and not any(
+            phrase in str(error) for phrase in _REJECTION_PHRASES
+        )
+    return error.sqlstate.startswith(_TRANSIENT_STATES)

@@ -36,17 +36,17 @@ class Definitions:
         self._driver = driver
         self._catalog = catalog
         self._tails = tails
-        self._known: dict[str, Definition] = {}
+        self._cache: dict[str, Definition] = {}
 
     def of(self, topic_id: str) -> Definition:
         """Raises TopicDeleted."""
-        if (known := self._known.get(topic_id)) is not None:
-            return known
-        found = self._driver.row("definition", topic_id=topic_id)
-        if found is None:
+        if (definition := self._cache.get(topic_id)) is not None:
+            return definition
+        columns = self._driver.row("definition", topic_id=topic_id)
+        if columns is None:
             raise self._catalog.deleted(topic_id)
-        row = topic_row(found)
-        (lineage, tag) = found[-2:]
+        row = topic_row(columns)
+        (lineage, tag) = columns[-2:]
         self._tails.note_lineage(lineage)
         config = TopicConfig.from_dict(row.config)
         fields = {
@@ -57,11 +57,11 @@ class Definitions:
             "max_rows": min(config.segment_rows or MAX_OFFSET, MAX_OFFSET),
             "max_age": min(config.roll_age_us, MAX_OFFSET),
         }
-        known = self._known[topic_id] = Definition(row, fields)
-        return known
+        definition = self._cache[topic_id] = Definition(row, fields)
+        return definition
 
     def forget(self, topic_id: str) -> None:
-        self._known.pop(topic_id, None)
+        self._cache.pop(topic_id, None)
 
 
 class Backlog:

@@ -35,8 +35,9 @@ MIN_SERVER = 13
 BULK_REPLY_S = 600.0  # statements on a whole catalog are slow
 _RESTARTS = 5
 _STATEMENTS_AT_ONCE = 1000
-_OUTLASTING = {"begin_uploads", "begin_packed_uploads"}  # after a rollback, only their rows lead to the objects
-_BINARY = frozenset({"batches_in", "batches_in_ranges", "batches_reaching"})  # as text, bytes double in size
+# Commit these separately, so that a rollback cannot orphan uploads.
+_SEPARATELY_COMMITTED = {"begin_uploads", "begin_packed_uploads"}
+_BINARY_QUERIES = frozenset({"batches_in", "batches_in_ranges", "batches_reaching"})  # as text, bytes double in size
 _LOCK_REPLIES = 4  # how long a write waits for the writer lock, in units of `Database.reply_s`
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
 _STORE = "SELECT id, format, ARRAY(SELECT substr(key, 10) FROM meta WHERE starts_with(key, 'addition ')) FROM store"
@@ -51,7 +52,7 @@ QUEUE_MS = 1000
 _log = logging.getLogger("jjq.shared")
 
 
-def _adapted(values: dict[str, Any]) -> dict[str, Any]:
+def _encode_parameters(values: dict[str, Any]) -> dict[str, Any]:
     """Encodes a lease's reason, which is stored as bytes."""
     return values | {"reason": reason.encode()} if (reason := values.get("reason")) else values
 
@@ -77,12 +78,12 @@ class Transaction:
         """Runs a statement once for each set of values, in one round trip."""
         binder = psycopg.ClientCursor(self.connection)
         try:
-            return self.connection.execute(";".join(binder.mogrify(text, each) for each in values))
+            return self.connection.execute(";".join(binder.mogrify(text, parameters) for parameters in values))
         except psycopg.Error as error:
             raise self._database.rolled_back(error) from None
 
     def _execute(self, name: str, values: dict[str, Any]) -> psycopg.Cursor[Row]:
-        cursor = self.send(sql.query(self._database.url.schema, name), _adapted(values))
+        cursor = self.send(sql.query(self._database.url.schema, name), _encode_parameters(values))
         if name in replication.PROOFS and cursor.rowcount:
             self.proofs.append((name, values))
         return cursor
@@ -92,33 +93,35 @@ class Transaction:
 
     def run_many(self, name: str, values: Iterable[dict[str, Any]], /) -> None:
         """It is one statement if the query has a form that takes an array for each parameter."""
-        if not sql.has_query(together := f"{name}_together"):
+        if not sql.has_query(array_query := f"{name}_together"):
             self.run_each(name, values)
         elif rows := list(values):
-            self.run(together, **{key: [each[key] for each in rows] for key in rows[0]})
+            self.run(array_query, **{key: [row[key] for row in rows] for key in rows[0]})
 
     def run_both(self, first: str, second: str, values: list[dict[str, Any]], /) -> None:
         self.run_each(f"{first}+{second}", values)
 
     def run_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[int]:
-        return [cursor.rowcount for cursor in self._results(name, values)]
+        return [cursor.rowcount for cursor in self._execute_each(name, values)]
 
     def row_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[Row | None]:
-        return [cursor.fetchone() for cursor in self._results(name, values)]
+        return [cursor.fetchone() for cursor in self._execute_each(name, values)]
 
     def insert_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[int]:
-        return [cursor.fetchall()[0][0] for cursor in self._results(name, values, " RETURNING id")]
+        return [cursor.fetchall()[0][0] for cursor in self._execute_each(name, values, " RETURNING id")]
 
     def try_lock(self, scopes: set[str], /) -> set[str]:
-        locked = {key for (key,) in self.rows("try_lock_scopes", scopes=list(map(_lock_key, scopes)))}
-        return {scope for scope in scopes if _lock_key(scope) in locked}
+        locked_keys = {key for (key,) in self.rows("try_lock_scopes", scopes=list(map(_lock_key, scopes)))}
+        return {scope for scope in scopes if _lock_key(scope) in locked_keys}
 
-    def _results(self, name: str, values: Iterable[dict[str, Any]], suffix: str = "") -> Iterator[psycopg.Cursor[Row]]:
+    def _execute_each(
+        self, name: str, values: Iterable[dict[str, Any]], suffix: str = ""
+    ) -> Iterator[psycopg.Cursor[Row]]:
         """Yields a cursor at the result of each execution in turn. Not for `replication.PROOFS`."""
         text = sql.query(self._database.url.schema, name) + suffix
-        remaining = map(_adapted, values)
-        while some := list(itertools.islice(remaining, _STATEMENTS_AT_ONCE)):
-            cursor = self.send(text, *some)
+        parameter_sets = map(_encode_parameters, values)
+        while chunk := list(itertools.islice(parameter_sets, _STATEMENTS_AT_ONCE)):
+            cursor = self.send(text, *chunk)
             yield cursor
             while cursor.nextset():
                 yield cursor
@@ -130,7 +133,7 @@ class Transaction:
         return self._execute(name, values).fetchone()
 
 
-class _Enclosing(threading.local):
+class _EnclosingTransaction(threading.local):
     transaction: Transaction | None = None
 
 
@@ -145,7 +148,7 @@ class PostgresDriver:
         self.store_id = ""
         self._scope = 0
         self._is_channel = False
-        self._enclosing = _Enclosing()
+        self._enclosing = _EnclosingTransaction()
         self._additions = set(sql.ADDITIONS)  # those that the store may lack; shared with scoped drivers
 
     def now_us(self) -> int:
@@ -166,8 +169,8 @@ class PostgresDriver:
     def _open(self, connection: Connection) -> bool:
         if (version := connection.info.server_version // 10_000) < MIN_SERVER:
             raise StoreFormat(f"{self._location} is PostgreSQL {version}, but jjq needs {MIN_SERVER} or later")
-        found = connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = %s", [self.schema])
-        if not (tables := {name for (name,) in found}):
+        cursor = connection.execute("SELECT tablename FROM pg_tables WHERE schemaname = %s", [self.schema])
+        if not (tables := {name for (name,) in cursor}):
             return False
         row = None
         if {"store", "topics", "meta"} <= tables:
@@ -197,7 +200,7 @@ class PostgresDriver:
                 connection.execute(sql.script(self.schema))
                 connection.execute("INSERT INTO store VALUES (%s, %s)", [store_id, sql.FORMAT])
                 connection.execute("UPDATE store SET server = server_identity(tableoid)")
-                self._add(connection)
+                self._run_additions(connection)
                 self.store_id = store_id
             connection.commit()
 
@@ -210,7 +213,7 @@ class PostgresDriver:
         def transaction() -> None:
             with self.write() as tx:
                 tx.connection.reply_s = max(tx.connection.reply_s, BULK_REPLY_S)
-                self._add(tx.connection)
+                self._run_additions(tx.connection)
 
         if self._additions:
             try:
@@ -225,7 +228,7 @@ class PostgresDriver:
                 ) from error
             self._additions.clear()
 
-    def _add(self, connection: Connection) -> None:
+    def _run_additions(self, connection: Connection) -> None:
         record = sql.qualify(self.schema, "INSERT INTO meta VALUES (%s, '') ON CONFLICT DO NOTHING")
         for name in sql.ADDITIONS:
             if connection.execute(record, [f"addition {name}"]).rowcount:
@@ -237,18 +240,18 @@ class PostgresDriver:
         """Runs a read, or an idempotent write that needs no lock."""
         tx = self._enclosing.transaction
         if tx is not None:
-            if name in _OUTLASTING:
+            if name in _SEPARATELY_COMMITTED:
                 return self.urgent_rows(name, **values)
             return tx.rows(name, **values)
         if self._lacks_table_of(name) and self.open() and self._lacks_table_of(name):
             return []  # a reader cannot upgrade the store
-        found = self._fetch(name, values)
-        if found and name in replication.PROOFS:
+        rows = self._fetch(name, values)
+        if rows and name in replication.PROOFS:
             return self._fetch(name, values, confirm=True)
-        return found
+        return rows
 
     def _lacks_table_of(self, query: str) -> bool:
-        return any(sql.reads_addition(query, each) for each in tuple(self._additions))
+        return any(sql.reads_addition(query, addition) for addition in tuple(self._additions))
 
     def urgent_rows(self, name: str, /, **values: Any) -> list[Row]:
         """Like `rows`, on a connection that other calls cannot occupy. It never joins a transaction."""
@@ -260,7 +263,7 @@ class PostgresDriver:
             text = replication.confirmed(self.schema, text)
 
         def work(connection: Connection) -> list[Row]:
-            cursor = connection.execute(text, values, binary=name in _BINARY)
+            cursor = connection.execute(text, values, binary=name in _BINARY_QUERIES)
             return [] if cursor.rownumber is None else cursor.fetchall()
 
         return self.database.call(work, writes=confirm, reserved=reserved)
@@ -335,9 +338,9 @@ class PostgresDriver:
             return
         begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL idle_in_transaction_session_timeout = '60s'"
 
-        def work(each: Connection) -> Connection:
-            each.execute(begin)
-            return each
+        def work(connection: Connection) -> Connection:
+            connection.execute(begin)
+            return connection
 
         connection = self.database.call(work, keep=True)
         tx = Transaction(self.database, connection)
@@ -356,13 +359,13 @@ class PostgresDriver:
             yield tx
             return
         receipt = uuid.uuid4().hex
-        committing = False
+        is_committing = False
         begin = functools.partial(self.database.call, functools.partial(self._begin_write, receipt), keep=True)
         # A channel has many more consumers than the pool has connections.
         connection = queue_for((self.database, self._scope)).wait(begin) if self._is_channel else begin()
         try:
             yield Transaction(self.database, connection)
-            committing = True
+            is_committing = True
             connection.reply_s = self.database.reply_s
             if connection.execute("COMMIT").statusmessage == "COMMIT":
                 return
@@ -372,7 +375,7 @@ class PostgresDriver:
         finally:
             self.database.release(connection)
         try:
-            if committing and self._fetch("has_committed", {"id": receipt}, confirm=True)[0][0]:
+            if is_committing and self._fetch("has_committed", {"id": receipt}, confirm=True)[0][0]:
                 return
         except JjqError:
             raise self.database.translate(failure, unknown=True) from None
@@ -399,14 +402,14 @@ class PostgresDriver:
     @contextlib.contextmanager
     def enclose(self) -> Iterator[Transaction]:
         """A write transaction that this thread's other catalog calls join."""
-        if (outer := self._enclosing.transaction) is None:
+        if (outer_transaction := self._enclosing.transaction) is None:
             self.upgrade()
         with self.write() as tx:
             try:
                 self._enclosing.transaction = tx
                 yield tx
             finally:
-                self._enclosing.transaction = outer
+                self._enclosing.transaction = outer_transaction
 
     def retry(self, transaction: Callable[[], Result]) -> Result:
         """Runs a transaction again if a lost connection rolled it back. Beginning it waits for the server."""
@@ -434,16 +437,16 @@ class PostgresDriver:
             return row
 
         try:
-            found = self.database.call(work, retry=retry)
+            server_row = self.database.call(work, retry=retry)
         except StoreReadOnly as error:  # an outage, which a failover may end
             raise StoreError(error.message, path=self._location) from None
-        if found is None or found[0] != self.store_id:
+        if server_row is None or server_row[0] != self.store_id:
             raise StoreError(
                 f"{self._location} was replaced by another store while it was open; open it again",
                 path=self._location,
                 errno=errno.ENOTDIR,
             )
-        return str(found[1])
+        return str(server_row[1])
 
     def check_not_replaced(self) -> None:
         if self._enclosing.transaction is None:  # a write has already checked it

@@ -25,7 +25,7 @@ LIFETIME_S = 10.0
 _BEATS = 5  # per lifetime
 
 
-class _Row(NamedTuple):
+class _HeartbeatRow(NamedTuple):
     scope: str
     member: str
     holder: str
@@ -35,7 +35,7 @@ class _Row(NamedTuple):
 # Up to version 0.6.0, one lock covers all maintenance. Claims in these scopes hold that lock jointly, which keeps those
 # versions out. Compaction can run beside them, because its swap checks its inputs.
 _JOINT_SCOPES = ["maintenance table", "maintenance cleanup"]
-_JOINT_LOCK = _Row("maintenance", "", "joint", "null")
+_JOINT_LOCK = _HeartbeatRow("maintenance", "", "joint", "null")
 
 
 class Heartbeat:
@@ -65,38 +65,40 @@ class Heartbeats:
     def __init__(self, driver: PostgresDriver) -> None:
         self._driver = driver
         self.after_fork()
-        _open.add(self)
+        _open_heartbeats.add(self)
 
     def after_fork(self) -> None:
         """Leaves all rows with the parent."""
         self._mutex = threading.RLock()  # held during statements, so that a renewal cannot restore an ended row
-        self._rows: dict[str, _Row] = {}
-        self._ended: set[str] = set()
+        self._rows: dict[str, _HeartbeatRow] = {}
+        self._ended_holders: set[str] = set()
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe to use in a finaliser
-        self._running = False
+        self._is_running = False
 
     def join(self, scope: str, body: object = None, member: str | None = None) -> Heartbeat:
         """Adds a member to a scope. A given `member` name must never have been used before."""
-        heartbeat = self._begin(scope, member or uuid.uuid4().hex, body)
+        heartbeat = self._begin_heartbeat(scope, member or uuid.uuid4().hex, body)
         assert heartbeat is not None
         return heartbeat
 
     def lock(self, scope: str) -> Heartbeat | None:
         """Takes the lock of a scope, or returns None if it is held."""
         with self._mutex:
-            return None if self.lock_holder(scope) else self._begin(scope, "", None)
+            return None if self.lock_holder(scope) else self._begin_heartbeat(scope, "", None)
 
     @contextlib.contextmanager
     def claim(self, scope: str, members: Collection[str]) -> Iterator[set[str]]:
         """Locks those members of a scope that are free, in one statement, and yields them."""
-        rows: list[_Row] = []
+        rows: list[_HeartbeatRow] = []
         try:
             with self._mutex:
                 self.flush()
-                own = {row.member for row in self._rows.copy().values() if row.scope == scope}
-                wanted = [_Row(scope, member, os.urandom(16).hex(), "null") for member in set(members) - own]
-                holders = self._write(wanted) if wanted else set()
-                rows = [row for row in wanted if row.holder in holders]
+                own_members = {row.member for row in self._rows.copy().values() if row.scope == scope}
+                requested_rows = [
+                    _HeartbeatRow(scope, member, os.urandom(16).hex(), "null") for member in set(members) - own_members
+                ]
+                holders = self._write(requested_rows) if requested_rows else set()
+                rows = [row for row in requested_rows if row.holder in holders]
                 self._keep_alive_locked(rows)
             is_refused = scope in _JOINT_SCOPES and _JOINT_LOCK.holder not in holders
             yield set() if is_refused else {row.member for row in rows}
@@ -115,8 +117,8 @@ class Heartbeats:
         self.flush()
         return {member: json.loads(body) for member, body in self._driver.rows("live_members", scope=scope)}
 
-    def _begin(self, scope: str, member: str, body: object) -> Heartbeat | None:
-        row = _Row(scope, member, os.urandom(16).hex(), json.dumps(body))
+    def _begin_heartbeat(self, scope: str, member: str, body: object) -> Heartbeat | None:
+        row = _HeartbeatRow(scope, member, os.urandom(16).hex(), json.dumps(body))
         heartbeat = Heartbeat(self, row.holder)
         with self._mutex:
             self.flush()
@@ -125,11 +127,11 @@ class Heartbeats:
             self._keep_alive_locked([row])
         return heartbeat
 
-    def _keep_alive_locked(self, rows: Sequence[_Row]) -> None:
+    def _keep_alive_locked(self, rows: Sequence[_HeartbeatRow]) -> None:
         self._rows.update({row.holder: row for row in rows})
-        if rows and not self._running:
+        if rows and not self._is_running:
             threading.Thread(target=self._run, name="jjq-heartbeat", daemon=True).start()
-            self._running = True
+            self._is_running = True
 
     def update(self, holder: str, body: object) -> None:
         with self._mutex:
@@ -140,27 +142,27 @@ class Heartbeats:
     def end(self, holder: str) -> None:
         """Schedules a row's removal. It takes no lock and does no I/O."""
         if self._rows.pop(holder, None) is not None:
-            self._ended.add(holder)
+            self._ended_holders.add(holder)
             self._wake.put(None)
 
     def flush(self) -> None:
         """Removes the rows that have ended."""
-        if self._ended:
+        if self._ended_holders:
             with self._mutex:
-                if ended := list(self._ended):
-                    self._driver.urgent_rows("drop_heartbeats", holders=ended, joint_scopes=_JOINT_SCOPES)
-                    self._ended.difference_update(ended)
+                if holders := list(self._ended_holders):
+                    self._driver.urgent_rows("drop_heartbeats", holders=holders, joint_scopes=_JOINT_SCOPES)
+                    self._ended_holders.difference_update(holders)
 
-    def _write(self, rows: Sequence[_Row]) -> set[str]:
+    def _write(self, rows: Sequence[_HeartbeatRow]) -> set[str]:
         """Adds or renews the rows that no other process has, and returns their holders."""
         if any(row.scope in _JOINT_SCOPES for row in rows):
             rows = [*rows, _JOINT_LOCK]
         columns = dict(zip(("scopes", "members", "holders", "bodies"), map(list, zip(*rows, strict=True)), strict=True))
-        written = self._driver.urgent_rows("beat", lifetime=int(LIFETIME_S * 1_000_000), **columns)
-        return {holder for (holder,) in written}
+        written_rows = self._driver.urgent_rows("beat", lifetime=int(LIFETIME_S * 1_000_000), **columns)
+        return {holder for (holder,) in written_rows}
 
     def _run(self) -> None:
-        renewed = time.monotonic()
+        renewed_at = time.monotonic()
         while True:
             with contextlib.suppress(queue.Empty):
                 self._wake.get(timeout=LIFETIME_S / _BEATS)
@@ -168,11 +170,11 @@ class Heartbeats:
                 rows = list(self._rows.copy().values())
                 with contextlib.suppress(JjqError):  # the next beat tries again
                     self.flush()
-                    if rows and time.monotonic() - renewed >= LIFETIME_S / _BEATS:
-                        renewed = time.monotonic()
+                    if rows and time.monotonic() - renewed_at >= LIFETIME_S / _BEATS:
+                        renewed_at = time.monotonic()
                         self._write(rows)
                 if not rows:
-                    self._running = False
+                    self._is_running = False
                     return
 
     def close(self) -> None:
@@ -183,12 +185,12 @@ class Heartbeats:
             self.flush()
 
 
-_open: weakref.WeakSet[Heartbeats] = weakref.WeakSet()
+_open_heartbeats: weakref.WeakSet[Heartbeats] = weakref.WeakSet()
 
 
 @atexit.register
 def _release_all() -> None:
     """Spares the next process the wait for expiry when a program exits without closing its store."""
-    for each in live_members(_open):
-        if each._rows or each._ended:
-            each.close()
+    for heartbeats in live_members(_open_heartbeats):
+        if heartbeats._rows or heartbeats._ended_holders:
+            heartbeats.close()

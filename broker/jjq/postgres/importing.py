@@ -56,16 +56,16 @@ class Import:
             if self._driver.store_id == store_id and cold.settings() is None:
                 self._catalog.set_meta(IMPORTING, source_id)
             if self._catalog.meta(IMPORTING) != source_id:
-                raise self._occupied()
+                raise self._occupied_error()
         cold.configure(data)
         self.objects = cold.objects()
 
-    def _occupied(self) -> InvalidArgument:
+    def _occupied_error(self) -> InvalidArgument:
         return InvalidArgument(f"{self.location} already has a store; use another database, or add ?schema=NAME")
 
     def _execute(self, tx: Transaction, statement: str, *values: object) -> list[str]:
         cursor = tx.connection.execute(sql.qualify(self._driver.schema, statement), values or None)
-        return [first for first, *_ in cursor] if cursor.description else []
+        return [first_column for first_column, *_ in cursor] if cursor.description else []
 
     def uploaded(self) -> set[str]:
         """The subjects of the completed uploads."""
@@ -86,13 +86,13 @@ class Import:
         receipt = uuid.uuid4().hex
         with self._driver.enclose() as tx:
             if not self._catalog.meta(IMPORTING):
-                raise self._occupied()
+                raise self._occupied_error()
             for name in sql.TABLES:
                 if name in tables and name not in _NOT_COPIED:
                     self._copy_table(tx, source, name)
-            for name, last in source.execute("SELECT name, seq FROM sqlite_sequence WHERE seq > 0"):
+            for name, last_id in source.execute("SELECT name, seq FROM sqlite_sequence WHERE seq > 0"):
                 table = f'"{self._driver.schema}".{name}'
-                self._execute(tx, "SELECT setval(pg_get_serial_sequence(%s, 'id'), %s)", table, last)
+                self._execute(tx, "SELECT setval(pg_get_serial_sequence(%s, 'id'), %s)", table, last_id)
             self._execute(tx, _ADJUSTMENTS)
             tx.run("drop_migrated_meta")  # an interrupted migration may have left some
             entries = source.execute(QUERIES["migrated_meta"])
@@ -106,10 +106,10 @@ class Import:
         table = f'"{self._driver.schema}".{name}'
         rows = source.execute(f"SELECT * FROM {name}")  # noqa: S608 - one of our own tables
         names = [column[0] for column in rows.description]
-        columns = ", ".join(f'"{each}"' for each in names)
+        columns = ", ".join(f'"{column}"' for column in names)
         if "reason" in names:  # stored as bytes
-            selected = columns.replace('"reason"', "CAST(reason AS BLOB)")
-            rows = source.execute(f"SELECT {selected} FROM {name}")  # noqa: S608
+            select_list = columns.replace('"reason"', "CAST(reason AS BLOB)")
+            rows = source.execute(f"SELECT {select_list} FROM {name}")  # noqa: S608
         tx.connection.execute(f"DELETE FROM {table}")  # noqa: S608
         with tx.connection.cursor().copy(f"COPY {table} ({columns}) FROM STDIN") as copy:
             for row in rows:

@@ -40,22 +40,22 @@ class InlineReader:
     def decode(self, rows: Sequence[Row], start: int, *, thorough: bool = False) -> Batches:
         """Like `scan`, for rows that have been fetched."""
         if not rows:
-            raise self._missing()
-        first = at = min(rows[0][0], start)
-        parts: list[bytes | memoryview] = [stream_head(self._schema)]
-        lost = None
-        for base, stop, stamp, crc, body in rows:
-            if base != at or crc32c(body) != crc:
-                lost = at, (base if base > at else stop)
+            raise self._missing_error()
+        first_offset = next_offset = min(rows[0][0], start)
+        buffers: list[bytes | memoryview] = [stream_head(self._schema)]
+        lost_range = None
+        for base_offset, end_offset, timestamp, crc, body in rows:
+            if base_offset != next_offset or crc32c(body) != crc:
+                lost_range = next_offset, (base_offset if base_offset > next_offset else end_offset)
                 break
-            if stamp is None:
-                parts.append(body)
+            if timestamp is None:
+                buffers.append(body)
             else:  # the timestamps follow the message's metadata
-                head = flatbuffers.PREFIX + flatbuffers.metadata_length(body[: flatbuffers.PREFIX])
-                stamps = struct.pack("<q", stamp) * (stop - base)
-                parts += (body[:head], stamps, memoryview(body)[head + len(stamps) :])
-            at = stop
-        table = pa.ipc.open_stream(b"".join(parts)).read_all()
+                head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(body[: flatbuffers.PREFIX])
+                timestamps = struct.pack("<q", timestamp) * (end_offset - base_offset)
+                buffers += (body[:head_length], timestamps, memoryview(body)[head_length + len(timestamps) :])
+            next_offset = end_offset
+        table = pa.ipc.open_stream(b"".join(buffers)).read_all()
         try:
             table.validate()
         except pa.ArrowInvalid:
@@ -64,15 +64,15 @@ class InlineReader:
         for number, batch in enumerate(batches):
             if find_damage(batch):
                 table = pa.Table.from_batches(batches[:number], table.schema)
-                at = first + len(table)
-                lost = at, at + len(batch)
+                next_offset = first_offset + len(table)
+                lost_range = next_offset, next_offset + len(batch)
                 break
-        if at > start:
+        if next_offset > start:
             for batch in table.combine_chunks().to_batches():
-                yield first, batch
-                first += batch.num_rows
-        if lost is not None:
-            raise damaged(location(self._driver, self._uuid), *lost)
+                yield first_offset, batch
+                first_offset += batch.num_rows
+        if lost_range is not None:
+            raise damaged(location(self._driver, self._uuid), *lost_range)
 
     def seek_time(self, ts: int) -> int:
         """The first offset with a timestamp of at least `ts`. The catalog has shown that there is one."""
@@ -81,12 +81,12 @@ class InlineReader:
 
     def seek_in(self, rows: Sequence[Row], ts: int) -> int:
         """Like `seek_time`, for rows that have been fetched."""
-        for base, batch in self.decode(rows, rows[0][0]) if rows else ():
+        for base_offset, batch in self.decode(rows, rows[0][0]) if rows else ():
             if (row := first_at_least(batch, ts)) is not None:
-                return base + row
-        raise self._missing()
+                return base_offset + row
+        raise self._missing_error()
 
-    def _missing(self) -> FileNotFoundError:
+    def _missing_error(self) -> FileNotFoundError:
         return FileNotFoundError(errno.ENOENT, "the rows are missing", location(self._driver, self._uuid))
 
 

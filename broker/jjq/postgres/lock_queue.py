@@ -16,13 +16,13 @@ Result = TypeVar("Result")
 
 class LockQueue:
     def __init__(self) -> None:
-        self._turn = threading.RLock()
+        self._mutex = threading.RLock()
         self._failure: JjqError | None = None
 
     def wait(self, take_lock: Callable[[], Result]) -> Result:
         """If `take_lock` fails, so do the calls that queued behind it, or each would wait out an outage in turn."""
         earlier_failure = self._failure
-        with self._turn:
+        with self._mutex:
             if self._failure is not None and self._failure is not earlier_failure:
                 raise copy.copy(self._failure)
             try:

@@ -41,7 +41,7 @@ class PostgresHousekeeping:
         self._grace_us = run.grace_us
         self._unpacker = Unpacker(driver, catalog, cold, run)
 
-    def _rows(self, query: str, **values: object) -> list[Row]:
+    def _run_survey(self, query: str, **values: object) -> list[Row]:
         self._driver.upgrade()
         return self._driver.retry(lambda: survey(self._driver, {query: values})[query])
 
@@ -50,8 +50,8 @@ class PostgresHousekeeping:
         return backlog.size() / max(backlog.limit, 1)
 
     def to_roll(self, topics: Sequence[TopicRow]) -> Sequence[TopicRow]:
-        due = {topic_id for (topic_id,) in self._driver.rows("topics_with_old_tails", now=self._now())}
-        return [topic for topic in topics if topic.id in due]
+        due_ids = {topic_id for (topic_id,) in self._driver.rows("topics_with_old_tails", now=self._now())}
+        return [topic for topic in topics if topic.id in due_ids]
 
     def expired(self, topics: Sequence[tuple[TopicRow, TopicConfig]]) -> Iterable[Expired]:
         now = self._now()
@@ -64,33 +64,37 @@ class PostgresHousekeeping:
             }
             for topic, config in topics
         ]
-        return itertools.starmap(Expired, self._rows("expired_prefixes", limits=json.dumps(limits)) if limits else [])
+        return itertools.starmap(
+            Expired, self._run_survey("expired_prefixes", limits=json.dumps(limits)) if limits else []
+        )
 
     def compactable(
         self, partitions: Sequence[tuple[PartitionRow, TopicConfig]], *, bucket_is_down: bool
     ) -> Iterable[Compactable]:
         rows = {}
-        wanted = []
+        requests = []
         for row, config in partitions:
             if not (config.ephemeral or bucket_is_down or row.start_offset == row.end_offset):
                 rows[row.topic_id, row.partition] = row
-                place = {"topic_id": row.topic_id, "partition": row.partition, "end_offset": row.end_offset}
+                position = {"topic_id": row.topic_id, "partition": row.partition, "end_offset": row.end_offset}
                 periods = {"period_us": merge_period_us(config), "producer_times": config.timestamps == "producer"}
-                wanted.append(place | periods | {"half": config.segment_bytes // 2})
-        if not wanted:
+                requests.append(position | periods | {"half": config.segment_bytes // 2})
+        if not requests:
             return []
-        found = self._rows("segments_to_compact", wanted=json.dumps(wanted), recent=_RECENT_SEGMENTS, fan_in=FAN_IN)
+        segment_rows = self._run_survey(
+            "segments_to_compact", wanted=json.dumps(requests), recent=_RECENT_SEGMENTS, fan_in=FAN_IN
+        )
         return [
-            Compactable(rows[key], [Segment(*each[2:]) for each in group], set())
-            for key, group in itertools.groupby(found, key=lambda each: each[:2])
+            Compactable(rows[key], [Segment(*columns[2:]) for columns in group], set())
+            for key, group in itertools.groupby(segment_rows, key=lambda columns: columns[:2])
         ]
 
     def unused_topics(self, written_before: int) -> list[str]:
         return [name for (name,) in self._driver.rows("unused_ephemeral_topics", before=written_before)]
 
     def unused_channels(self) -> list[ChannelRow]:
-        unused = {number for (number,) in self._driver.rows("abandoned_ephemeral_channels")}
-        return [each for each in self._catalog.channels() if each.id in unused] if unused else []
+        unused_ids = {channel_id for (channel_id,) in self._driver.rows("abandoned_ephemeral_channels")}
+        return [channel for channel in self._catalog.channels() if channel.id in unused_ids] if unused_ids else []
 
     def save_topic(self, topic: TopicRow) -> None:
         """There is no topic file."""
@@ -132,12 +136,12 @@ class PostgresHousekeeping:
     def _collect(self) -> None:
         """Deletes the objects whose grace period is over. With an explicit period, it goes on until none is left."""
         grace_us = self._cold.grace_us() if self._grace_us is None else self._grace_us
-        before = self._now() - grace_us
+        dead_before = self._now() - grace_us
         passes = range(_COLLECT_PASSES) if self._grace_us is None else itertools.count()
         for _ in passes:
             if self._stop and self._stop.is_set():
                 return
-            count = self._cold.collect(before)
+            count = self._cold.collect(dead_before)
             if not count:
                 return
             self._report.removed += count

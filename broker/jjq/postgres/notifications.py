@@ -71,38 +71,42 @@ class Notifications:
         self.after_fork()
 
     def after_fork(self) -> None:
-        self._origin = uuid.uuid4().hex
+        self._sender_id = uuid.uuid4().hex
         self._mutex = threading.Lock()
         self._send_mutex = threading.Lock()
         self._listeners: weakref.WeakSet[DatabaseListener] = weakref.WeakSet()
-        self._pending: dict[str, set[int] | None] = {}
+        self._pending_subjects: dict[str, set[int] | None] = {}
         self._has_pending = threading.Event()
-        self._sending = self._receiving = False
+        self._is_sending = self._is_receiving = False
         self._locks: weakref.WeakSet[QueuedWatchLock] = weakref.WeakSet()
         self._changed_locks: set[QueuedWatchLock] = set()  # keeps a closed lock until it has left its queue
-        self._muted: set[str] = set()
+        self._muted_subjects: set[str] = set()
         self._alarm: socket.socket | None = None  # wakes the receiving thread
         self.poll_s = _POLL_S
 
-    def announce(self, subject: str, appended: Collection[int] | None = None) -> None:
+    def announce(self, subject: str, partitions: Collection[int] | None = None) -> None:
         """Call this after the commit. Inside a transaction, NOTIFY holds a server-wide lock through the disk flush."""
-        self._wake(subject, appended)
-        self.announce_to_others(subject, appended)
+        self._wake(subject, partitions)
+        self.announce_to_others(subject, partitions)
 
-    def announce_to_others(self, subject: str, appended: Collection[int] | None) -> None:
+    def announce_to_others(self, subject: str, partitions: Collection[int] | None) -> None:
         with self._mutex:
-            if not self._pending:
+            if not self._pending_subjects:
                 self._has_pending.set()
-            known = self._pending.setdefault(subject, set())
-            if known is None or appended is None or len(known) + len(appended) > _MAX_PARTITIONS:
-                self._pending[subject] = None
+            pending_partitions = self._pending_subjects.setdefault(subject, set())
+            if (
+                pending_partitions is None
+                or partitions is None
+                or len(pending_partitions) + len(partitions) > _MAX_PARTITIONS
+            ):
+                self._pending_subjects[subject] = None
             else:
-                known.update(appended)
-            self._sending = self._sending or _start(self._send, "jjq-notify")
+                pending_partitions.update(partitions)
+            self._is_sending = self._is_sending or _start_thread(self._send, "jjq-notify")
 
-    def _wake(self, subject: str | None = None, appended: Collection[int] | None = None) -> None:
-        self.on_change(subject, appended)
-        for listener in live_members(self._listeners) if appended is None and self._listeners else ():
+    def _wake(self, subject: str | None = None, partitions: Collection[int] | None = None) -> None:
+        self.on_change(subject, partitions)
+        for listener in live_members(self._listeners) if partitions is None and self._listeners else ():
             if subject is None or subject in listener.subjects:
                 listener.wake()
 
@@ -110,8 +114,8 @@ class Notifications:
         while True:
             self._has_pending.wait(_IDLE_S)
             with self._mutex:
-                if not self._pending:
-                    self._sending = False
+                if not self._pending_subjects:
+                    self._is_sending = False
                     return
             self._flush()
             time.sleep(_SEND_INTERVAL_S)
@@ -119,20 +123,20 @@ class Notifications:
     def _flush(self) -> None:
         with self._send_mutex, contextlib.suppress(JjqError):
             with self._mutex:
-                subjects = self._pending
-                self._pending = {}
+                subjects = self._pending_subjects
+                self._pending_subjects = {}
                 self._has_pending.clear()
-            if payloads := [_payload(self._origin, *each) for each in subjects.items()]:
+            if payloads := [_build_payload(self._sender_id, *announcement) for announcement in subjects.items()]:
                 self._driver.rows("notify", channel=self._channel, payloads=payloads)
 
     def add(self, listener: DatabaseListener) -> None:
         with self._mutex:
             is_new = listener not in self._listeners
             self._listeners.add(listener)
-            if is_new and self._muted:
+            if is_new and self._muted_subjects:
                 self._interrupt()
             if not self._database.connector.behind_pooler:  # LISTEN is session state
-                self._receiving = self._receiving or _start(self._receive, "jjq-listen")
+                self._is_receiving = self._is_receiving or _start_thread(self._receive, "jjq-listen")
 
     def watch_lock(self, subject: str, wake: Callable[[], None]) -> QueuedWatchLock | None:
         """A process with many channels gets few locks, because those channels share their other statements."""
@@ -159,19 +163,20 @@ class Notifications:
 
     def _must_listen(self) -> bool:
         """Whether any listener has a use for notifications. That of a channel has none while another process is first."""
-        muted = self._muted = {lock.subject for lock in self._open_locks() if not lock.is_first}
-        return not muted or any(
-            not listener.is_closed and muted.isdisjoint(listener.subjects) for listener in live_members(self._listeners)
+        muted_subjects = self._muted_subjects = {lock.subject for lock in self._open_locks() if not lock.is_first}
+        return not muted_subjects or any(
+            not listener.is_closed and muted_subjects.isdisjoint(listener.subjects)
+            for listener in live_members(self._listeners)
         )
 
     def _receive(self) -> None:
         while True:
             with contextlib.suppress(psycopg.Error, OSError), self._database.connector.connect() as connection:
-                alarm, alarms = socket.socketpair()
-                with alarm, alarms:
-                    alarm.setblocking(False)
-                    self._alarm = alarm
-                    self._receive_on(connection, alarms)
+                alarm_writer, alarm_reader = socket.socketpair()
+                with alarm_writer, alarm_reader:
+                    alarm_writer.setblocking(False)
+                    self._alarm = alarm_writer
+                    self._receive_on(connection, alarm_reader)
             self._alarm = None
             self.poll_s = _POLL_S
             self._changed_locks.clear()
@@ -180,38 +185,40 @@ class Notifications:
                 lock.disconnect()
             with self._mutex:
                 if not self._is_needed():
-                    self._receiving = False
+                    self._is_receiving = False
                     return
             time.sleep(_IDLE_S)
 
-    def _receive_on(self, connection: Connection, alarms: socket.socket) -> None:
-        received: deque[tuple[str, str]] = deque()
-        connection.add_notify_handler(lambda each: received.append((each.channel, each.payload)))  # during statements
+    def _receive_on(self, connection: Connection, alarm_reader: socket.socket) -> None:
+        inbox: deque[tuple[str, str]] = deque()
+        connection.add_notify_handler(
+            lambda notice: inbox.append((notice.channel, notice.payload))
+        )  # during statements
         events = select.poll()
-        for source in (connection, alarms):
+        for source in (connection, alarm_reader):
             events.register(source, select.POLLIN)
         session = None
         is_listening = False
         while self._is_needed() or self._changed_locks:
-            while received:
-                self._dispatch(*received.popleft())
+            while inbox:
+                self._dispatch(*inbox.popleft())
             if self._locks and session is None:
                 session = WatchSession(connection, self._driver.schema)
-            is_listening, until = self._update(connection, session, is_listening)
-            for fd, _ in () if received else events.poll(max(0.0, until - monotonic()) * 1000):
-                if fd == alarms.fileno():
-                    alarms.recv(4096)
+            is_listening, deadline = self._update(connection, session, is_listening)
+            for fd, _ in () if inbox else events.poll(max(0.0, deadline - monotonic()) * 1000):
+                if fd == alarm_reader.fileno():
+                    alarm_reader.recv(4096)
                 else:
                     connection.pgconn.consume_input()
-            while each := connection.pgconn.notifies():
-                received.append((each.relname.decode(), each.extra.decode()))
+            while notification := connection.pgconn.notifies():
+                inbox.append((notification.relname.decode(), notification.extra.decode()))
 
     def _dispatch(self, channel: str, payload: str) -> None:
         if channel == self._channel:
-            origin, _, subject = payload.partition(" ")
-            origin, _, partitions = origin.partition(":")
-            if origin != self._origin:
-                self._wake(subject, [int(n) for n in partitions.split(",") if n.isdecimal()] or None)
+            sender_id, _, subject = payload.partition(" ")
+            sender_id, _, partitions = sender_id.partition(":")
+            if sender_id != self._sender_id:
+                self._wake(subject, [int(number) for number in partitions.split(",") if number.isdecimal()] or None)
         else:
             member, position, length = payload.split()
             for lock in self._open_locks():
@@ -219,15 +226,15 @@ class Notifications:
 
     def _update(self, connection: Connection, session: WatchSession | None, is_listening: bool) -> tuple[bool, float]:
         """Sends the statements that are due. Returns whether the connection listens, and when to call this again."""
-        changed = [self._changed_locks.pop() for _ in range(len(self._changed_locks))]
-        locks = {*changed, *self._open_locks()}
-        to_wake = [lock for lock in locks if session is not None and lock.update(session)]
+        changed_locks = [self._changed_locks.pop() for _ in range(len(self._changed_locks))]
+        locks = {*changed_locks, *self._open_locks()}
+        locks_to_wake = [lock for lock in locks if session is not None and lock.update(session)]
         if (must_listen := self._must_listen()) != is_listening:
             connection.execute(f"{'LISTEN' if must_listen else 'UNLISTEN'} {self._channel}")
         self.poll_s = SAFETY_POLL_S
-        if not is_listening and (must_listen or to_wake):
+        if not is_listening and (must_listen or locks_to_wake):
             self._wake()  # for changes that were made while it did not listen
-        for lock in to_wake:
+        for lock in locks_to_wake:
             lock.wake()
         return must_listen, min([monotonic() + _IDLE_S, *(lock.renew_at for lock in locks)])
 
@@ -237,11 +244,11 @@ class Notifications:
         self._interrupt()
 
 
-def _payload(origin: str, subject: str, appended: Collection[int] | None) -> str:
-    return f"{origin}:{','.join(map(str, appended))} {subject}" if appended else f"{origin} {subject}"
+def _build_payload(sender_id: str, subject: str, partitions: Collection[int] | None) -> str:
+    return f"{sender_id}:{','.join(map(str, partitions))} {subject}" if partitions else f"{sender_id} {subject}"
 
 
-def _start(target: Callable[[], None], name: str) -> bool:
+def _start_thread(target: Callable[[], None], name: str) -> bool:
     try:
         threading.Thread(target=target, name=name, daemon=True).start()
     except RuntimeError:  # interpreter shutdown

@@ -38,7 +38,7 @@ class PostgresObjects:
     @contextlib.contextmanager
     def upload(self) -> Iterator[Upload]:
         with Scratch() as directory, (directory / "object").open("x+b") as file:
-            yield Upload(Path(file.name), file.fileno(), self._keep)
+            yield Upload(Path(file.name), file.fileno(), self._store_object)
 
     def open(self, digest: str) -> IO[bytes]:
         return open_verified(digest, self.location(digest), lambda: self._open_unverified(digest))
@@ -49,7 +49,7 @@ class PostgresObjects:
         with self._bucket.downloaded(key, digest) as path:
             return path.open("rb")
 
-    def _keep(self, upload: Upload) -> None:
+    def _store_object(self, upload: Upload) -> None:
         """Uploads an object, unless an intact copy exists."""
         digest = upload.digest
         objects = self._bucket.objects()
@@ -59,9 +59,9 @@ class PostgresObjects:
             return
         self._uploads.begin(key, digest, upload.size, evicted=True)
         objects.put_file(key, upload.path)
-        self._driver.retry(lambda: self._finish(digest, key))
+        self._driver.retry(lambda: self._finish_upload(digest, key))
 
-    def _finish(self, digest: str, key: str) -> None:
+    def _finish_upload(self, digest: str, key: str) -> None:
         with self._driver.scoped(object_scope(digest)).enclose():
             self._uploads.retire(digest)
             if not self._uploads.finish(key):

@@ -44,7 +44,7 @@ class _Server(NamedTuple):
     now_us: int
 
 
-class _Record(NamedTuple):
+class _OwnershipRecord(NamedTuple):
     token: str
     started: str | None
     addresses: list[str]
@@ -55,24 +55,24 @@ class _Record(NamedTuple):
     def knows(self, server: _Server) -> bool:
         return server.address in self.addresses or (server.started is not None and server.started == self.started)
 
-    def is_contested(self, found: str | None) -> bool:
-        return self.contested or (found is not None and found not in self.nonces)
+    def is_contested(self, bucket_nonce: str | None) -> bool:
+        return self.contested or (bucket_nonce is not None and bucket_nonce not in self.nonces)
 
-    def is_current(self, server: _Server, found: str | None) -> bool:
-        unchanged = server.started == self.started and server.address in self.addresses
-        return unchanged and self.nonces[-1:] == [found] and 0 <= server.now_us - self.renewed_at < RENEW_US
+    def is_current(self, server: _Server, bucket_nonce: str | None) -> bool:
+        is_same_server = server.started == self.started and server.address in self.addresses
+        return is_same_server and self.nonces[-1:] == [bucket_nonce] and 0 <= server.now_us - self.renewed_at < RENEW_US
 
-    def renewed(self, server: _Server, found: str | None) -> _Record:
-        addresses = [*(each for each in self.addresses if each != server.address), server.address]
+    def renewed(self, server: _Server, bucket_nonce: str | None) -> _OwnershipRecord:
+        addresses = [*(address for address in self.addresses if address != server.address), server.address]
         # The nonce in the bucket stays known, however often replacing it fails.
-        nonces = [each for each in self.nonces if each == found or each in self.nonces[-_KEPT_NONCES:]]
-        return _Record(
+        nonces = [nonce for nonce in self.nonces if nonce == bucket_nonce or nonce in self.nonces[-_KEPT_NONCES:]]
+        return _OwnershipRecord(
             self.token,
             server.started,
             addresses[-_KEPT_ADDRESSES:],
             [*nonces, uuid.uuid4().hex],
             server.now_us,
-            self.is_contested(found),
+            self.is_contested(bucket_nonce),
         )
 
 
@@ -84,43 +84,43 @@ class CloneDetector:
         self._has_renewed = False  # a process that runs maintenance only once must also leave a nonce
 
     def doubt(self, objects: ObjectStore, token: str, *, renew: bool) -> str | None:
-        found = _read_nonce(objects, token)  # first, because the catalog is never behind the bucket
+        bucket_nonce = _read_nonce(objects, token)  # first, because the catalog is never behind the bucket
         text, server = self._driver.database.call(self._read_state)
-        record = _parsed(text, token, server)
+        record = _parse_record(text, token, server)
         if not record.knows(server):
             return (
                 f"the database has restarted and was reached at a new address, {server.address}, so it may be a "
                 f"clone of the one at {record.addresses[-1]}"
             )
-        if renew and not (self._has_renewed and record.is_current(server, found)):
-            record = self._renew(objects, token, server, found)
-        if record.is_contested(found):
+        if renew and not (self._has_renewed and record.is_current(server, bucket_nonce)):
+            record = self._renew(objects, token, server, bucket_nonce)
+        if record.is_contested(bucket_nonce):
             return "another copy of this database uses the same objects, or this one was restored from a backup"
         return None
 
     def _read_state(self, connection: Connection) -> tuple[str | None, _Server]:
         statement = sql.qualify(self._driver.schema, _STATE)
         try:
-            ((text, now, started),) = connection.execute(statement + _STARTED)
+            ((text, now, started_at),) = connection.execute(statement + _STARTED)
         except (psycopg.errors.InsufficientPrivilege, psycopg.errors.UndefinedFunction):
-            ((text, now, started),) = connection.execute(statement + "NULL")
-        return text, _Server(_address(connection.info), started, now)
+            ((text, now, started_at),) = connection.execute(statement + "NULL")
+        return text, _Server(_address(connection.info), started_at, now)
 
-    def _renew(self, objects: ObjectStore, token: str, server: _Server, found: str | None) -> _Record:
+    def _renew(self, objects: ObjectStore, token: str, server: _Server, bucket_nonce: str | None) -> _OwnershipRecord:
         with self._driver.scoped(_RECORD).write() as tx:
             (text,) = tx.row("meta", key=_RECORD) or (None,)
-            record = _parsed(text, token, server).renewed(server, found)
+            record = _parse_record(text, token, server).renewed(server, bucket_nonce)
             tx.run("set_meta", key=_RECORD, value=json.dumps(record._asdict()))
         objects.put(NONCE, json.dumps({"token": token, "nonce": record.nonces[-1]}).encode())
         self._has_renewed = True
         return record
 
 
-def _parsed(text: str | None, token: str, server: _Server) -> _Record:
+def _parse_record(text: str | None, token: str, server: _Server) -> _OwnershipRecord:
     """A store that is new, was just adopted or comes from version 0.2.0 starts with the caller's address."""
     if text is not None and (fields := json.loads(text))["token"] == token:
-        return _Record(*(fields[name] for name in _Record._fields))
-    return _Record(token, server.started, [server.address], [])
+        return _OwnershipRecord(*(fields[name] for name in _OwnershipRecord._fields))
+    return _OwnershipRecord(token, server.started, [server.address], [])
 
 
 def _read_nonce(objects: ObjectStore, token: str) -> str | None:
@@ -132,5 +132,5 @@ def _read_nonce(objects: ObjectStore, token: str) -> str | None:
 
 def _address(info: psycopg.ConnectionInfo) -> str:
     """A loopback address or a Unix socket is another server on each machine."""
-    local = info.host.startswith(("/", "@")) or info.hostaddr.startswith("127.") or info.hostaddr == "::1"
-    return f"{info.host}:{info.port}/{info.dbname}" + (f" on {socket.gethostname()}" if local else "")
+    is_local = info.host.startswith(("/", "@")) or info.hostaddr.startswith("127.") or info.hostaddr == "::1"
+    return f"{info.host}:{info.port}/{info.dbname}" + (f" on {socket.gethostname()}" if is_local else "")

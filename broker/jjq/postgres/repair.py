@@ -46,7 +46,7 @@ def _repair_partition(
 ) -> None:
     catalog = storage.catalog
     key = (files.topic.id, files.partition)
-    prefix = NO_TS
+    prefix_max_ts = NO_TS
     for segment in catalog.segments(*key)[1]:
         if segment.kind != LOST:
             report.segments += 1
@@ -54,70 +54,78 @@ def _repair_partition(
             try:
                 files.check(segment, meter.advance)
             except (DamagedSegment, FileNotFoundError):
-                _replace(storage, files, segment, prefix, report)
-        prefix = segment.prefix_max_ts
-    if (base := next((each for each in catalog.snapshots.current(key[0], [key[1]]) if each.is_base), None)) is not None:
-        _repair_base(storage, files, base, report)
+                _replace_segment(storage, files, segment, prefix_max_ts, report)
+        prefix_max_ts = segment.prefix_max_ts
+    if (
+        base_snapshot := next(
+            (snapshot for snapshot in catalog.snapshots.current(key[0], [key[1]]) if snapshot.is_base), None
+        )
+    ) is not None:
+        _repair_base(storage, files, base_snapshot, report)
     # Leading losses are treated as expired, so that the earliest offset is readable. That is not done if
     # the partition has a base, which must end where the log starts.
-    elif leading := list(itertools.takewhile(lambda each: each.kind == LOST, catalog.segments(*key)[1])):
-        catalog.advance_start(*key, leading[-1].end, [], 0)
+    elif leading_gaps := list(itertools.takewhile(lambda segment: segment.kind == LOST, catalog.segments(*key)[1])):
+        catalog.advance_start(*key, leading_gaps[-1].end, [], 0)
 
 
-def _repair_base(storage: PostgresStorage, files: PostgresSegments, base: TableSnapshot, report: RepairReport) -> None:
-    report.bytes += base.length
+def _repair_base(
+    storage: PostgresStorage, files: PostgresSegments, snapshot: TableSnapshot, report: RepairReport
+) -> None:
+    report.bytes += snapshot.length
     try:
-        files.check(base.file, lambda _: None)
+        files.check(snapshot.file, lambda _: None)
     except (DamagedSegment, FileNotFoundError):
         with contextlib.suppress(FileNotFoundError):
-            report.quarantined.append(_quarantine(storage, base.file))
-        spans = [(start, end) for start, end, intact in _ranges(files, base.file) if intact]
-        batches = (batch for span in spans for _, batch in files.scan_range(base.file, *span))
-        replace_base(storage, files, base, batches, report)
+            report.quarantined.append(_quarantine(storage, snapshot.file))
+        intact_ranges = [(start, end) for start, end, is_intact in _split_by_damage(files, snapshot.file) if is_intact]
+        batches = (batch for offsets in intact_ranges for _, batch in files.scan_range(snapshot.file, *offsets))
+        replace_base(storage, files, snapshot, batches, report)
 
 
-def _replace(
-    storage: PostgresStorage, files: PostgresSegments, segment: Segment, prefix: int, report: RepairReport
+def _replace_segment(
+    storage: PostgresStorage, files: PostgresSegments, segment: Segment, prefix_max_ts: int, report: RepairReport
 ) -> None:
-    parts: list[Segment] = []
-    for start, end, intact in _ranges(files, segment):
-        if intact:
-            part = replace(segment, base=start, end=end)
+    replacements: list[Segment] = []
+    for start, end, is_intact in _split_by_damage(files, segment):
+        if is_intact:
+            intact_range = replace(segment, base=start, end=end)
             output = SegmentWriter(
-                storage.sink, storage.metadata.of(files.topic.id), files, part, prefix, segment.level
+                storage.sink, storage.metadata.of(files.topic.id), files, intact_range, prefix_max_ts, segment.level
             )
-            output.write([part], lambda each: files.scan_range(segment, each.base, each.end))
-            parts += output.segments
-            prefix = parts[-1].prefix_max_ts
+            output.write([intact_range], lambda extent: files.scan_range(segment, extent.base, extent.end))
+            replacements += output.segments
+            prefix_max_ts = replacements[-1].prefix_max_ts
         else:
-            times = NO_TS, NO_TS, prefix, segment.appended_at
-            parts.append(Segment(uuid.uuid4().hex, LOST, start, end, 0, 0, 0, segment.schema_version, *times))
+            times = NO_TS, NO_TS, prefix_max_ts, segment.appended_at
+            replacements.append(Segment(uuid.uuid4().hex, LOST, start, end, 0, 0, 0, segment.schema_version, *times))
     with contextlib.suppress(FileNotFoundError):
         report.quarantined.append(_quarantine(storage, segment))
-    if storage.catalog.history.swap(files.topic.id, files.partition, [segment], parts, [], 0):
-        report.saved += sum(each.rows for each in parts if each.kind != LOST)
+    if storage.catalog.history.swap(files.topic.id, files.partition, [segment], replacements, [], 0):
+        report.saved += sum(replacement.rows for replacement in replacements if replacement.kind != LOST)
         report.lost += [
-            LostRange(files.topic.name, files.partition, each.base, each.end, files.location(segment))
-            for each in parts
-            if each.kind == LOST
+            LostRange(files.topic.name, files.partition, gap.base, gap.end, files.location(segment))
+            for gap in replacements
+            if gap.kind == LOST
         ]
 
 
-def _ranges(files: PostgresSegments, segment: Segment) -> Iterator[tuple[int, int, bool]]:
+def _split_by_damage(files: PostgresSegments, segment: Segment) -> Iterator[tuple[int, int, bool]]:
     """Splits a segment into (start, end, whether the range is intact)."""
     start = segment.base
     while start < segment.end:
-        read = start
-        resume = segment.end
+        read_end = start
+        resume_offset = segment.end
         try:
-            for base, batch in files.scan_range(segment, start, segment.end):
-                read = base + batch.num_rows
+            for base_offset, batch in files.scan_range(segment, start, segment.end):
+                read_end = base_offset + batch.num_rows
         except DamagedSegment as error:
-            resume = max(error.details["lost"][1], read + 1)
+            resume_offset = max(error.details["lost"][1], read_end + 1)
         except FileNotFoundError:
             pass
-        yield from (each for each in ((start, read, True), (read, resume, False)) if each[0] < each[1])
-        start = resume
+        yield from (
+            extent for extent in ((start, read_end, True), (read_end, resume_offset, False)) if extent[0] < extent[1]
+        )
+        start = resume_offset
 
 
 def _quarantine(storage: PostgresStorage, segment: Segment) -> str:

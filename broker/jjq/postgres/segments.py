@@ -52,12 +52,12 @@ class PostgresSegments:
     def scan_range(self, segment: Segment, start: int, end: int) -> Batches:
         """Reads between two batch boundaries."""
         if segment.key is not None:
-            sealed = self._source.open_sealed(self.partition, segment)
-            yield from refuse_shifted(sealed.scan(start, end), self.location(segment))
+            reader = self._source.open_sealed(self.partition, segment)
+            yield from refuse_shifted(reader.scan(start, end), self.location(segment))
             return
-        for base, batch in self._source.stream(segment).scan(start, end, thorough=True):
-            yield base, batch
-            start = base + batch.num_rows
+        for base_offset, batch in self._source.stream(segment).scan(start, end, thorough=True):
+            yield base_offset, batch
+            start = base_offset + batch.num_rows
         if start < end:
             raise inline.damaged(self.location(segment), start, end)
 

@@ -23,7 +23,7 @@ _MAX_TOPICS = 48  # each is a subtransaction, and PostgreSQL slows down above 64
 
 
 @dataclass(eq=False, slots=True)
-class _Part:
+class _TopicRequest:
     """One topic's arguments for the SQL function `append_topic`. `offset` becomes 0 once its group has been sent."""
 
     fields: dict[str, Any]
@@ -63,42 +63,44 @@ class SharedAppends:
 
     def __init__(self, driver: PostgresDriver) -> None:
         self._driver = driver
-        self._groups: GroupCommit[_Part] = GroupCommit(_ExpiringLock(), _MAX_TOPICS)
+        self._groups: GroupCommit[_TopicRequest] = GroupCommit(_ExpiringLock(), _MAX_TOPICS)
 
     def send(self, fields: dict[str, Any], bodies: bytearray) -> dict[str, Any]:
         """Returns the committed result of the SQL function `append_topic`."""
-        part = _Part(fields, bodies)
+        request = _TopicRequest(fields, bodies)
         if len(bodies) <= _MAX_BYTES:
-            self._groups.submit(part, self._send_together)
+            self._groups.submit(request, self._send_together)
         try:
-            return part.result or self._send_alone(part)
+            return request.result or self._send_alone(request)
         except JjqError as error:
-            if not part.may_be_written or error.details.get("outcome") == "unknown":
+            if not request.may_be_written or error.details.get("outcome") == "unknown":
                 raise
             message = f"{error.message}; check whether an earlier attempt took effect before repeating the write"
             raise StoreError(message, outcome="unknown") from error
 
-    def _send_alone(self, part: _Part) -> dict[str, Any]:
-        return self._driver.call("append_topic", part=json.dumps(part.fields), bodies=part.bodies)
+    def _send_alone(self, request: _TopicRequest) -> dict[str, Any]:
+        return self._driver.call("append_topic", part=json.dumps(request.fields), bodies=request.bodies)
 
-    def _send_together(self, parts: list[_Part]) -> None:
-        if len(parts) == 1:
-            parts[0].result = self._send_alone(parts[0])
-            parts[0].offset = 0
+    def _send_together(self, requests: list[_TopicRequest]) -> None:
+        if len(requests) == 1:
+            requests[0].result = self._send_alone(requests[0])
+            requests[0].offset = 0
             return
-        parts = sorted(parts, key=lambda part: part.fields["definition"]["id"])  # all processes lock in this order
-        for part in parts:  # if this thread is interrupted, the others send their parts again
-            part.offset = 0
-            part.may_be_written = True
+        requests = sorted(
+            requests, key=lambda request: request.fields["definition"]["id"]
+        )  # all processes lock in this order
+        for request in requests:  # if this thread is interrupted, the others send their requests again
+            request.offset = 0
+            request.may_be_written = True
         try:
             reply = self._driver.call(
                 "append_topics",
-                parts=json.dumps([part.fields | {"length": len(part.bodies)} for part in parts]),
-                bodies=b"".join(part.bodies for part in parts),
+                parts=json.dumps([request.fields | {"length": len(request.bodies)} for request in requests]),
+                bodies=b"".join(request.bodies for request in requests),
             )
         except JjqError:  # it concerns the whole store, and the driver has already retried
-            for part in parts:
-                part.offset = -1
+            for request in requests:
+                request.offset = -1
             raise
-        for part, result in zip(parts, reply["results"], strict=True):
-            part.result, part.may_be_written = result, reply["attempts"] > 1
+        for request, result in zip(requests, reply["results"], strict=True):
+            request.result, request.may_be_written = result, reply["attempts"] > 1

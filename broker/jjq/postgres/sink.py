@@ -33,7 +33,7 @@ class Bucket:
         self._driver = driver
         self.objects = cold.objects
         self._recent_objects = cold.recent_objects
-        self._temporary = Path(tempfile.gettempdir())
+        self._temporary_dir = Path(tempfile.gettempdir())
         self._directories: dict[str, scratch.Scratch] = {}
         _clean_up_once()
 
@@ -66,17 +66,21 @@ class Bucket:
     def upload_packed(self, staged: Sequence[StagedFile]) -> dict[str, StagedFile]:
         """Like `upload`, but small files share packs if the store's format allows. Returns those by their former IDs."""
         groups = packs.groups(staged)
-        parts = {old.uuid: new for each in groups for old, new in zip(each, packs.as_parts(each), strict=True)}
-        stored = [parts.get(file.uuid, file) for file in staged]
-        keys = _keys(stored)
-        sizes = [file.length for file in stored]
+        members = {
+            file.uuid: member for group in groups for file, member in zip(group, packs.as_parts(group), strict=True)
+        }
+        stored_files = [members.get(file.uuid, file) for file in staged]
+        keys = _keys_by_id(stored_files)
+        sizes = [file.length for file in stored_files]
         rows = {"keys": list(keys.values()), "subjects": list(keys), "sizes": sizes}
-        if not parts or not self._driver.rows("begin_packed_uploads", **rows)[0][0]:
-            self.upload(_keys(staged))
+        if not members or not self._driver.rows("begin_packed_uploads", **rows)[0][0]:
+            self.upload(_keys_by_id(staged))
             return {}
         try:
-            sources = {keys[file.uuid]: self.scratch(file.uuid) for file in staged if file.uuid not in parts}
-            sources |= {packs.object_of(staged_key(parts[each[0].uuid])): self._joined(each) for each in groups}
+            sources = {keys[file.uuid]: self.scratch(file.uuid) for file in staged if file.uuid not in members}
+            sources |= {
+                packs.object_of(staged_key(members[group[0].uuid])): self._join_into_pack(group) for group in groups
+            }
             self.objects().put_many(sources)
         except BaseException:
             with contextlib.suppress(JjqError):  # the caller knows only the former IDs
@@ -84,12 +88,12 @@ class Bucket:
             raise
         for file in staged:
             self.remove_scratch(file.uuid)
-        return parts
+        return members
 
-    def _joined(self, group: Sequence[StagedFile]) -> Path:
+    def _join_into_pack(self, group: Sequence[StagedFile]) -> Path:
         """Appends the other files to the first."""
         path = self.scratch(group[0].uuid)
-        with files.translated("stage records in", self._temporary), path.open("ab") as pack:
+        with files.translated("stage records in", self._temporary_dir), path.open("ab") as pack:
             pack.writelines(self.scratch(file.uuid).read_bytes() for file in group[1:])
         return path
 
@@ -105,7 +109,7 @@ class Bucket:
         """Yields a temporary copy of an object. Raises FileNotFoundError or StoreError."""
         with scratch.Scratch() as directory:
             path = Path(directory, name)
-            recent = self._recent_objects()
+            cached_store = self._recent_objects()
 
             def download(objects: ObjectStore) -> None:
                 source = objects.open(key)
@@ -113,15 +117,15 @@ class Bucket:
                     file.writelines(source.chunks())
 
             try:
-                download(recent)
+                download(cached_store)
             except (FileNotFoundError, ObjectStoreUnavailable):
-                if (current := self.objects()).url == recent.url:
+                if (current_store := self.objects()).url == cached_store.url:
                     raise
-                download(current)  # another process has moved the data
+                download(current_store)  # another process has moved the data
             yield path
 
 
-def _keys(staged: Sequence[StagedFile]) -> dict[str, str]:
+def _keys_by_id(staged: Sequence[StagedFile]) -> dict[str, str]:
     return {file.uuid: staged_key(file) for file in staged}
 
 
@@ -148,14 +152,14 @@ class PostgresSink:
         self._bucket.remove_scratch(file.uuid)
 
     def offload(self, staged: Sequence[StagedFile]) -> None:
-        self._bucket.upload(_keys(staged))
+        self._bucket.upload(_keys_by_id(staged))
 
     def persist(self, staged: Sequence[StagedFile]) -> list[StagedFile]:
-        parts = self._bucket.upload_packed([file for file in staged if self._bucket.scratch(file.uuid).exists()])
-        return [parts.get(file.uuid, file) for file in staged]
+        members = self._bucket.upload_packed([file for file in staged if self._bucket.scratch(file.uuid).exists()])
+        return [members.get(file.uuid, file) for file in staged]
 
     def local_copy(self, file: StagedFile) -> contextlib.AbstractContextManager[Path]:
-        return self._bucket.downloaded(_keys([file])[file.uuid], self._bucket.scratch(file.uuid).name)
+        return self._bucket.downloaded(_keys_by_id([file])[file.uuid], self._bucket.scratch(file.uuid).name)
 
     def commit(self, batch: CommitBatch) -> Committed:
         if not batch.is_checked:
@@ -167,7 +171,7 @@ class PostgresSink:
         if not (staged := [file for file in staged if not isinstance(file, StagedRows)]):
             return
         objects = self._bucket.objects()
-        keys = _keys(staged)
+        keys = _keys_by_id(staged)
         sizes = objects.sizes(keys.values())
         for file in staged:
             if sizes[keys[file.uuid]] != file.length:
@@ -180,24 +184,26 @@ class PostgresSink:
         return self._commits.are_committed(staged)
 
     def discard(self, staged: Sequence[StagedFile]) -> None:
-        self._bucket.discard(_keys([file for file in staged if not isinstance(file, StagedRows)]))
+        self._bucket.discard(_keys_by_id([file for file in staged if not isinstance(file, StagedRows)]))
 
     def create_rewrite(self, topic_id: str, partition: int, schema: pa.Schema, compression: str | None) -> SealedWriter:
         return self._bucket.writer(schema, compression)
 
     def persist_rewrites(self, rewrites: Sequence[Rewrite]) -> list[list[Segment]]:
         keys = {
-            output.uuid: segment_key(each.topic_id, each.partition, output.uuid)
-            for each in rewrites
-            for output in each.outputs
+            output.uuid: segment_key(rewrite.topic_id, rewrite.partition, output.uuid)
+            for rewrite in rewrites
+            for output in rewrite.outputs
         }
         self._bucket.upload(keys)
-        return [[replace(output, key=keys[output.uuid]) for output in each.outputs] for each in rewrites]
+        return [[replace(output, key=keys[output.uuid]) for output in rewrite.outputs] for rewrite in rewrites]
 
     def persist_snapshots(self, snapshots: Sequence[TableSnapshot]) -> list[TableSnapshot]:
-        keys = {each.uuid: segment_key(each.topic_id, each.partition, each.uuid) for each in snapshots}
+        keys = {
+            snapshot.uuid: segment_key(snapshot.topic_id, snapshot.partition, snapshot.uuid) for snapshot in snapshots
+        }
         self._bucket.upload(keys)
-        return [replace(each, key=keys[each.uuid]) for each in snapshots]
+        return [replace(snapshot, key=keys[snapshot.uuid]) for snapshot in snapshots]
 
     def discard_rewrite(self, topic_id: str, partition: int, uuids: Sequence[str]) -> None:
         self._bucket.discard({name: segment_key(topic_id, partition, name) for name in uuids})

@@ -79,40 +79,41 @@ class PostgresSource:
         return self._tails.state(self._topic_id, partitions, self._definitions)
 
     def cover(self, ranges: Sequence[OffsetRange]) -> list[Coverage]:
-        found = self._tails.cover(self._topic_id, ranges)
-        return [coverage(wanted, *each) for wanted, each in zip(ranges, found, strict=True)]
+        rows = self._tails.cover(self._topic_id, ranges)
+        return [coverage(offset_range, *row) for offset_range, row in zip(ranges, rows, strict=True)]
 
     def lineage(self, partition: int, offset: int) -> int:
-        (now,) = self.offsets((partition,))
-        if offset > now.end:
+        (offsets,) = self.offsets((partition,))
+        if offset > offsets.end:
             # The end may have moved back in a failover. The first write after one starts the new lineages.
             with contextlib.suppress(JjqError), self._driver.scoped(self._topic_id).write():
                 pass
-            (now,) = self.offsets((partition,))
-        return now.lineage
+            (offsets,) = self.offsets((partition,))
+        return offsets.lineage
 
     def first_with(self, partitions: Sequence[int], ts: int, *, closed: bool) -> list[Segment | None]:
         return [
-            first or (end.active if not closed and end.active and end.active.rows and end.active.max_ts >= ts else None)
-            for end, first in self._tails.first_with(self._topic_id, partitions, ts)
+            segment
+            or (end.active if not closed and end.active and end.active.rows and end.active.max_ts >= ts else None)
+            for end, segment in self._tails.first_with(self._topic_id, partitions, ts)
         ]
 
     def await_writes(self, partitions: Sequence[int], ts: int) -> None:
         """Waits for the running writes to all topics, because their locks do not name a partition."""
-        [(clock, running)] = self._driver.rows("clock_and_writers")
+        [(clock, writers)] = self._driver.rows("clock_and_writers")
         if not await_instant(ts, clock):
             return
         if clock <= ts:
-            [(_, running)] = self._driver.rows("clock_and_writers")
+            [(_, writers)] = self._driver.rows("clock_and_writers")
         pauses = Backoff(0.001, 0.1)
         deadline = time.monotonic() + _WRITES_S
-        while running:
+        while writers:
             if time.monotonic() > deadline:
                 raise StoreError(
                     f"a write has been running for {_WRITES_S:.0f} s and may still change the table at this time; try again"
                 )
             time.sleep(pauses.next())
-            running = set(running).intersection(self._driver.rows("clock_and_writers")[0][1])
+            writers = set(writers).intersection(self._driver.rows("clock_and_writers")[0][1])
 
     def active_bytes(self, partitions: Sequence[int]) -> list[int | None]:
         return [
@@ -121,10 +122,12 @@ class PostgresSource:
 
     def listing(self, partitions: Sequence[int]) -> list[tuple[list[Segment], str | None]]:
         self._cold.objects()  # so that `locate` uses the current address
-        covered = self._tails.cover(self._topic_id, [OffsetRange(each, 0, MAX_OFFSET) for each in partitions])
+        coverages = self._tails.cover(
+            self._topic_id, [OffsetRange(partition, 0, MAX_OFFSET) for partition in partitions]
+        )
         return [
-            ([*closed, end.active], end.active.uuid) if end.active and end.active.rows else (closed, None)
-            for end, closed in covered
+            ([*segments, end.active], end.active.uuid) if end.active and end.active.rows else (segments, None)
+            for end, segments in coverages
         ]
 
     def open_sealed(self, partition: int, segment: Segment) -> SealedReader:
@@ -133,9 +136,9 @@ class PostgresSource:
         try:
             return ColdReader(objects, segment, schema)
         except (FileNotFoundError, ObjectStoreUnavailable):
-            if (current := self._cold.objects()).url == objects.url:
+            if (current_store := self._cold.objects()).url == objects.url:
                 raise
-        return ColdReader(current, segment, schema)  # another process has moved the data
+        return ColdReader(current_store, segment, schema)  # another process has moved the data
 
     def stream(self, segment: Segment) -> inline.InlineReader:
         return self.bulk.reader(self._topic_id, segment)

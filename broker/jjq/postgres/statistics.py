@@ -26,50 +26,50 @@ def figures(driver: PostgresDriver, topic_id: str | None) -> Figures | None:
     now = driver.now_us()
     values = {"topic_id": topic_id or "", "now": now, "since": now - RATE_S * 1_000_000, "never": NEVER}
     queries = dict.fromkeys(("topic_figures", "consumer_lags", "live_consumers", "channel_figures"), values)
-    topics, places, members, channels = driver.retry(lambda: survey(driver, queries)).values()
+    topics, lag_rows, members, channels = driver.retry(lambda: survey(driver, queries)).values()
     lags: dict[str, dict[str, list[PartitionLag]]] = {"subscriber": defaultdict(list), "channel": defaultdict(list)}
-    for row in places:
-        lags[row[0]][row[1]].append(_lag(row[2:], now))
+    for row in lag_rows:
+        lags[row[0]][row[1]].append(_parse_lag(row[2:], now))
     consumers = defaultdict(list)
-    for number, *fields in members:
-        consumers[number].append(ConsumerInfo(*fields))
+    for channel_id, *fields in members:
+        consumers[channel_id].append(ConsumerInfo(*fields))
     return Figures(
-        {row[0]: _topic(row[1:]) for row in topics},
+        {row[0]: _parse_topic_figures(row[1:]) for row in topics},
         dict(lags["subscriber"]),
         {
-            number: ChannelFigures(
-                paused, ChannelCounts(*counts), _oldest(lags["channel"][str(number)]), consumers[number]
+            channel_id: ChannelFigures(
+                paused, ChannelCounts(*counts), _oldest_age(lags["channel"][str(channel_id)]), consumers[channel_id]
             )
-            for number, paused, *counts in channels
+            for channel_id, paused, *counts in channels
         },
     )
 
 
-def _topic(row: Row) -> TopicFigures:
-    paused, starts, ends, active, active_bytes, rolled, rolled_bytes, sealed, sealed_bytes, *rest = row
-    lost, lost_records, pushed, dropped, recent = rest
+def _parse_topic_figures(row: Row) -> TopicFigures:
+    paused, start_offsets, end_offsets, active, active_bytes, rolled, rolled_bytes, sealed, sealed_bytes, *rest = row
+    lost, lost_records, pushed_bytes, dropped, recent = rest
     closed_bytes = rolled_bytes + sealed_bytes
     return TopicFigures(
         paused=paused,
-        starts=starts,
-        ends=ends,
+        starts=start_offsets,
+        ends=end_offsets,
         segments={"active": active, "rolled": rolled, "sealed": sealed, "lost": lost},
         active_bytes=active_bytes,
         closed_bytes=closed_bytes,
         lost_records=lost_records,
-        pushed_bytes=max(pushed, closed_bytes) + active_bytes,
+        pushed_bytes=max(pushed_bytes, closed_bytes) + active_bytes,
         tiers=Tiers(rolled_bytes, sealed_bytes, rolled_bytes, rolled),
         dropped=dropped,
         recent=recent,
     )
 
 
-def _lag(row: Row, now: int) -> PartitionLag:
-    partition, position, start, end, records, size, lost, lowest, highest, stamp, encoded = row
-    if encoded:  # these bytes have not been verified, so an impossible time counts as damage
-        stamp = int.from_bytes(encoded, "little", signed=True)
-        stamp = stamp if lowest <= stamp <= highest else None
-    seconds = 0.0 if not records else None if stamp is None else max(0, now - stamp) / 1_000_000
+def _parse_lag(row: Row, now: int) -> PartitionLag:
+    partition, position, start, end, records, size, lost, min_ts, max_ts, timestamp, ts_bytes = row
+    if ts_bytes:  # these bytes have not been verified, so an impossible time counts as damage
+        timestamp = int.from_bytes(ts_bytes, "little", signed=True)
+        timestamp = timestamp if min_ts <= timestamp <= max_ts else None
+    seconds = 0.0 if not records else None if timestamp is None else max(0, now - timestamp) / 1_000_000
     return PartitionLag(
         partition=partition,
         position=position,
@@ -82,6 +82,6 @@ def _lag(row: Row, now: int) -> PartitionLag:
     )
 
 
-def _oldest(lags: list[PartitionLag]) -> float | None:
-    ages = [each.seconds for each in lags if each.position < each.end]
+def _oldest_age(lags: list[PartitionLag]) -> float | None:
+    ages = [lag.seconds for lag in lags if lag.position < lag.end]
     return None if None in ages else max(filter(None, ages), default=0.0)

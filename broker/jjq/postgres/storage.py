@@ -75,7 +75,9 @@ class PostgresStorage:
         self._backlog = Backlog(driver)
         self._bulk = PostgresBulkReads(driver, self._tails, metadata)
         notifications = self.coordinator.notifications
-        self.followers = Followers(lambda own: PostgresWatch(own, self._tails, self._bulk, metadata, notifications))
+        self.followers = Followers(
+            lambda followers: PostgresWatch(followers, self._tails, self._bulk, metadata, notifications)
+        )
         definitions = Definitions(driver, catalog, self._tails)
         commits = Commits(driver, catalog, metadata, definitions, self._backlog, notify)
         self.cluster = Cluster(self.coordinator.heartbeats, commits)
@@ -99,11 +101,11 @@ class PostgresStorage:
 
     def _open(self, data: str | None, create: bool) -> None:
         location = self.lifecycle.location
-        missing = StoreNotFound(f"there is no store at {location}", hint=_CREATE_HINT)
-        target = create and (data or os.environ.get("JJQ_DATA"))
+        missing_error = StoreNotFound(f"there is no store at {location}", hint=_CREATE_HINT)
+        data_url = create and (data or os.environ.get("JJQ_DATA"))
         if not self.driver.open():
-            if not target:
-                raise missing
+            if not data_url:
+                raise missing_error
             self.driver.create(uuid.uuid4().hex)
         self.id = self.identity = self.driver.store_id
         self.coordinator = PostgresCoordinator(self.driver)
@@ -114,9 +116,9 @@ class PostgresStorage:
             self.driver.upgrade()
         self.cold = ColdStore(self.catalog, self.id, self.driver.server, CloneDetector(self.driver))
         if (settings := self.cold.settings()) is None:  # the store exists once its bucket has proved usable
-            if not target:
-                raise missing
-            self.cold.configure(target)
+            if not data_url:
+                raise missing_error
+            self.cold.configure(data_url)
         elif data is not None and data.partition("?")[0] != settings.url.partition("?")[0]:
             raise InvalidArgument(
                 f"the store at {location} keeps its data in {settings.url}, not {data}",
@@ -135,8 +137,8 @@ class PostgresStorage:
             self.coordinator.notifications.close()
 
     def after_fork(self) -> None:
-        for part in (self.appender, self.database, self.coordinator.heartbeats, self.coordinator.notifications):
-            part.after_fork()
+        for component in (self.appender, self.database, self.coordinator.heartbeats, self.coordinator.notifications):
+            component.after_fork()
 
     def now_us(self) -> int:
         return self.database.now_us()

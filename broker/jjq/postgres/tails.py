@@ -41,67 +41,71 @@ class Tails:
             self._lineage = lineage
 
     def ends(self, topic_id: str, partitions: Sequence[int]) -> list[End]:
-        return [self._end(row) for row in self._by_partition("ends", topic_id, partitions)]
+        return [self._parse_end(row) for row in self._fetch_by_partition("ends", topic_id, partitions)]
 
     def state(self, topic_id: str, partitions: Sequence[int], definitions: DefinitionParser) -> TopicEnds:
         """See `SegmentSource.state`."""
-        rows = self._by_partition("ends_and_topic", topic_id, partitions, first=partitions[0])
-        offsets = {end.offsets.partition: end.offsets for end in map(self._end, rows)}
+        rows = self._fetch_by_partition("ends_and_topic", topic_id, partitions, first=partitions[0])
+        offsets = {end.offsets.partition: end.offsets for end in map(self._parse_end, rows)}
         return TopicEnds(definitions.parse(rows[0][_END_COLUMNS:]), offsets)
 
     def first_with(self, topic_id: str, partitions: Sequence[int], ts: int) -> list[tuple[End, Segment | None]]:
         """Each partition's end, and its first closed segment with a timestamp of at least `ts`."""
-        rows = self._by_partition("first_segments_with", topic_id, partitions, ts=ts)
-        return [(self._end(row), Segment(*row[_END_COLUMNS:]) if row[_END_COLUMNS] else None) for row in rows]
+        rows = self._fetch_by_partition("first_segments_with", topic_id, partitions, ts=ts)
+        return [(self._parse_end(row), Segment(*row[_END_COLUMNS:]) if row[_END_COLUMNS] else None) for row in rows]
 
     def cover(self, topic_id: str, ranges: Sequence[OffsetRange]) -> list[tuple[End, list[Segment]]]:
         """For each range, its partition's end and the closed segments that overlap it."""
-        found = self.cover_all([(topic_id, each) for each in ranges])
-        if None in found:
+        coverages = self.cover_all([(topic_id, offset_range) for offset_range in ranges])
+        if None in coverages:
             raise self._catalog.deleted(topic_id)
-        return list(filter(None, found))
+        return list(filter(None, coverages))
 
     def cover_all(self, ranges: Sequence[tuple[str, OffsetRange]]) -> list[tuple[End, list[Segment]] | None]:
         """Like `cover`, for ranges of any topics. Those of a deleted topic give None."""
         if not ranges:
             return []
-        topic_ids, partitions, starts, ends = map(array, zip(*((t, *each) for t, each in ranges), strict=True))
-        found: dict[int, tuple[End, list[Segment]]] = {}
+        topic_ids, partitions, start_offsets, end_offsets = map(
+            array, zip(*((topic_id, *offset_range) for topic_id, offset_range in ranges), strict=True)
+        )
+        coverages: dict[int, tuple[End, list[Segment]]] = {}
         for row in self._driver.rows(
-            "covering_segments", topic_ids=topic_ids, partitions=partitions, starts=starts, ends=ends
+            "covering_segments", topic_ids=topic_ids, partitions=partitions, starts=start_offsets, ends=end_offsets
         ):
             number, name, *segment = row[_END_COLUMNS:]
-            if number not in found:
-                found[number] = self._end(row)._replace(name=name), []
+            if number not in coverages:
+                coverages[number] = self._parse_end(row)._replace(name=name), []
             if segment[0] is not None:
-                found[number][1].append(Segment(*segment))
-        return [found.get(number) for number in range(1, len(ranges) + 1)]
+                coverages[number][1].append(Segment(*segment))
+        return [coverages.get(number) for number in range(1, len(ranges) + 1)]
 
     def followed(self, keys: Sequence[Key]) -> list[Tail | None]:
         """See `LogWatch.check`. The tag is the topic's name with the tag of its `Definition`."""
         (topic_ids, partitions) = map(array, zip(*keys, strict=True))
-        found = {}
+        tails = {}
         for row in self._driver.rows("followed_partitions", topic_ids=topic_ids, partitions=partitions):
-            end = self._end(row)
+            end = self._parse_end(row)
             (topic_id, name, count, tag) = row[_END_COLUMNS:]
-            found[topic_id, row[0]] = Tail(end.offsets, name, count, (name, tag), end.active)
-        return list(map(found.get, keys))
+            tails[topic_id, row[0]] = Tail(end.offsets, name, count, (name, tag), end.active)
+        return list(map(tails.get, keys))
 
-    def _by_partition(self, query: str, topic_id: str, partitions: Sequence[int], **values: int) -> list[Row]:
+    def _fetch_by_partition(self, query: str, topic_id: str, partitions: Sequence[int], **values: int) -> list[Row]:
         rows = self._driver.rows(query, topic_id=topic_id, partitions=array(partitions), **values) if partitions else []
-        found = {row[0]: row for row in rows}
-        if len(found) < len(set(partitions)):
+        rows_by_partition = {row[0]: row for row in rows}
+        if len(rows_by_partition) < len(set(partitions)):
             raise self._catalog.deleted(topic_id)
-        return [found[partition] for partition in partitions]
+        return [rows_by_partition[partition] for partition in partitions]
 
-    def _end(self, row: Row) -> End:
-        partition, start, base, lineage, prefix, uuid, version, end, length, *times = row[:_END_COLUMNS]
+    def _parse_end(self, row: Row) -> End:
+        partition, start, base_offset, lineage, prefix_max_ts, uuid, version, end, length, *times = row[:_END_COLUMNS]
         self.note_lineage(lineage)
         if end is None:
-            return End(PartitionOffsets(partition, start, base, lineage), prefix, None)
-        low, high, prefix, appended_at = (NO_TS if each is None else each for each in times)
-        active = Segment(uuid, "arrows", base, end, length, 0, 0, version, low, high, prefix, appended_at)
-        return End(PartitionOffsets(partition, start, end, lineage), prefix, active)
+            return End(PartitionOffsets(partition, start, base_offset, lineage), prefix_max_ts, None)
+        min_ts, max_ts, prefix_max_ts, appended_at = (NO_TS if time is None else time for time in times)
+        active = Segment(
+            uuid, "arrows", base_offset, end, length, 0, 0, version, min_ts, max_ts, prefix_max_ts, appended_at
+        )
+        return End(PartitionOffsets(partition, start, end, lineage), prefix_max_ts, active)
 
 
 def array(values: Sequence[int | str]) -> str:

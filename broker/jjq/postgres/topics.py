@@ -54,12 +54,12 @@ class PostgresTopics:
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
         rows = self._driver.rows("topic_ends", names=None if names is None else list(names))
         self._tails.note_lineage(max((row[-1] for row in rows), default=0))
-        found = {}
+        offsets_by_name = {}
         for (topic_id, name), group in itertools.groupby(rows, key=lambda row: row[:2]):
             if matching is None or matching(name):
                 self._catalog.remember(topic_id, name)
-                found[name] = TopicOffsets(topic_id, name, tuple(PartitionOffsets(*row[2:]) for row in group))
-        return found
+                offsets_by_name[name] = TopicOffsets(topic_id, name, tuple(PartitionOffsets(*row[2:]) for row in group))
+        return offsets_by_name
 
     def used_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
         return dict(self._driver.rows("used_bytes", topic_ids=list(topic_ids)))

@@ -20,7 +20,7 @@ from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.upkeep import MaintenanceRun
 
 WAIT_US = 3_600_000_000  # by then, compaction has usually replaced a part anyway
-_AT_ONCE = 16  # parts in memory
+_MOVES_AT_ONCE = 16  # parts in memory
 
 
 class _Move(NamedTuple):
@@ -37,7 +37,7 @@ def _wait_us(topic: TopicRow, grace_us: int | None) -> int:
     except JjqError:  # maintenance has reported it
         return WAIT_US
     limits = WAIT_US, grace_us, config.retention_us, config.history_us
-    return min(each for each in limits if each is not None)
+    return min(limit for limit in limits if limit is not None)
 
 
 class Unpacker:
@@ -53,37 +53,37 @@ class Unpacker:
         limits = {topic.id: now - _wait_us(topic, self._run.grace_us) for topic in topics}
         moves = []
         for topic_id, partition, *row in self._driver.rows("parts_to_unpack", limits=json.dumps(limits)):
-            part = Segment(*row)
+            member = Segment(*row)
             name = uuid.uuid4().hex
-            copy = replace(part, uuid=name, key=segment_key(topic_id, partition, name))
-            moves.append(_Move(topic_id, partition, part, copy))
-        for start in range(0, len(moves), _AT_ONCE):
+            copy = replace(member, uuid=name, key=segment_key(topic_id, partition, name))
+            moves.append(_Move(topic_id, partition, member, copy))
+        for start in range(0, len(moves), _MOVES_AT_ONCE):
             if self._run.stop and self._run.stop.is_set():
                 return
-            self._move(self._cold.objects(), moves[start : start + _AT_ONCE])
+            self._move_members(self._cold.objects(), moves[start : start + _MOVES_AT_ONCE])
 
-    def _move(self, objects: ObjectStore, moves: Sequence[_Move]) -> None:
-        found = objects.get_many(str(each.part.key) for each in moves)
+    def _move_members(self, objects: ObjectStore, moves: Sequence[_Move]) -> None:
+        bytes_by_key = objects.get_many(str(move.part.key) for move in moves)
         contents = {}
-        for each in moves:
-            data = found[str(each.part.key)]
-            if data is not None and (len(data), crc32c(data)) == (each.part.length, each.part.crc):
-                contents[str(each.copy.key)] = data
-            elif self._catalog.segment(each.part.uuid) is not None:
-                location = objects.location(str(each.part.key))
+        for move in moves:
+            content = bytes_by_key[str(move.part.key)]
+            if content is not None and (len(content), crc32c(content)) == (move.part.length, move.part.crc):
+                contents[str(move.copy.key)] = content
+            elif self._catalog.segment(move.part.uuid) is not None:
+                location = objects.location(str(move.part.key))
                 self._run.report.errors.append(f"{location} is missing or damaged; run `jjq repair`")
-        intact = [each for each in moves if each.copy.key in contents]
+        intact_moves = [move for move in moves if move.copy.key in contents]
         keys = list(contents)
-        subjects = [each.copy.uuid for each in intact]
+        subjects = [move.copy.uuid for move in intact_moves]
         try:
             self._driver.rows("begin_uploads", keys=keys, subjects=subjects, sizes=list(map(len, contents.values())))
             objects.put_many(contents)
-            for topic_id, partition, part, copy in intact:
-                garbage, due_at = segment_keys(topic_id, partition, [part]), self._driver.now_us() + GRACE_US
-                if self._catalog.history.swap(topic_id, partition, [part], [copy], garbage, due_at):
+            for topic_id, partition, member, copy in intact_moves:
+                garbage, due_at = segment_keys(topic_id, partition, [member]), self._driver.now_us() + GRACE_US
+                if self._catalog.history.swap(topic_id, partition, [member], [copy], garbage, due_at):
                     keys.remove(str(copy.key))
-                    self._run.report.bytes_read += part.length
-                    self._run.report.bytes_written += part.length
+                    self._run.report.bytes_read += member.length
+                    self._run.report.bytes_written += member.length
         finally:
             if keys:  # only those that are still pending change
                 self._driver.scoped(keys[0]).run("abort_uploads", durable=True, keys=keys)

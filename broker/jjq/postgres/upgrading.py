@@ -12,13 +12,15 @@ from jjq.postgres.storage import PostgresStorage
 def upgrade(url: str) -> tuple[int, int]:
     """Returns the format before and after. Raises InvalidArgument while a broker of an older version is running."""
     with contextlib.closing(PostgresStorage(url, None, create=False, read_only=False)) as storage:
-        ((before,),) = storage.driver.rows("store_format")
-        if before < sql.FORMAT:
-            if outdated := storage.cluster.lacking("packs"):
-                names = ", ".join(f"{next(iter(each.urls.values()), each.id)} ({each.version})" for each in outdated)
+        ((old_format,),) = storage.driver.rows("store_format")
+        if old_format < sql.FORMAT:
+            if old_brokers := storage.cluster.lacking("packs"):
+                names = ", ".join(
+                    f"{next(iter(broker.urls.values()), broker.id)} ({broker.version})" for broker in old_brokers
+                )
                 raise InvalidArgument(
                     f"these brokers cannot use format {sql.FORMAT}: {names}; upgrade or stop them first"
                 )
             storage.driver.upgrade()
             storage.driver.run("raise_store_format", durable=True, format=sql.FORMAT)
-        return before, sql.FORMAT
+        return old_format, sql.FORMAT

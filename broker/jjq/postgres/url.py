@@ -38,48 +38,50 @@ class DatabaseUrl:
                 "invalid database URL: percent-encode special characters in names and passwords "
                 "(@ as %40, / as %2F, ? as %3F), or set PGPASSWORD"
             )
-        base, _, query = url.partition("?")
-        own = dict(_OWN_OPTIONS)
-        passed = []
-        known = {each.keyword.decode() for each in psycopg.pq.Conninfo.get_defaults()} | {"ssl"}
+        address, _, query = url.partition("?")
+        own_options = dict(_OWN_OPTIONS)
+        libpq_options = []
+        libpq_names = {default.keyword.decode() for default in psycopg.pq.Conninfo.get_defaults()} | {"ssl"}
         for option in filter(None, query.split("&")):
             name, _, value = option.partition("=")
-            if name in own:
-                own[name] = unquote(value)
-            elif name in known:
-                passed.append(option)
+            if name in own_options:
+                own_options[name] = unquote(value)
+            elif name in libpq_names:
+                libpq_options.append(option)
             else:
-                which = "" if "password" in query else f" {name!r}"
-                raise InvalidArgument(f"unknown option{which} in the database URL; use libpq's, or {', '.join(own)}")
-        if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", own["schema"]):
-            raise InvalidArgument(f"invalid schema name {own['schema']!r}: use up to 63 of a-z, 0-9 and _")
+                shown_name = "" if "password" in query else f" {name!r}"
+                raise InvalidArgument(
+                    f"unknown option{shown_name} in the database URL; use libpq's, or {', '.join(own_options)}"
+                )
+        if not re.fullmatch(r"[a-z_][a-z0-9_]{0,62}", own_options["schema"]):
+            raise InvalidArgument(f"invalid schema name {own_options['schema']!r}: use up to 63 of a-z, 0-9 and _")
         return cls(
             without_password(url),
-            own["schema"],
-            _number(own, "pool_size", 1),
-            _number(own, "idle_s", 1),
-            _number(own, "retry_s", 0),
-            size(own["max_backlog_bytes"], "max_backlog_bytes"),
-            _parameters(f"{base}?{'&'.join(passed)}"),
+            own_options["schema"],
+            _parse_number(own_options, "pool_size", 1),
+            _parse_number(own_options, "idle_s", 1),
+            _parse_number(own_options, "retry_s", 0),
+            size(own_options["max_backlog_bytes"], "max_backlog_bytes"),
+            _parse_libpq_parameters(f"{address}?{'&'.join(libpq_options)}"),
         )
 
 
-def _number(options: dict[str, str], name: str, least: int) -> int:
-    return check_int(int(options[name]) if options[name].isdecimal() else options[name], name, least, 1800)
+def _parse_number(options: dict[str, str], name: str, minimum: int) -> int:
+    return check_int(int(options[name]) if options[name].isdecimal() else options[name], name, minimum, 1800)
 
 
-def _parameters(url: str) -> dict[str, Any]:
+def _parse_libpq_parameters(url: str) -> dict[str, Any]:
     try:
-        given = psycopg.conninfo.conninfo_to_dict(url)
+        parameters = psycopg.conninfo.conninfo_to_dict(url)
     except (psycopg.Error, UnicodeError):
-        given = None  # raised below, so that libpq's message, which quotes the URL, is not chained
-    if given is None or not re.fullmatch(r"[\d,]*", str(given.get("port", ""))):
+        parameters = None  # raised below, so that libpq's message, which quotes the URL, is not chained
+    if parameters is None or not re.fullmatch(r"[\d,]*", str(parameters.get("port", ""))):
         raise InvalidArgument(f"invalid database URL: {_FORM}, with % written as %25")
     return {
         **_LIBPQ_DEFAULTS,
         "connect_timeout": os.getenv("PGCONNECT_TIMEOUT", "10"),
         "target_session_attrs": os.getenv("PGTARGETSESSIONATTRS", "primary"),
         "fallback_application_name": "jjq",
-        **given,
+        **parameters,
         "client_encoding": "UTF8",
     }

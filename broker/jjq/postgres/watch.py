@@ -36,18 +36,20 @@ class PostgresWatch:
         self._bulk = bulk
         self._metadata = metadata
         self._notifications = notifications
-        notifications.on_change = self._changed
+        notifications.on_change = self._on_change
 
-    def _changed(self, topic_id: str | None, appended: Collection[int] | None) -> None:
-        if topic_id is None or appended is None:
+    def _on_change(self, topic_id: str | None, partitions: Collection[int] | None) -> None:
+        if topic_id is None or partitions is None:
             for follower in self._followers.all(topic_id):
                 follower.notify(is_append=False)
             return
-        for partition in appended:
-            if (own := self._followers.get(topic_id, partition)) is not None:
-                own.notify(is_append=True)
-            elif (first := self._followers.get(topic_id, 0)) and not (first.tail and partition < first.tail.partitions):
-                first.notify(is_append=False)  # the topic's readers may not know of this partition yet
+        for partition in partitions:
+            if (partition_follower := self._followers.get(topic_id, partition)) is not None:
+                partition_follower.notify(is_append=True)
+            elif (first_follower := self._followers.get(topic_id, 0)) and not (
+                first_follower.tail and partition < first_follower.tail.partitions
+            ):
+                first_follower.notify(is_append=False)  # the topic's readers may not know of this partition yet
 
     @property
     def poll_s(self) -> float:
@@ -67,10 +69,10 @@ class PostgresWatch:
 
     def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
         ranges = [(follower.key[0], StreamRange(active, start, active.end)) for follower, active, start in wanted]
-        return list(map(self._batch, ranges, self._bulk.scan(ranges)))
+        return list(map(self._build_batch, ranges, self._bulk.scan(ranges)))
 
-    def _batch(self, wanted: tuple[str, StreamRange], scan: Batches) -> RecentBatch | None:
-        topic_id, (active, start, end) = wanted
+    def _build_batch(self, topic_range: tuple[str, StreamRange], scan: Batches) -> RecentBatch | None:
+        topic_id, (active, start, end) = topic_range
         with contextlib.suppress(FileNotFoundError, DamagedSegment, TopicDeleted):
             return from_scan(scan, start, end, self._metadata.of(topic_id), active.schema_version)
         return None

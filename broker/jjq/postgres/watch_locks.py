@@ -37,9 +37,9 @@ class WatchSession:
         self.channel = f"jjq_watch_{self._holder}"
         self._cursor.execute(f"{sql.query(schema, 'begin_watching')}; LISTEN {self.channel}", {"holder": self._holder})
 
-    def move(self, subject: str, former: str, member: str, is_new: bool) -> Any:
-        """Removes the row `former`, and adds or renews `member`. Returns its position and the queue's length."""
-        values = {"scope": f"watchers of {subject}", "former": former, "member": member, "is_new": is_new}
+    def move(self, subject: str, former_member: str, member: str, is_new: bool) -> Any:
+        """Removes the row `former_member`, and adds or renews `member`. Returns its position and the queue's length."""
+        values = {"scope": f"watchers of {subject}", "former": former_member, "member": member, "is_new": is_new}
         lifetimes = {"first_lifetime": RENEW_S, "lifetime": _MOST_AHEAD * STANDBY_S}
         values |= {name: int((seconds + GRACE_S) * 1e6) for name, seconds in lifetimes.items()}
         self._cursor.execute(
@@ -65,8 +65,7 @@ class QueuedWatchLock:
 
     def _reset(self, *, is_granted: bool) -> None:
         """Until a process knows of another, and whenever it has no connection, it watches."""
-        # without a row, the member is empty
-        self._member = ""
+        self._member = ""  # empty while this process has no row
         self._position = 0
         self._renew_at = math.inf
         self._is_granted = self._is_alone = is_granted
@@ -113,29 +112,29 @@ class QueuedWatchLock:
     def update(self, session: WatchSession) -> bool:
         """Joins or leaves the queue, or renews the row. Returns whether the caller must then call `wake`."""
         with self._mutex:
-            leaves = self._must_leave or not (self._is_wanted or self._is_alone)
-            former = self._member if leaves else ""
+            is_leaving = self._must_leave or not (self._is_wanted or self._is_alone)
+            former_member = self._member if is_leaving else ""
             self._must_leave = False
-            if former:
+            if former_member:
                 self._reset(is_granted=False)
             if is_new := self._is_wanted and not self._member:
                 self._member = uuid.uuid4().hex
                 self._position = 1
             is_due = monotonic() >= self.renew_at
-        if former or is_new or is_due:  # a process that was alone may have let its row expire
-            position, length = session.move(self.subject, former, self._member, is_new or self._is_alone)
+        if former_member or is_new or is_due:  # a process that was alone may have let its row expire
+            position, length = session.move(self.subject, former_member, self._member, is_new or self._is_alone)
             if self._member:
-                self._place(position, length)
+                self._set_position(position, length)
                 self._renew_at = self._next_renewal()
         return self._is_wanted and (not self._is_granted if self.is_first else is_due)
 
     def advance(self, member: str, position: int, length: int) -> None:
         """Applies a notification, which may be older than the last statement."""
         if member == self._member:
-            self._place(min(position, self._position), length)
+            self._set_position(min(position, self._position), length)
             self._renew_at = min(self._renew_at, self._next_renewal())
 
-    def _place(self, position: int, length: int) -> None:
+    def _set_position(self, position: int, length: int) -> None:
         with self._mutex:
             self._position, self._is_alone = position, length == 1 and not self.is_closed
             self._is_granted = self._is_granted and position == 0

@@ -220,9 +220,8 @@ class PostgresAppender:
             for partition, request in push.requests
             if isinstance(request, Append) and request.producer
         }
-        for receipt, offset, timestamp in (
-            self._driver.rows("receipts", ids=list(requests_by_receipt)) if requests_by_receipt else ()
-        ):
+        receipt_rows = self._driver.rows("receipts", ids=list(requests_by_receipt)) if requests_by_receipt else ()
+        for receipt, offset, timestamp in receipt_rows:
             requests_by_receipt[receipt].offset = offset
             requests_by_receipt[receipt].timestamp = timestamp
         if all(request.offset < 0 for _, request in push.requests):

@@ -41,18 +41,16 @@ class PostgresBulkReads:
     def seek(self, topic_id: str, segments: Sequence[Segment], ts: int) -> dict[str, int]:
         offsets = {segment.uuid: segment.base for segment in segments if segment.min_ts >= ts}
         searched_segments = [segment for segment in segments if segment.uuid not in offsets]
-        for segment, rows in zip(
-            searched_segments, self._fetch("batches_reaching", searched_segments, ts=ts), strict=True
-        ):
+        rows_by_segment = self._fetch("batches_reaching", searched_segments, ts=ts)
+        for segment, rows in zip(searched_segments, rows_by_segment, strict=True):
             if rows:
                 offsets[segment.uuid] = self.reader(topic_id, segment).seek_in(rows, ts)
         return offsets
 
     def _fetch(self, query: str, segments: Sequence[Segment], **values: object) -> list[list[Row]]:
         rows_by_segment: list[list[Row]] = [[] for _ in segments]
-        for row in (
-            self._driver.rows(query, segments=[segment.uuid for segment in segments], **values) if segments else ()
-        ):
+        segment_ids = [segment.uuid for segment in segments]
+        for row in self._driver.rows(query, segments=segment_ids, **values) if segments else ():
             rows_by_segment[row[0] - 1].append(row[1:])
         return [sorted(rows) for rows in rows_by_segment]
 

@@ -21,9 +21,8 @@ class PostgresCopier:
         self._bucket = bucket
 
     def copy(self, source_id: str, wanted: Sequence[KeptFile]) -> list[KeptFile]:
-        copies = [file for file in wanted if packs.part_of(file.source.key) is None] + self._members_of_complete_packs(
-            wanted
-        )
+        unpacked_files = [file for file in wanted if packs.part_of(file.source.key) is None]
+        copies = unpacked_files + self._members_of_complete_packs(wanted)
         if not copies:
             return []
         keys = [staged_key(file) for file in copies]

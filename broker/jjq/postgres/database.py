@@ -193,9 +193,8 @@ class Database:
                 self.release(connection)
             if (failure := self.connector.failure) is not None and failure is not earlier_failure:
                 started_at, error = failure
-                if started_at >= requested_at or _is_transient(
-                    error
-                ):  # an older attempt may have had an older password
+                # An older attempt may have had an older password.
+                if started_at >= requested_at or _is_transient(error):
                     raise psycopg.OperationalError(str(error))
             # A timeout sends the caller to the back of the pool's queue, so it waits longer while that queue moves.
             wait_s = _POOL_WAIT_S if loan_count == self._loan_counts[reserved] else _BUSY_POOL_WAIT_S
@@ -260,9 +259,8 @@ class Database:
                     if not (has_reconnected or is_broken):  # a new connection may be writable
                         has_reconnected = True
                         continue
-                elif (
-                    is_broken and (stale_retries := stale_retries - 1) >= 0
-                ):  # after a restart, every pooled connection fails once
+                # After a restart, every pooled connection fails once.
+                elif is_broken and (stale_retries := stale_retries - 1) >= 0:
                     continue
                 should_wait = (self.retries and _is_transient(error)) or _NO_SLOT.search(str(error))
                 if not (retry and should_wait) or time.monotonic() >= deadline:
@@ -328,7 +326,6 @@ class Database:
 
 def _is_transient(error: psycopg.Error) -> bool:
     if error.sqlstate is None:
-        return isinstance(error, psycopg.OperationalError) and not any(
-            phrase in str(error) for phrase in _REJECTION_PHRASES
-        )
+        is_rejected = any(phrase in str(error) for phrase in _REJECTION_PHRASES)
+        return isinstance(error, psycopg.OperationalError) and not is_rejected
     return error.sqlstate.startswith(_TRANSIENT_STATES)

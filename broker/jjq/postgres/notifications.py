@@ -191,9 +191,8 @@ class Notifications:
 
     def _receive_on(self, connection: Connection, alarm_reader: socket.socket) -> None:
         inbox: deque[tuple[str, str]] = deque()
-        connection.add_notify_handler(
-            lambda notice: inbox.append((notice.channel, notice.payload))
-        )  # during statements
+        # This handler gets the notifications that arrive during a statement.
+        connection.add_notify_handler(lambda notice: inbox.append((notice.channel, notice.payload)))
         events = select.poll()
         for source in (connection, alarm_reader):
             events.register(source, select.POLLIN)

@@ -56,11 +56,9 @@ def _repair_partition(
             except (DamagedSegment, FileNotFoundError):
                 _replace_segment(storage, files, segment, prefix_max_ts, report)
         prefix_max_ts = segment.prefix_max_ts
-    if (
-        base_snapshot := next(
-            (snapshot for snapshot in catalog.snapshots.current(key[0], [key[1]]) if snapshot.is_base), None
-        )
-    ) is not None:
+    snapshots = catalog.snapshots.current(key[0], [key[1]])
+    base_snapshot = next((snapshot for snapshot in snapshots if snapshot.is_base), None)
+    if base_snapshot is not None:
         _repair_base(storage, files, base_snapshot, report)
     # Leading losses are treated as expired, so that the earliest offset is readable. That is not done if
     # the partition has a base, which must end where the log starts.

@@ -86,9 +86,8 @@ class SharedAppends:
             requests[0].result = self._send_alone(requests[0])
             requests[0].offset = 0
             return
-        requests = sorted(
-            requests, key=lambda request: request.fields["definition"]["id"]
-        )  # all processes lock in this order
+        # All processes lock the topics in this order.
+        requests = sorted(requests, key=lambda request: request.fields["definition"]["id"])
         for request in requests:  # if this thread is interrupted, the others send their requests again
             request.offset = 0
             request.may_be_written = True

@@ -46,9 +46,9 @@ class PostgresWatch:
         for partition in partitions:
             if (partition_follower := self._followers.get(topic_id, partition)) is not None:
                 partition_follower.notify(is_append=True)
-            elif (first_follower := self._followers.get(topic_id, 0)) and not (
-                first_follower.tail and partition < first_follower.tail.partitions
-            ):
+                continue
+            first_follower = self._followers.get(topic_id, 0)
+            if first_follower and not (first_follower.tail and partition < first_follower.tail.partitions):
                 first_follower.notify(is_append=False)  # the topic's readers may not know of this partition yet
 
     @property

@@ -146,7 +146,7 @@ def test_struct_key_and_sparks_own_types(spark, store):
     assert rows(enriched.select(as_text)) == rows(table.drop("id").select(as_text))
 
 
-def test_char_keys_ignore_padding_and_merge_takes_the_result(spark, store):
+def test_char_keys_ignore_padding(spark, store):
     register_catalog(spark, "shop", path=store.path)
     spark.sql("CREATE TABLE shop.t (id CHAR(3), n INT) TBLPROPERTIES (key = 'id')")
     spark.sql("CREATE TABLE shop.clicks (id CHAR(5))")
@@ -154,8 +154,13 @@ def test_char_keys_ignore_padding_and_merge_takes_the_result(spark, store):
     store.topic("clicks").push_many([{"id": "a    "}, {"id": "abcd "}])
     enriched = lookup(spark.table("shop.clicks"), "t", "id", path=store.path)
     assert rows(enriched) == [("a    ", 1), ("abcd ", None)]
-    spark.sql("MERGE INTO shop.t t USING {source} s ON t.n = s.n WHEN MATCHED THEN DELETE", source=enriched)
-    assert store.topic("t").table()["n"].to_pylist() == [2]
+
+
+def test_result_can_be_the_source_of_a_merge(spark, store, users):
+    register_catalog(spark, "shop", path=store.path)
+    enriched = lookup(spark.range(2), "users", "id", path=store.path)
+    spark.sql("MERGE INTO shop.users t USING {source} s ON t.name = s.name WHEN MATCHED THEN DELETE", source=enriched)
+    assert store.topic("users").table()["name"].to_pylist() == ["Bob"]
 
 
 def test_null_and_malformed_keys_have_no_match(spark, store, users):

@@ -57,15 +57,15 @@ def lookup(
     added_columns = arguments.added_columns(table, columns, sources, frame.columns)
     keys = key_columns.select(frame, table, sources)
     matcher = Matcher.of(address, table, list(added_columns.values()))
+    match = udfs.call(spark, matcher, keys).cast(matcher.match_type)
 
     # Spark copies a UDF into each filter on its result, and the copies could see different rows. A generator prevents
     # that. Unlike a nondeterministic UDF, it still lets filters on the frame's own columns reach their source.
-    match = functions.explode(functions.array(udfs.call(spark, matcher, keys)))
-    joined = frame.select("*", match.alias(_MATCH))
+    joined = frame.select("*", functions.explode(functions.array(match)).alias(_MATCH))
     if join_type == "inner":
         joined = joined.where(functions.col(_MATCH)[IS_FOUND])
     values = [
-        functions.col(_MATCH)[value_name(index)].cast(field.dataType).alias(name, metadata=field.metadata)
+        functions.col(_MATCH)[value_name(index)].alias(name, metadata=field.metadata)
         for index, (name, field) in enumerate(zip(added_columns, matcher.spark_columns, strict=True))
     ]
     return joined.select("*", *values).drop(_MATCH)

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
+from typing import cast
 
 import pyarrow as pa
 from pyspark.sql import types
@@ -46,15 +47,17 @@ class Matcher:
 
     @property
     def match_type(self) -> StructType:
-        values = [
-            StructField(value_name(index), _plain_type(column.dataType))
-            for index, column in enumerate(self.spark_columns)
-        ]
+        values = [StructField(value_name(index), column.dataType) for index, column in enumerate(self.spark_columns)]
         return StructType([*values, StructField(IS_FOUND, BooleanType())])
+
+    @property
+    def udf_type(self) -> StructType:
+        """The form of `match_type` that a UDF can return."""
+        return cast(StructType, _plain_type(self.match_type))
 
     @message_first()
     def match(self, keys: Sequence[pa.Array]) -> pa.StructArray:
-        """Return a value of `match_type` for each key. `keys` has an array for each of `key_names`."""
+        """Return a value of `udf_type` for each key. `keys` has an array for each of `key_names`."""
         return with_retries(lambda: across_replacements(lambda: self._match_once(keys)))
 
     def _match_once(self, keys: Sequence[pa.Array]) -> pa.StructArray:
@@ -62,7 +65,7 @@ class Matcher:
         table = TableDefinition.of(topic)
         stored_names = [self._stored_name(table, column) for column in self.columns]
         matches = aligned_rows(topic, self._key_table(table, keys), list(dict.fromkeys(stored_names)))
-        match_fields = list(versions.arrow_type(self.match_type))
+        match_fields = list(versions.arrow_type(self.udf_type))
         values = [
             as_version(matches.rows[name].combine_chunks(), match_field.with_name(name))
             for name, match_field in zip(stored_names, match_fields, strict=False)

@@ -6,6 +6,7 @@ such keys travel as text, and the results in forms that pandas leaves alone.
 
 from __future__ import annotations
 
+import math
 import pickle
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -67,7 +68,7 @@ def _call_arrow_udf(matcher: Matcher, keys: Sequence[KeyColumn]) -> Column:
         return matcher.match([array.cast(key_type) for array, key_type in zip(arrays, key_types, strict=True)])
 
     create_udf: Any = functions.arrow_udf  # type: ignore[attr-defined]
-    match: Column = create_udf(jjq_lookup, matcher.match_type)(*(key.values for key in keys))
+    match: Column = create_udf(jjq_lookup, matcher.udf_type)(*(key.values for key in keys))
     return match
 
 
@@ -84,11 +85,11 @@ def _call_pandas_udf(matcher: Matcher, keys: Sequence[KeyColumn]) -> Column:
 
     def jjq_lookup(*series: Any) -> Any:
         matches = matcher.match(list(map(_decode_key, series, key_types)))
-        return pd.DataFrame({field.name: _to_series(matches.field(field.name), field) for field in matcher.match_type})
+        return pd.DataFrame({field.name: _to_series(matches.field(field.name), field) for field in matcher.udf_type})
 
     jjq_lookup.__annotations__ = {"series": pd.Series, "return": pd.DataFrame}  # Spark infers the kind of UDF from them
     create_udf: Any = functions.pandas_udf  # type: ignore[attr-defined]
-    match: Column = create_udf(jjq_lookup, matcher.match_type)(*map(_encode_key, keys))
+    match: Column = create_udf(jjq_lookup, matcher.udf_type)(*map(_encode_key, keys))
     return match
 
 
@@ -121,6 +122,8 @@ def _to_object(value: Any, data_type: types.DataType) -> Any:
     """Convert one of Arrow's Python values to the form that Spark 4.0 takes from a pandas UDF."""
     if value is None:
         return None
+    if isinstance(value, float) and math.isnan(value):  # a plain NaN would become null
+        return pa.scalar(value, versions.arrow_type(data_type))
     if isinstance(data_type, types.VariantType):
         return types.VariantVal(value["value"], value["metadata"])
     if isinstance(data_type, types.StructType):

@@ -42,8 +42,8 @@ class DirectoryAppender:
         self._guard = WriteGuard(root, catalog)
         self.partitions = OnFirstUse(self._open_log)
         self.observers: dict[str, AppendObserver] = {}  # by active file
-        self._wide: dict[str, WideAppends] = {}  # by topic
-        self._closing: list[PartitionLog] = []
+        self._wide_appends: dict[str, WideAppends] = {}  # by topic
+        self._logs_to_close: list[PartitionLog] = []
         self._mutex = threading.RLock()
         self._syncer: Syncer | None = None
 
@@ -60,7 +60,7 @@ class DirectoryAppender:
                 lambda name: f"{directory}/{name}",
                 GRACE_US,
                 lambda: self._guard.check(*key),
-                self._unsynced,
+                self._schedule_sync,
                 self._space.disk_of(self._root / directory),
             )
             log.observers = self.observers
@@ -68,14 +68,14 @@ class DirectoryAppender:
 
     def append(self, topic_id: str, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
         self._admit(topic_id, requests)
-        by_partition: dict[int, list[Request]] = {}
+        requests_by_partition: dict[int, list[Request]] = {}
         for partition, request in requests:
-            by_partition.setdefault(partition, []).append(request)
-        groups = sorted(by_partition.items())
+            requests_by_partition.setdefault(partition, []).append(request)
+        groups = sorted(requests_by_partition.items())
         for number, (partition, group) in enumerate(groups):  # noqa: B007 - the rest is written together
             log = self.partitions[topic_id, partition]
-            for each in group:
-                each.partition_count = partition_count
+            for queued_request in group:
+                queued_request.partition_count = partition_count
             try:
                 if not blocking.thread.may_block:
                     log.append_now(group)
@@ -87,14 +87,16 @@ class DirectoryAppender:
                 else:
                     log.append_all(group)
             except JjqError as error:
-                for each in group:
-                    each.error = error if each.offset < 0 else None
+                for queued_request in group:
+                    queued_request.error = error if queued_request.offset < 0 else None
                 raise
             partition_count = 0  # a push that has started precedes any new partitions
         else:
             return
-        parts = {self.partitions[topic_id, partition]: group for partition, group in groups[number:]}
-        (self._wide.get(topic_id) or self._wide.setdefault(topic_id, WideAppends())).append(parts, partition_count)
+        requests_by_log = {self.partitions[topic_id, partition]: group for partition, group in groups[number:]}
+        (self._wide_appends.get(topic_id) or self._wide_appends.setdefault(topic_id, WideAppends())).append(
+            requests_by_log, partition_count
+        )
 
     def _admit(self, topic_id: str, requests: Sequence[tuple[int, Append]]) -> None:
         """Refuses all of the requests unless their disks have room for them."""
@@ -112,40 +114,40 @@ class DirectoryAppender:
                 request.error = error
             raise
 
-    def _admitted(self, writes: Sequence[TopicAppend]) -> list[TopicAppend]:
+    def _admit_writes(self, writes: Sequence[TopicAppend]) -> list[TopicAppend]:
         """Returns the writes that have room, and gives the others their errors."""
-        admitted = []
+        admitted_writes = []
         for write in writes:
             with write.keeping_error():
                 self._admit(write.topic_id, write.requests)
-                admitted.append(write)
-        return admitted
+                admitted_writes.append(write)
+        return admitted_writes
 
     def append_topics(self, writes: Sequence[TopicAppend]) -> None:
-        done: set[TopicAppend] = set()
+        finished_writes: set[TopicAppend] = set()
         if len(writes) > 1:
-            writes = self._admitted(writes)
-            done = append_to_free(writes, self.partitions)
+            writes = self._admit_writes(writes)
+            finished_writes = append_to_free(writes, self.partitions)
         for write in writes:
-            if write not in done:
+            if write not in finished_writes:
                 with write.keeping_error():
                     self.append(write.topic_id, write.requests, write.partition_count)
 
     def roll(self, topic: TopicRow, now: int) -> int:
         logs = [self.partitions[topic.id, partition] for partition in range(topic.partitions)]
-        rolled, failures = lock_and_run(logs, lambda log: log.roll_if_old_steps(now), "roll a segment of")
+        rolled_by_log, failures = lock_and_run(logs, lambda log: log.roll_if_old_steps(now), "roll a segment of")
         for error in failures.values():
             raise error
-        return sum(rolled.values())
+        return sum(rolled_by_log.values())
 
     def forget(self, topic_ids: Collection[str]) -> None:
         for topic_id in topic_ids:
-            self._wide.pop(topic_id, None)
+            self._wide_appends.pop(topic_id, None)
         for key in self.partitions.copy():
             if key[0] in topic_ids and (log := self.partitions.pop(key, None)) is not None:
                 log.close()
 
-    def _unsynced(self, log: PartitionLog, within_s: float) -> None:
+    def _schedule_sync(self, log: PartitionLog, within_s: float) -> None:
         """Schedules a background sync of a partition within `within_s` seconds."""
         if self._syncer is None:
             with self._mutex:
@@ -159,20 +161,20 @@ class DirectoryAppender:
     def begin_close(self) -> None:
         """Makes later lookups raise StoreClosed. The store is already marked as closed."""
         with self._mutex:
-            self._closing += self.partitions.values()
+            self._logs_to_close += self.partitions.values()
             self.partitions.clear()
 
     def close(self) -> None:
         self.begin_close()
         with contextlib.ExitStack() as stack:  # runs in reverse order, and continues after a failure
-            while self._closing:
-                stack.callback(self._closing.pop().close)
+            while self._logs_to_close:
+                stack.callback(self._logs_to_close.pop().close)
             if self._syncer is not None:
                 stack.callback(self._syncer.stop)
 
     def after_fork(self) -> None:
         self._mutex = threading.RLock()
-        self._wide = {}
+        self._wide_appends = {}
         self._syncer = None  # its thread stayed with the parent
         for log in self.partitions.values():
             log.after_fork()

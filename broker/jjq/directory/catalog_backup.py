@@ -33,28 +33,28 @@ def refresh(root: Path, catalog: Catalog, redacted_at: int = 0) -> bool:
         elif 0 <= now - saved_at < _INTERVAL_US:
             return False
     with files.translated("back up the catalog to", target):
-        if saved_at is None or not _update(root, check=saved_at // DAY_US != now // DAY_US):
-            unfinished = target.with_name(target.name + layout.UNFINISHED)
-            files.unlink(unfinished)
-            catalog.backup(unfinished)
-            layout.sync_file(unfinished)
+        if saved_at is None or not _update_copy(root, check=saved_at // DAY_US != now // DAY_US):
+            temporary_path = target.with_name(target.name + layout.UNFINISHED)
+            files.unlink(temporary_path)
+            catalog.backup(temporary_path)
+            layout.sync_file(temporary_path)
             files.unlink(root / (layout.BACKUP + layout.JOURNAL))  # SQLite would apply it to the new file
-            files.replace(unfinished, target)
+            files.replace(temporary_path, target)
             files.sync_dir(root)
     return True
 
 
-def _update(root: Path, *, check: bool) -> bool:
+def _update_copy(root: Path, *, check: bool) -> bool:
     """Writes only the rows that differ, in one transaction. Returns False if the copy must be replaced instead."""
     source = SqliteDriver(root / layout.CATALOG, root / layout.CATALOG_LOCK, read_only=True)
     uri = (root / layout.BACKUP).as_uri()
     with (
         contextlib.closing(source),
-        source.snapshot() as live,  # forks wait for this driver, while the store's own stays available
+        source.snapshot() as source_tx,  # forks wait for this driver, while the store's own stays available
         contextlib.suppress(sqlite3.Error, UnicodeError, PermissionError),
         contextlib.closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as copy,
     ):
-        if _definition(copy) != _definition(live.connection):
+        if _read_schema(copy) != _read_schema(source_tx.connection):
             return False
         if check and copy.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
             return False
@@ -72,18 +72,18 @@ def _update(root: Path, *, check: bool) -> bool:
     return False
 
 
-def _definition(connection: sqlite3.Connection) -> list[object]:
+def _read_schema(connection: sqlite3.Connection) -> list[object]:
     queries = "PRAGMA user_version", "SELECT name, sql FROM sqlite_master ORDER BY name"
     return [connection.execute(query).fetchall() for query in queries]
 
 
 def _update_table(copy: sqlite3.Connection, table: str) -> None:
     columns = [f'"{row[1]}"' for row in copy.execute(f"PRAGMA main.table_info({table})")]
-    same = " AND ".join(f"new.{name} IS {table}.{name}" for name in columns)
+    equality_sql = " AND ".join(f"new.{name} IS {table}.{name}" for name in columns)
     names = ", ".join(columns)
     copy.execute(
         f"DELETE FROM main.{table} WHERE NOT EXISTS "  # noqa: S608 - the catalog's own names
-        f"(SELECT 1 FROM live.{table} new WHERE new.rowid = {table}.rowid AND {same})"
+        f"(SELECT 1 FROM live.{table} new WHERE new.rowid = {table}.rowid AND {equality_sql})"
     )
     copy.execute(
         f"INSERT INTO main.{table} (rowid, {names}) SELECT rowid, {names} FROM live.{table} "  # noqa: S608 - as above

@@ -18,7 +18,7 @@ from jjq.model import TopicRow, is_hidden
 from jjq.storage.contracts import CommitBatch
 
 _MAX_REMEMBERED = 10_000
-_Bases = Mapping[tuple[str, int], int]  # where the locked partitions end before the commit
+_BaseOffsets = Mapping[tuple[str, int], int]  # where the locked partitions end before the commit
 
 
 class CommitVersions:
@@ -27,40 +27,51 @@ class CommitVersions:
         self._catalog = catalog
         self._logs = logs
         self._boot_id = boot_id
-        self._recovered: set[str] = set()
-        self._ends: dict[str, tuple[tuple[int, int], int]] = {}  # by index, its size and time, and the end that it had
+        self._recovered_topics: set[str] = set()
+        self._end_cache: dict[
+            str, tuple[tuple[int, int], int]
+        ] = {}  # by index, its size and time, and the end that it had
 
     def recover(self, batch: CommitBatch) -> None:
         """Checks the active files from before a reboot, whose indexes may be wrong. Call it without any lock."""
-        if len(self._recovered) > _MAX_REMEMBERED:
-            self._recovered.clear()
-        for topic_id in batch.changes.keys() - self._recovered:
+        if len(self._recovered_topics) > _MAX_REMEMBERED:
+            self._recovered_topics.clear()
+        for topic_id in batch.changes.keys() - self._recovered_topics:
             for row in self._catalog.partitions(topic_id):
                 if row.active is not None and row.boot_id != self._boot_id:
                     with contextlib.suppress(DamagedSegment):  # other partitions stay writable
                         self._logs[topic_id, row.partition].recover()
-            self._recovered.add(topic_id)
+            self._recovered_topics.add(topic_id)
 
-    def record(self, tx: Statements, batch: CommitBatch, altered: Sequence[TopicRow], bases: _Bases, now: int) -> None:
+    def record(
+        self,
+        tx: Statements,
+        batch: CommitBatch,
+        altered_topics: Sequence[TopicRow],
+        base_offsets: _BaseOffsets,
+        now: int,
+    ) -> None:
         """Call it in the commit's transaction, before the files are linked and the schemas are saved."""
-        schemas = {topic.id: topic.schema_version for topic in altered}
+        schemas = {topic.id: topic.schema_version for topic in altered_topics}
         for topic_id, change in batch.changes.items():
             if (row := tx.row("topic_by_id", id=topic_id)) is None or is_hidden(row[1]):
                 continue
             topic = topic_row((*row[:6], None))
-            written = batch.written(topic_id)
-            before = self._state(tx, topic, bases)
-            ends = [end + written.get(partition, 0) for partition, end in enumerate(before.ends)]
-            after = before._replace(ends=ends, schema_version=schemas.get(topic_id, topic.schema_version))
-            versions.record_commit(tx, topic, before, after, change, batch.writer[0] if batch.writer else None, now)
+            written_rows = batch.written(topic_id)
+            old_state = self._read_state(tx, topic, base_offsets)
+            end_offsets = [end + written_rows.get(partition, 0) for partition, end in enumerate(old_state.ends)]
+            new_state = old_state._replace(ends=end_offsets, schema_version=schemas.get(topic_id, topic.schema_version))
+            versions.record_commit(
+                tx, topic, old_state, new_state, change, batch.writer[0] if batch.writer else None, now
+            )
 
-    def _state(self, tx: Statements, topic: TopicRow, bases: _Bases) -> versions.State:
+    def _read_state(self, tx: Statements, topic: TopicRow, base_offsets: _BaseOffsets) -> versions.State:
         rows = tx.rows("partitions", topic_id=topic.id)
-        _, _, starts, closed, actives, _, lineages, *_ = zip(*rows, strict=True)
-        state = versions.State(topic.id, topic.schema_version, sum(starts), list(closed), list(lineages))
-        for row in (PartitionRow(*row) for row, active in zip(rows, actives, strict=True) if active):
+        _, _, start_offsets, closed_ends, active_ids, _, lineages, *_ = zip(*rows, strict=True)
+        state = versions.State(topic.id, topic.schema_version, sum(start_offsets), list(closed_ends), list(lineages))
+        for row in (PartitionRow(*row) for row, active_id in zip(rows, active_ids, strict=True) if active_id):
             key = topic.id, row.partition
-            if (end := bases[key] if key in bases else self._active_end(row)) is None:
+            if (end := base_offsets[key] if key in base_offsets else self._active_end(row)) is None:
                 state = state._replace(starts=versions.DAMAGED)
             else:
                 state.ends[row.partition] = end
@@ -72,12 +83,12 @@ class CommitVersions:
             return None
         with contextlib.suppress(OSError, StoreError):
             status = os.stat(index)
-            stamp = status.st_size, status.st_mtime_ns
-            if (known := self._ends.get(index)) and known[0] == stamp:
-                return known[1]
-            if last := last_entry(index) or last_entry(index):  # the first read may overlap the write of an entry
-                if len(self._ends) > _MAX_REMEMBERED:
-                    self._ends.clear()
-                self._ends[index] = stamp, last.end
-                return last.end
+            size_and_time = status.st_size, status.st_mtime_ns
+            if (cache_entry := self._end_cache.get(index)) and cache_entry[0] == size_and_time:
+                return cache_entry[1]
+            if entry := last_entry(index) or last_entry(index):  # the first read may overlap the write of an entry
+                if len(self._end_cache) > _MAX_REMEMBERED:
+                    self._end_cache.clear()
+                self._end_cache[index] = size_and_time, entry.end
+                return entry.end
         return None

@@ -64,9 +64,9 @@ class FileWatchLock:
 
     def __init__(self, path: Path, acquired: Callable[[], None]) -> None:
         self._file = FileLock(path)
-        self._acquired = acquired
+        self._on_acquired = acquired
         self._mutex = threading.RLock()
-        self._queued = threading.Condition(self._mutex)
+        self._state_changed = threading.Condition(self._mutex)
         self.is_held = self._is_wanted = self._is_queued = self._has_thread = self._is_closed = False
         _watch_locks.add(self)
 
@@ -80,7 +80,7 @@ class FileWatchLock:
                     self.is_held = True
                 if not self.is_held:
                     self._is_queued = True
-                    self._queued.notify()
+                    self._state_changed.notify()
                     if not self._has_thread:
                         threading.Thread(target=self._run, name="jjq-watch-lock", daemon=True).start()
                         self._has_thread = True
@@ -104,9 +104,9 @@ class FileWatchLock:
                 if not (is_wanted := self._is_wanted):
                     self.release()
             if is_wanted:
-                self._acquired()
+                self._on_acquired()
             with self._mutex:
-                self._queued.wait_for(lambda: self._is_queued or self._is_closed, _IDLE_S)
+                self._state_changed.wait_for(lambda: self._is_queued or self._is_closed, _IDLE_S)
                 if not self._is_queued:
                     self._has_thread = False
                     if self._is_closed:
@@ -117,7 +117,7 @@ class FileWatchLock:
         with self._mutex:
             self.release()
             self._is_closed = True
-            self._queued.notify()
+            self._state_changed.notify()
             if not self._has_thread:
                 self._file.close()
         _watch_locks.discard(self)
@@ -132,7 +132,7 @@ def _remove(*paths: Path) -> None:
             files.unlink(path)
 
 
-def _entries(directory: Path) -> list[Path]:
+def _list_directory(directory: Path) -> list[Path]:
     try:
         return sorted(directory.iterdir())
     except (FileNotFoundError, NotADirectoryError):
@@ -140,8 +140,8 @@ def _entries(directory: Path) -> list[Path]:
 
 
 def _read_integers(path: Path) -> list[int]:
-    data = path.read_bytes()
-    return list(struct.unpack_from(f"<{len(data) // _INT64.size}q", data))
+    content = path.read_bytes()
+    return list(struct.unpack_from(f"<{len(content) // _INT64.size}q", content))
 
 
 class FileRegistration:
@@ -161,9 +161,11 @@ class FileRegistration:
                 files.make_dirs(self._directory, within=self._root)
                 self._lock = LivenessLock(self._root, self._directory / f"{uuid.uuid4().hex}.lock")
                 self.id = self._lock.path.stem
-            temporary = self._directory / f"{self.id}.new"
-            temporary.write_text(json.dumps({"names": sorted(names), "patterns": sorted(patterns)}), encoding="utf-8")
-            files.replace(temporary, temporary.with_suffix(".json"))
+            temporary_path = self._directory / f"{self.id}.new"
+            temporary_path.write_text(
+                json.dumps({"names": sorted(names), "patterns": sorted(patterns)}), encoding="utf-8"
+            )
+            files.replace(temporary_path, temporary_path.with_suffix(".json"))
 
     def withdraw(self) -> None:
         if self._lock is not None:
@@ -221,14 +223,14 @@ class LocalCoordinator:
 
     def listener(self, follow: Callable[[], bool], channel: int | None, topic_list: bool) -> Listener:
         paths = [self._root / "catalog.lock"] if topic_list else []
-        paths += [] if channel is None else [self._channel(channel) / "ring"]
+        paths += [] if channel is None else [self._channel_dir(channel) / "ring"]
         return Listener(lambda: paths if follow() else None)
 
     def notify_topic(self, topic_id: str) -> None:
         files.wake_watchers(self._root / f"topics/{topic_id}/0/lock")
 
     def notify_channel(self, channel_id: int) -> None:
-        files.wake_watchers(self._channel(channel_id) / "ring")
+        files.wake_watchers(self._channel_dir(channel_id) / "ring")
 
     def notify_topic_list(self) -> None:
         files.wake_watchers(self._root / "catalog.lock")
@@ -247,8 +249,8 @@ class LocalCoordinator:
         self._check_store()
         with contextlib.closing(FileLock(path)) as lock:
             with files.translated("lock", path):
-                held = files.lock(lock.fd, shared=shared, wait=shared)
-            yield held
+                has_lock = files.lock(lock.fd, shared=shared, wait=shared)
+            yield has_lock
 
     def lock_subscriber(self, subscriber_id: str) -> FileLock | None:
         self._check_store()
@@ -261,24 +263,24 @@ class LocalCoordinator:
     def forget_subscriber(self, subscriber_id: str) -> None:
         _remove(self._root / f"subscribers/{subscriber_id}.lock")  # safe, because IDs are never reused
 
-    def _channel(self, channel_id: int) -> Path:
+    def _channel_dir(self, channel_id: int) -> Path:
         return self._root / f"channels/{channel_id}"
 
     def join_channel(self, channel_id: int, consumer: str) -> LivenessLock:
         self._check_store()
-        directory = self._channel(channel_id)
+        directory = self._channel_dir(channel_id)
         with files.translated("join a channel in", directory):
-            self._sweep(channel_id)
+            self._remove_dead_consumers(channel_id)
             files.make_dirs(directory, within=self._root)
             files.close(files.open_lock(directory / "ring"))
             return LivenessLock(self._root, directory / f"{consumer}.lock")
 
-    def _sweep(self, channel_id: int) -> None:
+    def _remove_dead_consumers(self, channel_id: int) -> None:
         """Removes the files of consumers that died before reaching the catalog. A large pool does so less often."""
-        left = self._joins_until_sweep[channel_id] = self._joins_until_sweep.get(channel_id, 0) - 1
-        if left > 0:
+        joins_left = self._joins_until_sweep[channel_id] = self._joins_until_sweep.get(channel_id, 0) - 1
+        if joins_left > 0:
             return
-        paths = _entries(self._channel(channel_id))
+        paths = _list_directory(self._channel_dir(channel_id))
         self._joins_until_sweep[channel_id] = len(paths) // 2
         for path in paths:
             with contextlib.suppress(OSError):
@@ -286,50 +288,52 @@ class LocalCoordinator:
                     files.unlink(path)
 
     def dead_consumers(self, channel_id: int, consumers: Collection[str]) -> list[str]:
-        directory = self._channel(channel_id)
+        directory = self._channel_dir(channel_id)
         return [consumer for consumer in consumers if not is_locked(directory / f"{consumer}.lock")]
 
     def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> FileWatchLock | None:
         if len(_watch_locks) >= descriptors.share(32):  # each needs a descriptor
             return None
-        return FileWatchLock(self._channel(channel_id) / "ring", acquired)
+        return FileWatchLock(self._channel_dir(channel_id) / "ring", acquired)
 
     def forget_consumer(self, channel_id: int, consumer: str) -> None:
-        _remove(self._channel(channel_id) / f"{consumer}.lock")
+        _remove(self._channel_dir(channel_id) / f"{consumer}.lock")
 
     def forget_channel(self, channel_id: int) -> None:
         self.notify_channel(channel_id)
         self._joins_until_sweep.pop(channel_id, None)
         with contextlib.suppress(OSError):
-            _remove(*_entries(self._channel(channel_id)))
-            files.remove_dir(self._channel(channel_id))
+            _remove(*_list_directory(self._channel_dir(channel_id)))
+            files.remove_dir(self._channel_dir(channel_id))
 
     def registration(self) -> FileRegistration:
         return FileRegistration(self._root, self._check_store)
 
     def subscriptions(self) -> list[Subscription]:
-        found = []
-        for path in [each for each in _entries(self._root / "pubsub") if each.suffix == ".json"]:
+        subscriptions = []
+        for path in [path for path in _list_directory(self._root / "pubsub") if path.suffix == ".json"]:
             with contextlib.suppress(OSError, ValueError, RecursionError):  # it is being changed or withdrawn
                 if is_locked(path.with_suffix(".lock")):
                     body = json.loads(path.read_text(encoding="utf-8"))
-                    found.append(Subscription(set(body["names"]), {each: glob(each) for each in body["patterns"]}))
+                    subscriptions.append(
+                        Subscription(set(body["names"]), {pattern: glob(pattern) for pattern in body["patterns"]})
+                    )
                 else:
                     _remove(path.with_suffix(".lock"), path)
-        return found
+        return subscriptions
 
     def hold_topic(self, topic_id: str, *, publish: bool) -> FileHold:
         return FileHold(self._root, self._root / f"topics/{topic_id}/holders", publish)
 
     def holders(self, topic_id: str) -> list[dict[int, int]]:
-        found = []
-        for path in _entries(self._root / f"topics/{topic_id}/holders"):
+        holder_positions = []
+        for path in _list_directory(self._root / f"topics/{topic_id}/holders"):
             with contextlib.suppress(OSError):  # the holder has just left
                 if is_locked(path):
-                    found.append(dict(enumerate(_read_integers(path))))
+                    holder_positions.append(dict(enumerate(_read_integers(path))))
                 else:
                     files.unlink(path)
-        return found
+        return holder_positions
 
     def add_dropped(self, topic_id: str, rows: int) -> None:
         with contextlib.suppress(OSError):

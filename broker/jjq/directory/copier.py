@@ -33,20 +33,20 @@ class DirectoryCopier:
         self._cold = cold_store
 
     def copy(self, source_id: str, wanted: Sequence[KeptFile]) -> list[KeptFile]:
-        linked = list[KeptFile]()
-        evicted = list[KeptFile]()
+        linked_files = list[KeptFile]()
+        evicted_files = list[KeptFile]()
         try:
             for file in wanted:
                 source = sealed_path(self._sink.location(source_id, file.partition), file.source.uuid)
                 if self._link(source, file):
-                    linked.append(file)
+                    linked_files.append(file)
                 elif file.source.key is not None and packs.part_of(file.source.key) is None:
-                    evicted.append(replace(file, key=cold.staged_key(file)))
+                    evicted_files.append(replace(file, key=cold.staged_key(file)))
             with files.translated("sync", self._root / layout.TOPICS):  # the contents are durable already
-                sync_all([Directory(self._path(file).parent) for file in linked])
-            return [*linked, *self._copy_evicted(evicted)]
+                sync_all([Directory(self._path(file).parent) for file in linked_files])
+            return [*linked_files, *self._copy_evicted(evicted_files)]
         except BaseException:
-            self.discard([*wanted, *evicted])
+            self.discard([*wanted, *evicted_files])
             raise
 
     def _path(self, file: KeptFile) -> Path:
@@ -74,63 +74,65 @@ class DirectoryCopier:
                 return False
         return True
 
-    def _copy_evicted(self, evicted: list[KeptFile]) -> list[KeptFile]:
-        if not evicted or self._cold.ownership_problem():
+    def _copy_evicted(self, evicted_files: list[KeptFile]) -> list[KeptFile]:
+        if not evicted_files or self._cold.ownership_problem():
             return []
         with self._catalog.driver.write(durable=True) as tx:
-            _add_uploads(tx, evicted, "pending", now_us() + _COPY_US)
+            _add_uploads(tx, evicted_files, "pending", now_us() + _COPY_US)
         objects = self._cold.objects()
-        sources = {str(file.key): str(file.source.key) for file in evicted}
+        sources = {str(file.key): str(file.source.key) for file in evicted_files}
         sizes = objects.sizes(sources.keys() - copy_objects(objects, sources))
-        self.discard([file for file in evicted if sizes.get(str(file.key)) != file.length])
-        return [file for file in evicted if sizes.get(str(file.key)) == file.length]
+        self.discard([file for file in evicted_files if sizes.get(str(file.key)) != file.length])
+        return [file for file in evicted_files if sizes.get(str(file.key)) == file.length]
 
     def committed(self, copies: Sequence[KeptFile]) -> None:
         """An evicted copy gets the two sidecars of an archived segment."""
         from jjq.directory.archive.archiver import bucket_sidecar, stamped  # slow to import
 
-        in_bucket = {}
+        bucket_sidecars = {}
         for file in copies:
-            if file.key is not None and (found := self._catalog.segment(file.uuid)) is not None:
-                topic_id, partition, segment = found
+            if file.key is not None and (segment_row := self._catalog.segment(file.uuid)) is not None:
+                topic_id, partition, segment = segment_row
                 path = self._path(file).with_suffix(layout.NOTE)
                 with files.translated("write", path):
                     sidecars.write_sidecar(path, topic_id, partition, segment, [segment], [])
-                in_bucket[file.key + cold.SIDECAR] = stamped(bucket_sidecar(self._catalog, *found))
-        if in_bucket:
-            self._cold.objects().put_many(in_bucket)
+                bucket_sidecars[file.key + cold.SIDECAR] = stamped(bucket_sidecar(self._catalog, *segment_row))
+        if bucket_sidecars:
+            self._cold.objects().put_many(bucket_sidecars)
 
     def discard(self, copies: Sequence[KeptFile]) -> None:
         self._sink.discard(copies)
-        if evicted := [file for file in copies if file.key is not None]:
+        if evicted_files := [file for file in copies if file.key is not None]:
             with self._catalog.driver.write(durable=True) as tx:
-                tx.run_many("abort_upload", [{"key": file.key, "now": now_us()} for file in evicted])
-                _add_uploads(tx, evicted, "dead", now_us())  # a copy may have arrived after its row was collected
+                tx.run_many("abort_upload", [{"key": file.key, "now": now_us()} for file in evicted_files])
+                _add_uploads(tx, evicted_files, "dead", now_us())  # a copy may have arrived after its row was collected
 
     def shared_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
-        shared = dict.fromkeys(topic_ids, 0)
-        seen = set[tuple[int, int]]()
+        bytes_by_topic = dict.fromkeys(topic_ids, 0)
+        seen_inodes = set[tuple[int, int]]()
         for topic_id in topic_ids:
             with contextlib.suppress(OSError):  # the topic was deleted
                 for path in (self._root / layout.TOPICS / topic_id).glob(f"[0-9]*/*{layout.SEALED}"):
                     with contextlib.suppress(OSError):
                         status = path.stat()
-                        shared[topic_id] += status.st_size * ((status.st_dev, status.st_ino) in seen)
-                        seen.add((status.st_dev, status.st_ino))
-        return shared
+                        bytes_by_topic[topic_id] += status.st_size * ((status.st_dev, status.st_ino) in seen_inodes)
+                        seen_inodes.add((status.st_dev, status.st_ino))
+        return bytes_by_topic
 
 
-def _add_uploads(tx: Statements, copies: Sequence[KeptFile], state: str, at: int) -> None:
+def _add_uploads(tx: Statements, copies: Sequence[KeptFile], state: str, changed_at: int) -> None:
     """Leaves existing rows unchanged."""
-    common = {"state": state, "evicted": 1, "now": at}
-    tx.run_many("add_upload", [{"key": f.key, "subject": f.uuid, "bytes": f.length} | common for f in copies])
+    common_fields = {"state": state, "evicted": 1, "now": changed_at}
+    tx.run_many(
+        "add_upload", [{"key": file.key, "subject": file.uuid, "bytes": file.length} | common_fields for file in copies]
+    )
 
 
 def _copy_file(source: Path, target: Path) -> None:
     with contextlib.ExitStack() as stack:
-        stack.callback(files.close, reading := files.open_ro(source))
-        stack.callback(files.close, writing := files.create(target))
+        stack.callback(files.close, source_fd := files.open_ro(source))
+        stack.callback(files.close, target_fd := files.create(target))
         position = 0
-        while chunk := files.pread(reading, _CHUNK_BYTES, position):
-            position += files.pwrite(writing, chunk, position)
-        files.datasync(writing)
+        while chunk := files.pread(source_fd, _CHUNK_BYTES, position):
+            position += files.pwrite(target_fd, chunk, position)
+        files.datasync(target_fd)

@@ -22,28 +22,28 @@ def consistent_ends(
     read_rows: Callable[[], Sequence[PartitionRow]], last_entry: LastEntry
 ) -> list[tuple[str, PartitionOffsets]]:
     """Returns the topic ID and offsets of each row. `read_rows` must take one snapshot of the catalog."""
-    seen: dict[str | None, int] = {}  # the ends of the active files in the first pass
+    first_pass_ends: dict[str | None, int] = {}  # the ends of the active files in the first pass
     while True:
-        began = now_us()
+        started_at = now_us()
         rows = read_rows()
-        ends = dict[str | None, int]()
+        end_offsets = dict[str | None, int]()
         is_settled = True
         is_stale = False
         for row in (row for row in rows if row.active is not None):
-            if (last := last_entry(row, None)) is None:
+            if (entry := last_entry(row, None)) is None:
                 is_stale = True
-            elif last.appended_at <= began or len(rows) == 1:
-                ends[row.active] = last.end
-            elif not seen:
-                ends[row.active] = last.end
+            elif entry.appended_at <= started_at or len(rows) == 1:
+                end_offsets[row.active] = entry.end
+            elif not first_pass_ends:
+                end_offsets[row.active] = entry.end
                 is_settled = False
-            elif earlier := last_entry(row, began):
-                ends[row.active] = min(last.end, max(earlier.end, seen.get(row.active, 0)))
+            elif earlier_entry := last_entry(row, started_at):
+                end_offsets[row.active] = min(entry.end, max(earlier_entry.end, first_pass_ends.get(row.active, 0)))
             else:
                 is_stale = True
         if is_settled and not is_stale:
-            return [(row.topic_id, _offsets(row, ends.get(row.active, row.end_offset))) for row in rows]
-        seen = {} if is_stale else ends
+            return [(row.topic_id, _offsets(row, end_offsets.get(row.active, row.end_offset))) for row in rows]
+        first_pass_ends = {} if is_stale else end_offsets
 
 
 def _offsets(row: PartitionRow, end: int) -> PartitionOffsets:

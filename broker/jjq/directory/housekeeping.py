@@ -61,8 +61,8 @@ class DirectoryHousekeeping:
             with contextlib.suppress(TopicDeleted):
                 for partition in range(topic.partitions):
                     row, segments = self._catalog.segments(topic.id, partition)
-                    if due := expired(segments, self._run.active_bytes(topic, row), config, self._now()):
-                        yield Expired(topic.id, partition, len(due), due[0].end, due[-1].end)
+                    if due_segments := expired(segments, self._run.active_bytes(topic, row), config, self._now()):
+                        yield Expired(topic.id, partition, len(due_segments), due_segments[0].end, due_segments[-1].end)
 
     def compactable(
         self, partitions: Sequence[tuple[PartitionRow, TopicConfig]], *, bucket_is_down: bool
@@ -70,14 +70,16 @@ class DirectoryHousekeeping:
         for row, _ in partitions:
             with contextlib.suppress(TopicDeleted):
                 _, segments = self._catalog.segments(row.topic_id, row.partition, 0, row.end_offset)
-                yield Compactable(row, segments, {each.uuid for each in segments if each.key and bucket_is_down})
+                yield Compactable(
+                    row, segments, {segment.uuid for segment in segments if segment.key and bucket_is_down}
+                )
 
     def unused_topics(self, written_before: int) -> list[str]:
         return [name for name, _ in self._catalog.ephemeral_topics()]
 
     def unused_channels(self) -> list[ChannelRow]:
-        ephemeral = [row for row in self._catalog.channels() if row.name.endswith(EPHEMERAL)]
-        return [row for row in ephemeral if self._catalog.channel_state(row).consumers(now_us())]
+        ephemeral_channels = [row for row in self._catalog.channels() if row.name.endswith(EPHEMERAL)]
+        return [row for row in ephemeral_channels if self._catalog.channel_state(row).consumers(now_us())]
 
     def steps(self, topics: list[TopicRow], *, thorough: bool) -> Iterator[tuple[str, Callable[[], None]]]:
         if self._run.stop is None or not self._run.stop.is_set():
@@ -162,23 +164,23 @@ class DirectoryHousekeeping:
         """Removes a topic directory, with the topic file last. Returns False if unknown files remain."""
         if not directory.exists():
             return True
-        kept: list[Path] = []
+        unknown_paths: list[Path] = []
         for partition in layout.partition_directories(directory):
             self._remove(*layout.segment_files(partition), *(partition / name for name in layout.PARTITION_FILES))
-            kept += layout.entries(partition)
+            unknown_paths += layout.entries(partition)
             with contextlib.suppress(OSError):
                 files.remove_dir(partition)
         self._remove(*(path for path in sorted(directory.rglob("*")) if layout.is_presence(self._key(path))))
         with contextlib.suppress(OSError):
             files.remove_dir(directory / layout.HOLDERS)
-        kept += [
+        unknown_paths += [
             path for path in layout.entries(directory) if path.name not in TOPIC_FILES and not path.name.isdecimal()
         ]
-        self._report.kept += map(self._key, kept)
-        if not kept:
+        self._report.kept += map(self._key, unknown_paths)
+        if not unknown_paths:
             self._remove(*(directory / name for name in TOPIC_FILES))
             files.remove_dir(directory)
-        return not kept
+        return not unknown_paths
 
     # Files left by processes that died
 
@@ -237,7 +239,7 @@ class DirectoryHousekeeping:
     def _lacks_files(self, topic: TopicRow, partition: int, directory: Path) -> bool:
         """Whether files that the catalog lists are missing. An unlisted rewrite may then be their only copy."""
         row, segments = self._catalog.segments(topic.id, partition)
-        names = [layout.data_name(each) for each in segments if each.length and each.key is None]
+        names = [layout.data_name(segment) for segment in segments if segment.length and segment.key is None]
         names += [row.active + layout.STREAM] if row.active else []
         return not all((directory / name).exists() for name in names)
 
@@ -248,11 +250,11 @@ class DirectoryHousekeeping:
             writer, batch = owner
             if has_committed(self._catalog.driver, str(writer), int(batch), topic.origin):
                 return True
-        newest = 0
-        for each in (path, path.with_suffix(layout.SEALED)):
+        modified_at = 0
+        for file in (path, path.with_suffix(layout.SEALED)):
             with contextlib.suppress(FileNotFoundError):
-                newest = max(newest, layout.modified_us(each))
-        return self._now() - newest > STAGED_US
+                modified_at = max(modified_at, layout.modified_us(file))
+        return self._now() - modified_at > STAGED_US
 
     def _is_old(self, path: Path) -> bool:
         try:

@@ -26,14 +26,14 @@ class DirectoryInspection:
         self._root = root
         self._catalog = catalog
         self._report = report
-        self._add = report.problems.append
+        self._add_problem = report.problems.append
         self.catalog_location = str(self._root / layout.CATALOG)
 
     def check_catalog(self) -> bool:
         """Returns False if the catalog was removed or replaced after the store was opened."""
         path = self.catalog_location
         if layout.catalog_is_lost(self._root) and (self._root / layout.IDENTITY).exists():
-            self._add(Problem("catalog", f"{path} is missing", RUN_REPAIR, path=path))
+            self._add_problem(Problem("catalog", f"{path} is missing", RUN_REPAIR, path=path))
             return False
         try:
             self._catalog.check_not_replaced()
@@ -42,7 +42,7 @@ class DirectoryInspection:
                 raise
             # Repair is not advised, because the directory may now hold a different store.
             message, _, advice = error.message.partition("; ")
-            self._add(Problem("catalog", message, (advice or "open it again").capitalize(), path=path))
+            self._add_problem(Problem("catalog", message, (advice or "open it again").capitalize(), path=path))
             return False
         return True
 
@@ -50,7 +50,9 @@ class DirectoryInspection:
         path = str(topic_file.path_of(self._root, topic.id))
         if topic_file.read(self._root, topic.id) is None:
             advice = "Run `jjq maintain` to rewrite it"
-            self._add(Problem("topic_file", f"{path} is missing or cannot be read", advice, topic.name, path=path))
+            self._add_problem(
+                Problem("topic_file", f"{path} is missing or cannot be read", advice, topic.name, path=path)
+            )
         elif topic_file.differs(self._root, self._catalog, topic) and not newer_definition(
             self._root, self._catalog, topic.id
         ):
@@ -60,14 +62,16 @@ class DirectoryInspection:
             if not directory.is_dir():  # it is created before the row and removed after it
                 self._catalog.partition(topic.id, row.partition)  # raises if the topic was just deleted
                 message = f"the directory {directory} of topic {topic.name!r} is missing"
-                self._add(Problem("missing", message, RESTORE_OR_REPAIR, topic.name, row.partition, str(directory)))
+                self._add_problem(
+                    Problem("missing", message, RESTORE_OR_REPAIR, topic.name, row.partition, str(directory))
+                )
 
     def check_inventory(self) -> None:
         self._report.problems += newer_files(self._root, self._catalog)
-        if unlisted := ObjectFiles(self._root).unlisted(self._catalog):
-            message = f"the catalog lacks {counted(len(unlisted), 'large object')}, such as {unlisted[0]}"
-            self._add(Problem("catalog", message, RUN_REPAIR, path=str(unlisted[0])))
+        if unlisted_paths := ObjectFiles(self._root).unlisted(self._catalog):
+            message = f"the catalog lacks {counted(len(unlisted_paths), 'large object')}, such as {unlisted_paths[0]}"
+            self._add_problem(Problem("catalog", message, RUN_REPAIR, path=str(unlisted_paths[0])))
         for key in self._catalog.garbage():
             if in_use(self._catalog, key):
-                self._add(Problem("row", f"{key} is in use but marked for removal", RUN_REPAIR, path=key))
+                self._add_problem(Problem("row", f"{key} is in use but marked for removal", RUN_REPAIR, path=key))
         self._report.unknown += unknown_files(self._root, self._catalog)

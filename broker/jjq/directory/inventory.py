@@ -49,10 +49,10 @@ def uncatalogued_topics(root: Path, catalog: Catalog) -> Iterator[tuple[Path, st
     A topic gets its row before its first push, so such a catalog is an old copy or belongs to another store.
     """
     for directory in layout.topic_directories(root):
-        found = None if knows_topic(catalog, directory.name) else topic_file.read(root, directory.name)
+        file = None if knows_topic(catalog, directory.name) else topic_file.read(root, directory.name)
         # The files are checked last, because the topic may have been deleted and removed in the meantime.
-        if found is not None and not found.deleted and any(layout.data_files(directory)):
-            yield directory, found.row.name
+        if file is not None and not file.deleted and any(layout.data_files(directory)):
+            yield directory, file.row.name
 
 
 def unknown_files(root: Path, catalog: Catalog) -> list[str]:

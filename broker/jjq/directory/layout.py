@@ -41,7 +41,7 @@ CATALOG_FILES = (CATALOG, f"{CATALOG}-wal", f"{CATALOG}-shm")
 RESERVE = f"{CATALOG}-reserve"  # every release accepts a file with this prefix
 BACKUP = "catalog.backup.db"
 JOURNAL = "-journal"  # beside a database in which a transaction is open or was interrupted
-# in a directory that `jjq backup` writes
+# The next two files are in a directory that `jjq backup` writes.
 BACKUP_MARKER = "backup.json"
 BACKUP_PART = "backup.part"
 REBUILT = "catalog.rebuilt.db"
@@ -172,7 +172,8 @@ def misplaced(directory: Path, prefix: str = "") -> Iterator[Path]:
         if re.fullmatch(_DIRECTORY, key):
             yield from misplaced(path, f"{key}/") if path.is_dir() else [path]
         elif not path.is_file() and (
-            key in _ROOT_FILES or any(re.fullmatch(each, key) for each in (SEGMENT_PATH, TOPIC_METADATA_PATH, _OBJECT))
+            key in _ROOT_FILES
+            or any(re.fullmatch(pattern, key) for pattern in (SEGMENT_PATH, TOPIC_METADATA_PATH, _OBJECT))
         ):
             yield path
 

@@ -24,7 +24,7 @@ from jjq.system import files
 
 SWEEP_AFTER = 500  # new manifests that do not wait for the hourly pass
 _SWEPT_RESET = Meta.SWEPT_WRITER_RESET.key()
-_KEPT = Meta.KEPT_MANIFESTS.key()
+_REMAINING_COUNT = Meta.KEPT_MANIFESTS.key()
 
 
 class ManifestSweep:
@@ -39,25 +39,25 @@ class ManifestSweep:
 
     def run_if_many(self) -> None:
         """Frequent commits, such as Kafka's transactions, leave thousands in an hour. Live ones delay the next pass."""
-        count = self._count()
-        if count >= SWEEP_AFTER and count >= SWEEP_AFTER + 2 * int(self._catalog.meta(_KEPT) or 0):
+        count = self._count_manifests()
+        if count >= SWEEP_AFTER and count >= SWEEP_AFTER + 2 * int(self._catalog.meta(_REMAINING_COUNT) or 0):
             self.run()
-            self._catalog.set_meta(_KEPT, str(self._count()), durable=False)
+            self._catalog.set_meta(_REMAINING_COUNT, str(self._count_manifests()), durable=False)
 
-    def _count(self) -> int:
+    def _count_manifests(self) -> int:
         return len(layout.entries(self._root / layout.MANIFESTS))
 
     def run(self) -> None:
         reset = self._catalog.meta(Meta.WRITER_RESET.key())
         folders = set[Path]()
-        remembered: dict[Path, Path] = {}  # with their writers' folders
+        folder_by_path: dict[Path, Path] = {}  # with their writers' folders
         for path, manifest in sidecars.manifests_in(self._root / layout.MANIFESTS):
             if not is_id(path.stem):
                 continue
             if manifest.writer is not None:
-                folders.add(folder := self._folder(manifest.writer[0]))
+                folders.add(folder := self._writer_folder(manifest.writer[0]))
                 if self._is_remembered(manifest):
-                    remembered[path] = folder
+                    folder_by_path[path] = folder
                     continue
             # An empty batch takes no lock, so a recent one may still be committing.
             if self._is_spent(manifest) and (manifest.segments or now_us() - layout.modified_us(path) >= GRACE_US):
@@ -67,16 +67,16 @@ class ManifestSweep:
                 if is_id(path.stem) and now_us() - layout.modified_us(path) >= GRACE_US and layout.is_blank(path):
                     self._remove(path)
         if was_reset := reset != self._catalog.meta(_SWEPT_RESET):
-            known = {self._folder(writer.id) for writer in self._catalog.writers()}
-            folders |= set(layout.entries(self._root / layout.WRITER_MANIFESTS)) - known
+            live_folders = {self._writer_folder(writer.id) for writer in self._catalog.writers()}
+            folders |= set(layout.entries(self._root / layout.WRITER_MANIFESTS)) - live_folders
         for folder in sorted(folders):
             self._sweep_folder(folder)
         if was_reset and reset is not None:
             self._catalog.set_meta(_SWEPT_RESET, reset, durable=False)
-        if len(remembered) > KEPT_BATCHES:  # fewer cost less to read than to move
-            self._set_aside({path: to for path, to in remembered.items() if self._can_move(path)})
+        if len(folder_by_path) > KEPT_BATCHES:  # fewer cost less to read than to move
+            self._move_to_folders({path: folder for path, folder in folder_by_path.items() if self._can_move(path)})
 
-    def _folder(self, writer_id: str) -> Path:
+    def _writer_folder(self, writer_id: str) -> Path:
         return self._root / layout.WRITER_MANIFESTS / hashlib.sha256(writer_id.encode()).hexdigest()[:32]
 
     def _sweep_folder(self, folder: Path) -> None:
@@ -90,7 +90,7 @@ class ManifestSweep:
     def _can_move(self, path: Path) -> bool:
         return (manifest := sidecars.read_manifest(path)) is not None and self._is_spent(manifest)
 
-    def _set_aside(self, folders: dict[Path, Path]) -> None:
+    def _move_to_folders(self, folders: dict[Path, Path]) -> None:
         if not (targets := sorted(set(folders.values()))):
             return
         for folder in targets:
@@ -109,8 +109,8 @@ class ManifestSweep:
     def _is_remembered(self, manifest: sidecars.Manifest) -> bool:
         if manifest.writer is None:
             return False
-        last = self._last_batch(manifest.writer[0])
-        return last is not None and manifest.writer[1] > last - KEPT_BATCHES
+        last_batch_id = self._last_batch(manifest.writer[0])
+        return last_batch_id is not None and manifest.writer[1] > last_batch_id - KEPT_BATCHES
 
     def _is_spent(self, manifest: sidecars.Manifest) -> bool:
         """Whether a commit has ended and none of its files is live."""
@@ -118,7 +118,7 @@ class ManifestSweep:
             return False
         # A commit holds its partition locks from before the manifest until after the catalog transaction, so taking
         # each lock waits for it.
-        for topic_id, partition in sorted({(each.topic_id, each.partition) for each in manifest.segments}):
+        for topic_id, partition in sorted({(file.topic_id, file.partition) for file in manifest.segments}):
             if self._catalog.topic_by_id(topic_id) is not None:
                 with self._logs[topic_id, partition].exclusive():
                     pass
@@ -126,16 +126,16 @@ class ManifestSweep:
 
     def _has_files(self, manifest: sidecars.Manifest) -> bool:
         return any(
-            self._catalog.segment(each.segment.uuid) is not None or self._is_uncatalogued(each)
-            for each in manifest.segments
+            self._catalog.segment(file.segment.uuid) is not None or self._is_uncatalogued(file)
+            for file in manifest.segments
         )
 
-    def _is_uncatalogued(self, linked: sidecars.CommittedSegment) -> bool:
+    def _is_uncatalogued(self, file: sidecars.CommittedSegment) -> bool:
         """Whether a committed file without a row still exists and is not garbage.
 
         The catalog has then been replaced, and only the manifest can tell repair where the records belong.
         """
-        key = f"{layout.partition_key(linked.topic_id, linked.partition)}/{layout.data_name(linked.segment)}"
+        key = f"{layout.partition_key(file.topic_id, file.partition)}/{layout.data_name(file.segment)}"
         if not (path := self._root / key).exists() or path.with_suffix(layout.NOTE).exists():
             return False
-        return not self._catalog.is_garbage(key) and not self._catalog.is_garbage(layout.topic_key(linked.topic_id))
+        return not self._catalog.is_garbage(key) and not self._catalog.is_garbage(layout.topic_key(file.topic_id))

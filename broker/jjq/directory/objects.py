@@ -49,7 +49,7 @@ class ObjectFiles:
             files.make_dirs(self._directory, within=self._directory.parent)
             fd = files.create(path)
         try:
-            yield Upload(path, fd, self._keep, self._admit)
+            yield Upload(path, fd, self._store_object, self._admit)
         finally:
             files.close(fd)
             with contextlib.suppress(OSError):
@@ -59,7 +59,7 @@ class ObjectFiles:
         if self._space is not None:
             self._space.disk_of(self._directory).admit(self._directory, size)
 
-    def _keep(self, upload: Upload) -> None:
+    def _store_object(self, upload: Upload) -> None:
         path = self.location(upload.digest)
         with files.translated("write", path):
             try:

@@ -35,49 +35,56 @@ def newer_files(root: Path, catalog: Catalog) -> Iterator[Problem]:
         yield Problem("catalog", message, RUN_REPAIR, name, path=str(directory))
     for topic in catalog.topics():
         with contextlib.suppress(TopicDeleted):
-            yield from _of_topic(root, catalog, topic, committed_ends)
+            yield from _find_topic_problems(root, catalog, topic, committed_ends)
 
 
-def _of_topic(root: Path, catalog: Catalog, topic: TopicRow, ends: Callable[[], dict[str, int]]) -> Iterator[Problem]:
+def _find_topic_problems(
+    root: Path, catalog: Catalog, topic: TopicRow, committed_ends: Callable[[], dict[str, int]]
+) -> Iterator[Problem]:
     path = topic_file.path_of(root, topic.id)
-    written = newer_definition(root, catalog, topic.id)
-    counts = [0 if written is None else written.partitions]
+    newer_row = newer_definition(root, catalog, topic.id)
+    counts = [0 if newer_row is None else newer_row.partitions]
     for directory in layout.partition_directories(root / layout.topic_key(topic.id)):
-        keys = (str(each.relative_to(root)) for each in layout.segment_files(directory))
+        keys = (str(file.relative_to(root)) for file in layout.segment_files(directory))
         if topic.partitions <= int(directory.name) < MAX_PARTITIONS and not all(map(catalog.is_garbage, keys)):
             counts.append(int(directory.name) + 1)
     if max(counts) > (count := catalog.partition_count(topic.id)):
         message = f"the catalog has only {count} of the {max(counts)} partitions of topic {topic.name!r}"
         yield Problem("catalog", message, RUN_REPAIR, topic.name, path=str(path))
-    elif written is not None:
+    elif newer_row is not None:
         message = f"the catalog is outdated: {path} has a later name or schema of topic {topic.name!r}"
         yield Problem("catalog", message, RUN_REPAIR, topic.name, path=str(path))
     for partition in range(topic.partitions):
-        if newer := _newer_file(root, catalog, topic.id, partition, ends):
-            message = f"the catalog is outdated: it lacks {newer}, which has later records of topic {topic.name!r}"
-            yield Problem("catalog", message, RUN_REPAIR, topic.name, partition, str(newer))
+        if newer_path := _find_newer_file(root, catalog, topic.id, partition, committed_ends):
+            message = f"the catalog is outdated: it lacks {newer_path}, which has later records of topic {topic.name!r}"
+            yield Problem("catalog", message, RUN_REPAIR, topic.name, partition, str(newer_path))
 
 
 def _committed_ends(root: Path) -> dict[str, int]:
-    manifests = sorted((each for _, each in sidecars.manifests(root)), key=lambda each: each.at)
-    return {each.segment.uuid: each.segment.end for manifest in manifests for each in manifest.segments}
+    manifests = sorted((manifest for _, manifest in sidecars.manifests(root)), key=lambda manifest: manifest.at)
+    return {file.segment.uuid: file.segment.end for manifest in manifests for file in manifest.segments}
 
 
-def _newer_file(
-    root: Path, catalog: Catalog, topic_id: str, partition: int, ends: Callable[[], dict[str, int]]
+def _find_newer_file(
+    root: Path, catalog: Catalog, topic_id: str, partition: int, committed_ends: Callable[[], dict[str, int]]
 ) -> Path | None:
-    """A writer waits for this, so known files are ruled out by name, without a query or a `Path` for each."""
+    """Returns a file of the partition that has records which the catalog lacks.
+
+    A writer waits for this, so known files are ruled out by name, without a query or a `Path` for each.
+    """
     key = layout.partition_key(topic_id, partition)
     try:
         names = os.listdir(root / key)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    live = {row[0] for row in catalog.driver.rows("segment_ids", topic_id=topic_id, partition=partition)}
-    live.add(catalog.partition(topic_id, partition).active)
+    live_ids = {row[0] for row in catalog.driver.rows("segment_ids", topic_id=topic_id, partition=partition)}
+    live_ids.add(catalog.partition(topic_id, partition).active)
     garbage = {row[0] for row in catalog.driver.rows("garbage_between", after=f"{key}/", before=f"{key}/~")}
-    others = sorted(name for name in names if name.partition(".")[0] not in live and f"{key}/{name}" not in garbage)
-    paths = (root / key / name for name in others if layout.is_segment_file(name))
-    return next((path for path in paths if is_newer(root, catalog, path, ends)), None)
+    unknown_names = sorted(
+        name for name in names if name.partition(".")[0] not in live_ids and f"{key}/{name}" not in garbage
+    )
+    paths = (root / key / name for name in unknown_names if layout.is_segment_file(name))
+    return next((path for path in paths if is_newer(root, catalog, path, committed_ends)), None)
 
 
 class WriteGuard:
@@ -93,12 +100,12 @@ class WriteGuard:
         root = self._root
         catalog = self._catalog
         if topic_id != self._checked_topic and newer_definition(root, catalog, topic_id):
-            raise self._refusal(topic_file.path_of(root, topic_id))
+            raise self._outdated_error(topic_file.path_of(root, topic_id))
         self._checked_topic = topic_id
-        if path := _newer_file(root, catalog, topic_id, partition, functools.cache(lambda: _committed_ends(root))):
-            raise self._refusal(path)
+        if path := _find_newer_file(root, catalog, topic_id, partition, functools.cache(lambda: _committed_ends(root))):
+            raise self._outdated_error(path)
 
-    def _refusal(self, path: Path) -> StoreFormat:
+    def _outdated_error(self, path: Path) -> StoreFormat:
         return StoreFormat(
             f"cannot write, because the catalog is older than {path}, as after copying a store that was in use; "
             "close the store everywhere and run `jjq repair`, which recovers the later changes",
@@ -111,17 +118,17 @@ def newer_definition(root: Path, catalog: Catalog, topic_id: str) -> TopicRow | 
 
     Every change goes to the catalog first, so such a catalog is outdated.
     """
-    written = topic_file.read(root, topic_id)
-    known = catalog.topic_by_id(topic_id)
-    if written is None or known is None:
+    file = topic_file.read(root, topic_id)
+    catalog_row = catalog.topic_by_id(topic_id)
+    if file is None or catalog_row is None:
         return None
-    row = written.row
-    has_grown = row.partitions > known.partitions or row.schema_version > known.schema_version
-    return row if has_grown or row.named_at > known.named_at else None
+    row = file.row
+    has_grown = row.partitions > catalog_row.partitions or row.schema_version > catalog_row.schema_version
+    return row if has_grown or row.named_at > catalog_row.named_at else None
 
 
-def is_newer(root: Path, catalog: Catalog, path: Path, ends: Callable[[], dict[str, int]] = dict) -> bool:
-    """Whether a file has committed records beyond the end of its partition. `ends` has the manifests' end offsets."""
+def is_newer(root: Path, catalog: Catalog, path: Path, end_offsets: Callable[[], dict[str, int]] = dict) -> bool:
+    """Whether a file has committed records beyond the end of its partition. `end_offsets` has the manifests' end offsets."""
     key = str(path.relative_to(root))
     end = 0
     replaces = None
@@ -131,14 +138,14 @@ def is_newer(root: Path, catalog: Catalog, path: Path, ends: Callable[[], dict[s
         index = read_index(path.with_suffix(layout.INDEX))
         end = index.end if any(entry.kind == BATCH for entry in index.entries) else 0
     elif path.suffix == layout.SEALED and not path.with_suffix(layout.NOTE).exists():  # a commit removes the note
-        end = ends().get(path.stem, 0)
+        end = end_offsets().get(path.stem, 0)
     elif path.suffix == layout.NOTE:
         note = layout.read_json(path)
         if sidecar := sidecars.read_sidecar(note):
             end = sidecar.segment.end
             replaces = sidecar.replaces
-        elif base := sidecars.read_base(note):
-            end = base.end
+        elif base_snapshot := sidecars.read_base(note):
+            end = base_snapshot.end
     if not end:
         return False
     row = catalog.partition(path.parent.parent.name, int(path.parent.name))
@@ -163,8 +170,12 @@ def recovered_entries(root: Path, catalog: Catalog, row: PartitionRow) -> list[E
         return []
     directory = root / layout.partition_key(row.topic_id, row.partition)
     schema = TopicMetadata(catalog, row.topic_id).physical(row.active_schema)
-    found = survey(directory, row, schema, bytes.fromhex(row.topic_id), row.partition)
-    return [] if found.clean else [found.entries[0]._replace(max_ts=row.prefix_max_ts), *found.entries[1:]]
+    file_survey = survey(directory, row, schema, bytes.fromhex(row.topic_id), row.partition)
+    return (
+        []
+        if file_survey.clean
+        else [file_survey.entries[0]._replace(max_ts=row.prefix_max_ts), *file_survey.entries[1:]]
+    )
 
 
 def last_entry(index: Path, size: int | None = None) -> Entry:

@@ -22,7 +22,7 @@ class LockedPartitions:
     def __init__(self, logs: Logs) -> None:
         self._logs = logs
         self._locks = PartitionLocks()
-        self._held: dict[tuple[str, int], PartitionLog] = {}
+        self._locked_logs: dict[tuple[str, int], PartitionLog] = {}
 
     def __enter__(self) -> Self:
         self._locks.__enter__()
@@ -33,25 +33,25 @@ class LockedPartitions:
 
     def acquire(self, topic_id: str, partition: int) -> None:
         """Locks a partition. To avoid deadlocks, callers acquire them in ascending order."""
-        log = self._held[topic_id, partition] = self._logs[topic_id, partition]
+        log = self._locked_logs[topic_id, partition] = self._logs[topic_id, partition]
         self._locks.acquire(log)
 
     def close_active(
         self, reason: str, *, skip_damaged: bool = False
     ) -> dict[tuple[str, int], tuple[PartitionRow, Segment | None]]:
         """Closes the active segments. Returns each partition's row and the segment, if any, to add to the catalog."""
-        closed: dict[PartitionLog, tuple[PartitionRow, Segment | None]] = {}
+        closed_by_log: dict[PartitionLog, tuple[PartitionRow, Segment | None]] = {}
 
         def close(logs: Sequence[PartitionLog]) -> None:
             results, failures = run_locked({log: log.close_active_steps(reason) for log in logs}, "close a segment of")
-            closed.update(results)
+            closed_by_log.update(results)
             for log, error in failures.items():
                 if not (skip_damaged and isinstance(error, DamagedSegment)):
                     raise error
                 log.forget_active()
 
-        descriptors.in_groups(list(self._held.values()), close)
-        return {key: closed[log] for key, log in self._held.items() if log in closed}
+        descriptors.in_groups(list(self._locked_logs.values()), close)
+        return {key: closed_by_log[log] for key, log in self._locked_logs.items() if log in closed_by_log}
 
     def check(self) -> None:
         """Raises if a lock was lost. Call it just before changing the catalog."""
@@ -59,6 +59,6 @@ class LockedPartitions:
 
     def changed(self) -> None:
         """After a catalog change, drops the writers' cached state and wakes the readers."""
-        for log in self._held.values():
+        for log in self._locked_logs.values():
             log.forget_active()
             log.notify_locked()

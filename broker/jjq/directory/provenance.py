@@ -43,10 +43,10 @@ def events(catalog: Catalog) -> set[Event]:
     return set()
 
 
-def record(catalog: Catalog, added: Iterable[Event]) -> None:
+def record(catalog: Catalog, added_events: Iterable[Event]) -> None:
     """The caller must be the catalog's only user."""
-    if new := set(added):
-        catalog.set_meta(_EVENTS, json.dumps(sorted(events(catalog) | new)))
+    if new_events := set(added_events):
+        catalog.set_meta(_EVENTS, json.dumps(sorted(events(catalog) | new_events)))
 
 
 def record_copy(source: Path, catalog: Catalog) -> None:
@@ -57,25 +57,28 @@ def record_copy(source: Path, catalog: Catalog) -> None:
     record(catalog, (Event(COPIED, time) for time in times))
 
 
-def record_rebuild(root: Path, catalog: Catalog, older: Catalog | None, *, is_current: bool) -> None:
-    """Whatever a rebuilt catalog lacks counts as lost, unless the `older` one shows that it was deleted."""
+def record_rebuild(root: Path, catalog: Catalog, older_catalog: Catalog | None, *, is_current: bool) -> None:
+    """Whatever a rebuilt catalog lacks counts as lost, unless the `older_catalog` one shows that it was deleted."""
     now = catalog.driver.now_us()
-    added = set[Event]()
-    starts = {}
-    if older is not None:
-        added = events(older)
-        starts = {(row.topic_id, row.partition): row.start_offset for _, row in older.partitions_by_topic()}
+    new_events = set[Event]()
+    old_starts = {}
+    if older_catalog is not None:
+        new_events = events(older_catalog)
+        old_starts = {(row.topic_id, row.partition): row.start_offset for _, row in older_catalog.partitions_by_topic()}
     topic_ids = {topic.id for topic in catalog.topics()}
-    if not is_current or any(topic_id not in topic_ids for topic_id, _ in starts):
-        added.add(Event(REBUILT, now, " ".join(sorted(topic_ids))))
-    starts |= {(base.topic_id, base.partition): base.start for base in (older.snapshots.bases() if older else ())}
-    bases = {(base.topic_id, base.partition): base.start for base in catalog.snapshots.bases()}
+    if not is_current or any(topic_id not in topic_ids for topic_id, _ in old_starts):
+        new_events.add(Event(REBUILT, now, " ".join(sorted(topic_ids))))
+    old_starts |= {
+        (snapshot.topic_id, snapshot.partition): snapshot.start
+        for snapshot in (older_catalog.snapshots.bases() if older_catalog else ())
+    }
+    base_starts = {(snapshot.topic_id, snapshot.partition): snapshot.start for snapshot in catalog.snapshots.bases()}
     for _, row in catalog.partitions_by_topic():
         key = row.topic_id, row.partition
-        if (start := starts.get(key, 0)) < (end := bases.get(key, row.start_offset)):
-            added.add(Event(LOST, now, layout.partition_key(*key), start, end))
-        added.add(Event(RESUMED, now, layout.partition_key(*key), end_of(root, catalog, row, recover=False)))
-    record(catalog, added)
+        if (start := old_starts.get(key, 0)) < (end := base_starts.get(key, row.start_offset)):
+            new_events.add(Event(LOST, now, layout.partition_key(*key), start, end))
+        new_events.add(Event(RESUMED, now, layout.partition_key(*key), end_of(root, catalog, row, recover=False)))
+    record(catalog, new_events)
 
 
 def copied_ends(catalog: Catalog) -> dict[str, int]:
@@ -87,20 +90,22 @@ def copied_ends(catalog: Catalog) -> dict[str, int]:
 
 def written_topic(root: Path, catalog: Catalog) -> str | None:
     """The name of a topic that has gained records since the store was copied to `root`."""
-    copied = copied_ends(catalog)
+    end_offsets = copied_ends(catalog)
     for name, row in catalog.partitions_by_topic():
-        if end_of(root, catalog, row, recover=False) > copied.get(layout.partition_key(row.topic_id, row.partition), 0):
+        if end_of(root, catalog, row, recover=False) > end_offsets.get(
+            layout.partition_key(row.topic_id, row.partition), 0
+        ):
             return name
     return None
 
 
 def added_topic(catalog: Catalog) -> str | None:
     """The name of a topic that was created, or has gained partitions, since the store was copied."""
-    copied = copied_ends(catalog)
-    ephemeral = {name for name, _ in catalog.ephemeral_topics()}
+    end_offsets = copied_ends(catalog)
+    ephemeral_names = {name for name, _ in catalog.ephemeral_topics()}
     for name, row in catalog.partitions_by_topic():
-        is_temporary = is_hidden(name) or name in ephemeral
-        if not is_temporary and layout.partition_key(row.topic_id, row.partition) not in copied:
+        is_temporary = is_hidden(name) or name in ephemeral_names
+        if not is_temporary and layout.partition_key(row.topic_id, row.partition) not in end_offsets:
             return name
     return None
 

@@ -51,12 +51,12 @@ _UNLIMITED = Room(sys.maxsize, sys.maxsize)
 def measure(path: Path) -> Room:
     """Measure the file system of a path. One that gives no answer counts as unlimited, so that the write decides."""
     try:
-        found = os.statvfs(path)
+        status = os.statvfs(path)
     except OSError:
         return _UNLIMITED
-    if not found.f_blocks:
+    if not status.f_blocks:
         return _UNLIMITED
-    return Room(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
+    return Room(status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize)
 
 
 def _count_bytes(root: Path, limit: int) -> int:
@@ -111,8 +111,8 @@ class Reserve:
         room = measure(self._root)
         if room.free >= AMPLE_BYTES:
             self._ample_until = time.monotonic() + RECHECK_S
-        part = room.reserve // _RELEASES
-        if room.free < part:
+        release_bytes = room.reserve // _RELEASES
+        if room.free < release_bytes:
             with contextlib.suppress(OSError):
-                os.truncate(self._path, max(0, self._size() - part))
+                os.truncate(self._path, max(0, self._size() - release_bytes))
         return room.free < room.reserve

@@ -34,7 +34,7 @@ _UNFINISHED_BACKUP = "is an unfinished backup or restore; let its `jjq backup` o
 # Entries that may exist while another process initialises the store, or after it died doing so.
 _INITIAL_ENTRIES = (*layout.DIRECTORIES, layout.STORE_LOCK, layout.CATALOG_LOCK, layout.IDENTITY + layout.UNFINISHED)
 # File systems whose locks or memory mappings are not coherent between hosts.
-_NETWORK = {
+_NETWORK_FILE_SYSTEMS = {
     "nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "glusterfs", "lustre", "beegfs", "gpfs", "orangefs",
     "gfs2", "ocfs2", "vboxsf",
     "fuse.sshfs", "fuse.glusterfs", "fuse.ceph", "fuse.ceph-fuse", "fuse.juicefs", "fuse.rclone", "fuse.s3fs",
@@ -45,12 +45,12 @@ _NETWORK = {
 _URL = re.compile(r"(jdbc:)?[A-Za-z][\w+.-]+:/")  # one slash, because Path collapses two
 
 
-def directory_of(given: object) -> Path:
+def directory_of(location: object) -> Path:
     """Returns the absolute path of a store. Raises InvalidArgument for blank text, URLs and other types."""
     posix.require()
-    text = os.fspath(given) if isinstance(given, (str, os.PathLike)) else None
+    text = os.fspath(location) if isinstance(location, (str, os.PathLike)) else None
     if not isinstance(text, str) or "\0" in text or not text.strip():
-        raise InvalidArgument(f"a store must be a directory path, not {short_repr(given)}")
+        raise InvalidArgument(f"a store must be a directory path, not {short_repr(location)}")
     if _URL.match(text):  # as a path, it would create a directory such as `jjq:`
         raise InvalidArgument(
             f"a store must be a local directory path or a str that starts with postgresql://, not {short_repr(text)}; to reach a broker, "
@@ -94,14 +94,14 @@ def prepare(path: Path, create: bool, read_only: bool | None) -> bool:
 def _create(path: Path) -> None:
     if layout.is_unfinished_backup(path):
         raise StoreFormat(f"{path} {_UNFINISHED_BACKUP}")
-    other = _other_file(path) if path.exists() else None
-    if other is not None and not (path / layout.IDENTITY).exists():
-        raise StoreFormat(f"{path} is not a store and already contains {other}; use a new or empty directory")
-    for outer in path.resolve().parents:
-        if (outer / layout.IDENTITY).exists():
-            raise StoreFormat(f"{path} is inside the store {outer}, which could delete it; use a path outside it")
+    foreign_file = _find_foreign_file(path) if path.exists() else None
+    if foreign_file is not None and not (path / layout.IDENTITY).exists():
+        raise StoreFormat(f"{path} is not a store and already contains {foreign_file}; use a new or empty directory")
+    for ancestor in path.resolve().parents:
+        if (ancestor / layout.IDENTITY).exists():
+            raise StoreFormat(f"{path} is inside the store {ancestor}, which could delete it; use a path outside it")
     _refuse_network(path)
-    created = [path, *(each for each in path.parents if not each.exists())]
+    new_directories = [path, *(parent for parent in path.parents if not parent.exists())]
     files.make_dirs(path)
     if not _can_write(path):
         raise StoreError(
@@ -112,15 +112,15 @@ def _create(path: Path) -> None:
             errno=errno.EACCES,
         )
     _initialise(path)
-    for each in created:
-        files.sync_dir(each.parent)
+    for directory in new_directories:
+        files.sync_dir(directory.parent)
 
 
 def users(path: Path) -> str:
     """Describes the processes that have a store open."""
-    found = processes_using(path / layout.STORE_LOCK)
-    named = [f"{name} ({'this process' if pid == os.getpid() else pid})" for pid, name in found.items()]
-    return ", ".join(named) or "other processes (or in this one)"
+    processes = processes_using(path / layout.STORE_LOCK)
+    descriptions = [f"{name} ({'this process' if pid == os.getpid() else pid})" for pid, name in processes.items()]
+    return ", ".join(descriptions) or "other processes (or in this one)"
 
 
 def upgrade(path: Path, driver: SqliteDriver, lock_fd: int, alone: bool) -> None:
@@ -129,16 +129,16 @@ def upgrade(path: Path, driver: SqliteDriver, lock_fd: int, alone: bool) -> None
     An existing catalog is migrated only while no other process has the store open, because older versions of jjq
     would not notice the change. The caller holds the store lock: exclusively if `alone`, otherwise shared.
     """
-    latest = migrations()[-1][0]
-    if alone or not 0 < driver.version() < latest:
+    latest_version = migrations()[-1][0]
+    if alone or not 0 < driver.version() < latest_version:
         driver.migrate()
         return
     files.set_lock(lock_fd, files.FREE)  # otherwise concurrent upgraders would block each other
-    until = time.monotonic() + _UPGRADE_S
+    deadline = time.monotonic() + _UPGRADE_S
     while not files.lock(lock_fd, wait=False):
-        if driver.version() == latest:  # another process has upgraded it
+        if driver.version() == latest_version:  # another process has upgraded it
             break
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise StoreError(
                 f"{path} must be upgraded for this version of jjq, but is open in {users(path)}; "
                 f"close it there, then open it again"
@@ -163,14 +163,14 @@ def refuse_lost_catalog(path: Path) -> None:
 
 def _refuse_network(path: Path) -> None:
     kind = file_system(path)
-    if kind in _NETWORK:
+    if kind in _NETWORK_FILE_SYSTEMS:
         raise StoreError(
             f"{path} is on {kind}, where file locks are not reliable",
             hint=Hint("use a local disk, or open it with read_only=True", cli="use a local disk"),
         )
 
 
-def _other_file(path: Path) -> str | None:
+def _find_foreign_file(path: Path) -> str | None:
     for entry in path.iterdir():
         if entry.name == layout.LOST_AND_FOUND:
             continue
@@ -197,11 +197,11 @@ def record_cold_store(path: Path, catalog: Catalog) -> None:
     """Raises the format number and copies the cold store's settings, if any, to `jjq.json` for repair."""
     if (settings := catalog.meta(cold.SETTINGS)) is not None:
         identity = {key: value for key, value in read_identity(path).items() if key != "crc32c"}
-        wanted = identity | {"format": COLD_FORMAT, cold.SETTINGS: json.loads(settings)}
+        updated_identity = identity | {"format": COLD_FORMAT, cold.SETTINGS: json.loads(settings)}
         if grace_us := catalog.meta(cold.GRACE):
-            wanted[cold.GRACE] = int(grace_us)
-        if wanted != identity:
-            layout.write_json(path / layout.IDENTITY, wanted)
+            updated_identity[cold.GRACE] = int(grace_us)
+        if updated_identity != identity:
+            layout.write_json(path / layout.IDENTITY, updated_identity)
 
 
 @contextlib.contextmanager
@@ -224,9 +224,9 @@ def home(path: Path) -> str:
     """
     with files.translated("inspect", path):
         machine = Path("/etc/machine-id")
-        parts = [machine.read_bytes() if os.access(machine, os.R_OK) else b"", os.fsencode(path.resolve())]
-        parts += [b"%d" % each.stat().st_ino for each in (path, path / layout.TOPICS)]
-    return hashlib.sha256(b"\0".join(parts)).hexdigest()[:32]
+        identifiers = [machine.read_bytes() if os.access(machine, os.R_OK) else b"", os.fsencode(path.resolve())]
+        identifiers += [b"%d" % directory.stat().st_ino for directory in (path, path / layout.TOPICS)]
+    return hashlib.sha256(b"\0".join(identifiers)).hexdigest()[:32]
 
 
 def new_identity() -> dict[str, Any]:

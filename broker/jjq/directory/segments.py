@@ -44,8 +44,8 @@ class PartitionFiles:
         self._cold = functools.cache(cold)
         self._sink = sink
 
-    def writer(self, first: Segment, prefix_max_ts: int, level: int) -> SegmentWriter:
-        return SegmentWriter(self._sink, self.metadata, self, first, prefix_max_ts, level)
+    def writer(self, first_segment: Segment, prefix_max_ts: int, level: int) -> SegmentWriter:
+        return SegmentWriter(self._sink, self.metadata, self, first_segment, prefix_max_ts, level)
 
     def location(self, segment: Segment) -> str:
         """Names a segment's file for messages."""
@@ -65,8 +65,8 @@ class PartitionFiles:
     def scan(self, segment: Segment) -> Batches:
         schema = self.metadata.physical(segment.schema_version)
         if segment.kind == "arrow":
-            sealed = open_sealed(self.directory, segment, schema, self._cold)
-            yield from refuse_shifted(sealed.scan(segment.base, segment.end), self.location(segment))
+            sealed_reader = open_sealed(self.directory, segment, schema, self._cold)
+            yield from refuse_shifted(sealed_reader.scan(segment.base, segment.end), self.location(segment))
         else:
             template = self.metadata.template(segment.schema_version)
             with StreamReader(self.directory, segment.uuid, schema, template, thorough=True) as reader:
@@ -118,10 +118,10 @@ class PartitionFiles:
             if end.unrecovered:
                 yield f"{path} was not closed before the last shutdown; it recovers at first use"
             elif not end.closed and is_torn(path, end.position):
-                unindexed = unindexed_write(path, end.position)
-                last = last_entry(path.with_suffix(layout.INDEX))
-                has_grown = last is None or last.end_position > end.position
-                if unindexed is not None and not has_grown:
-                    yield unindexed
+                unindexed_warning = unindexed_write(path, end.position)
+                entry = last_entry(path.with_suffix(layout.INDEX))
+                has_grown = entry is None or entry.end_position > end.position
+                if unindexed_warning is not None and not has_grown:
+                    yield unindexed_warning
                 else:
                     yield f"{path} has trailing bytes from a write that is in progress or was interrupted"

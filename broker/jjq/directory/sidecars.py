@@ -57,22 +57,22 @@ def write_note(path: Path, topic_id: str, partition: int) -> None:
 def persist(notes: Mapping[Path, dict[str, Any] | None]) -> None:
     """Makes finished files durable, and then replaces the writing note of each with its sidecar, unless that is None."""
     bodies = {path: body for path, body in notes.items() if body is not None}
-    unfinished = {path: path.with_name(path.name + layout.UNFINISHED) for path in bodies}
+    temporary_paths = {path: path.with_name(path.name + layout.UNFINISHED) for path in bodies}
     try:
-        for path, temporary in unfinished.items():
-            files.unlink(temporary)
-            fd = files.create(temporary)
+        for path, temporary_path in temporary_paths.items():
+            files.unlink(temporary_path)
+            fd = files.create(temporary_path)
             try:
                 files.pwrite(fd, layout.to_json(bodies[path]), 0)
             finally:
                 files.close(fd)
-        sync_all([*(path.with_suffix(layout.SEALED) for path in notes), *unfinished.values()])
-        for path, temporary in unfinished.items():
-            files.replace(temporary, path)
+        sync_all([*(path.with_suffix(layout.SEALED) for path in notes), *temporary_paths.values()])
+        for path, temporary_path in temporary_paths.items():
+            files.replace(temporary_path, path)
     except BaseException:
-        for temporary in unfinished.values():
+        for temporary_path in temporary_paths.values():
             with contextlib.suppress(OSError):
-                files.unlink(temporary)
+                files.unlink(temporary_path)
         raise
     sync_all([Directory(path.parent) for path in notes])
 
@@ -85,7 +85,7 @@ def sidecar(
         "topic": topic_id,
         "partition": partition,
         "segment": segment_to_json(segment),
-        "outputs": [segment_to_json(each) for each in outputs],
+        "outputs": [segment_to_json(output) for output in outputs],
         "replaces": list(replaces),
     }
 
@@ -104,29 +104,29 @@ def read_sidecar(note: dict[str, Any] | None) -> Sidecar | None:
     try:
         return Sidecar(
             segment_from_json(note["segment"]),
-            [segment_from_json(each) for each in note["outputs"]],
-            [str(each) for each in note["replaces"]],
+            [segment_from_json(output) for output in note["outputs"]],
+            [str(segment_id) for segment_id in note["replaces"]],
         )
     except (KeyError, TypeError, ValueError):
         return None
 
 
-def base_sidecar(base: TableSnapshot) -> dict[str, Any]:
+def base_sidecar(snapshot: TableSnapshot) -> dict[str, Any]:
     """Older versions leave a file with this note alone."""
-    return {"base": asdict(base)}
+    return {"base": asdict(snapshot)}
 
 
-def write_base(directory: Path, base: TableSnapshot) -> None:
-    files.write_small(directory / f"{base.uuid}{layout.NOTE}", layout.to_json(base_sidecar(base)))
+def write_base(directory: Path, snapshot: TableSnapshot) -> None:
+    files.write_small(directory / f"{snapshot.uuid}{layout.NOTE}", layout.to_json(base_sidecar(snapshot)))
 
 
 def read_base(note: dict[str, Any] | None) -> TableSnapshot | None:
     """Parses the sidecar of a base. Returns None for any other note."""
     try:
-        base = TableSnapshot(*((note or {})["base"][each.name] for each in fields(TableSnapshot)))
+        snapshot = TableSnapshot(*((note or {})["base"][field.name] for field in fields(TableSnapshot)))
     except (KeyError, TypeError):
         return None
-    return base if is_id(base.uuid) else None
+    return snapshot if is_id(snapshot.uuid) else None
 
 
 class CommittedSegment(NamedTuple):
@@ -176,11 +176,14 @@ def read_manifest(path: Path) -> Manifest | None:
             None if writer is None else (str(writer[0]), int(writer[1]), writer[2]),
             int(body["at"]),
             {
-                name: {int(partition): (int(span[0]), int(span[1])) for partition, span in each.items()}
-                for name, each in body["positions"].items()
+                name: {int(partition): (int(offsets[0]), int(offsets[1])) for partition, offsets in ranges.items()}
+                for name, ranges in body["positions"].items()
             },
-            [CommittedSegment(str(e["topic"]), int(e["partition"]), segment_from_json(e)) for e in body["segments"]],
-            {name: str(each) for name, each in body.get("topic_ids", {}).items()},
+            [
+                CommittedSegment(str(file["topic"]), int(file["partition"]), segment_from_json(file))
+                for file in body["segments"]
+            ],
+            {name: str(topic_id) for name, topic_id in body.get("topic_ids", {}).items()},
             body.get("run"),
         )
     except (KeyError, TypeError, ValueError, IndexError, AttributeError):

@@ -85,9 +85,9 @@ class DirectorySink:
                 files.close(fd)
             return LocalWriter(directory, name, schema, compression, admit)
         except BaseException:
-            for made in (sealed_path(directory, name), note_path):  # the note last, as it identifies the file
+            for path in (sealed_path(directory, name), note_path):  # the note last, as it identifies the file
                 with contextlib.suppress(OSError):
-                    files.unlink(made)
+                    files.unlink(path)
             raise
 
     def abandon(self, file: SealedWriter) -> None:
@@ -107,7 +107,7 @@ class DirectorySink:
     def local_copy(self, file: StagedFile) -> contextlib.AbstractContextManager[Path]:
         return contextlib.nullcontext(self._path(file))
 
-    def _check(self, file: StagedFile, *, checksum: bool) -> None:
+    def _check_file(self, file: StagedFile, *, checksum: bool) -> None:
         """Raises StagedFileMissing if the file is gone or, with `checksum`, has changed."""
         if isinstance(file, KeptFile):
             if file.key is not None:  # the commit checks that its upload is pending
@@ -141,50 +141,52 @@ class DirectorySink:
 
     def check(self, staged: Sequence[StagedFile]) -> None:
         for file in staged:
-            self._check(file, checksum=True)
+            self._check_file(file, checksum=True)
 
     def commit(self, batch: CommitBatch) -> Committed:
         if not batch.is_checked:
             self.check(batch.staged)
-        by_partition: dict[tuple[str, int], list[StagedFile]] = {}
+        files_by_partition: dict[tuple[str, int], list[StagedFile]] = {}
         for file in batch.staged:
-            by_partition.setdefault((file.topic_id, file.partition), []).append(file)
+            files_by_partition.setdefault((file.topic_id, file.partition), []).append(file)
         rows: dict[tuple[str, int], PartitionRow] = {}
         segments: dict[tuple[str, int], list[Segment]] = {}
         positions: Positions = {}
         transaction = uuid.uuid4().hex
         changes = SchemaChanges(self._catalog, batch.staged)
-        bases: dict[tuple[str, int], int] = {}
+        base_offsets: dict[tuple[str, int], int] = {}
 
         def alter(tx: Statements) -> None:
-            self._versions.record(tx, batch, changes.topics, bases, now)
+            self._versions.record(tx, batch, changes.topics, base_offsets, now)
             changes.apply(tx)
 
         self._versions.recover(batch)
         with LockedPartitions(self._logs) as locks:
-            self._lock(locks, by_partition, changes)
+            self._lock(locks, files_by_partition, changes)
             for file in batch.staged:  # maintenance may have removed one in the meantime
-                self._check(file, checksum=False)
+                self._check_file(file, checksum=False)
             if batch.check is not None:
                 batch.check()
             now = now_us()
             times = append_times(batch.staged)
-            for key, (row, closed) in locks.close_active("linked").items():
+            for key, (row, closed_segment) in locks.close_active("linked").items():
                 rows[key] = row
-                base = bases[key] = closed.end if closed else rows[key].end_offset
-                prefix = (closed or rows[key]).prefix_max_ts
-                appended_at = max(now, closed.appended_at if closed else 0)
-                segments[key] = [closed] if closed else []
-                for file in by_partition.get(key, ()):  # none if it is closed only because the schema changes
-                    segment = staged_segment(changes.versioned(file), base, prefix, times.get(file.uuid, appended_at))
+                offset = base_offsets[key] = closed_segment.end if closed_segment else rows[key].end_offset
+                prefix_max_ts = (closed_segment or rows[key]).prefix_max_ts
+                appended_at = max(now, closed_segment.appended_at if closed_segment else 0)
+                segments[key] = [closed_segment] if closed_segment else []
+                for file in files_by_partition.get(key, ()):  # none if it is closed only because the schema changes
+                    segment = staged_segment(
+                        changes.versioned(file), offset, prefix_max_ts, times.get(file.uuid, appended_at)
+                    )
                     segments[key].append(replace(segment, key=file.key) if isinstance(file, KeptFile) else segment)
-                    base = segment.end
-                    prefix = segment.prefix_max_ts
-                    positions.setdefault(file.topic, {})[file.partition] = (bases[key], base)
+                    offset = segment.end
+                    prefix_max_ts = segment.prefix_max_ts
+                    positions.setdefault(file.topic, {})[file.partition] = (base_offsets[key], offset)
             locks.check()
             self.write_manifest(transaction, batch, segments, positions, now)
             try:
-                known = linking.link(
+                original_positions = linking.link(
                     self._catalog,
                     rows,
                     segments,
@@ -202,27 +204,31 @@ class DirectorySink:
                     files.sync_dir(self._root / layout.MANIFESTS)
                 raise
             locks.changed()
-            if known is not None:
-                return Committed(known, None)
+            if original_positions is not None:
+                return Committed(original_positions, None)
             self._save_topics(changes.topics)
         for file in batch.staged:  # after a crash, maintenance removes the notes
             with contextlib.suppress(OSError):
                 files.unlink(self._path(file).with_suffix(layout.NOTE))
         return Committed(positions, transaction)
 
-    def _lock(self, locks: LockedPartitions, written: Iterable[tuple[str, int]], changes: SchemaChanges) -> None:
+    def _lock(self, locks: LockedPartitions, partitions: Iterable[tuple[str, int]], changes: SchemaChanges) -> None:
         """Locks the written partitions and all partitions of changing topics. Raises SchemaMismatch."""
-        locked = []
-        for topic_id, partition in sorted({(topic, 0 if topic in changes.topic_ids else p) for topic, p in written}):
+        locked_partitions = []
+        for topic_id, partition in sorted(
+            {(topic, 0 if topic in changes.topic_ids else number) for topic, number in partitions}
+        ):
             locks.acquire(topic_id, partition)
-            locked.append((topic_id, partition))
+            locked_partitions.append((topic_id, partition))
             if topic_id in changes.topic_ids:
                 topic = self._metadata.of(topic_id).row()  # guarded by the first partition's lock
                 changes.plan(topic)
-                for other in range(1, topic.partitions):
-                    locks.acquire(topic_id, other)
-                    locked.append((topic_id, other))
-        for topic_id in dict(locked):  # before the manifest is written, from which repair could restore the commit
+                for later_partition in range(1, topic.partitions):
+                    locks.acquire(topic_id, later_partition)
+                    locked_partitions.append((topic_id, later_partition))
+        for topic_id in dict(
+            locked_partitions
+        ):  # before the manifest is written, from which repair could restore the commit
             self._catalog.check_current(topic_id)
 
     def _save_topics(self, topics: Iterable[TopicRow]) -> None:
@@ -251,8 +257,8 @@ class DirectorySink:
             "topic_ids": {file.topic: file.topic_id for file in batch.staged},
             "segments": [
                 {"topic": topic_id, "partition": partition, **segment_to_json(segment)}
-                for (topic_id, partition), each in segments.items()
-                for segment in each
+                for (topic_id, partition), partition_segments in segments.items()
+                for segment in partition_segments
             ],
         }
         path = self._root / layout.MANIFESTS / f"{transaction}{layout.NOTE}"
@@ -280,19 +286,25 @@ class DirectorySink:
     def persist_rewrites(self, rewrites: Sequence[Rewrite]) -> list[list[Segment]]:
         notes = {}
         for topic_id, partition, inputs, outputs in rewrites:
-            replaces = [each.uuid for each in inputs]
+            replaces = [segment.uuid for segment in inputs]
             for segment in outputs:
                 path = self.location(topic_id, partition) / f"{segment.uuid}{layout.NOTE}"
                 notes[path] = sidecars.sidecar(topic_id, partition, segment, outputs, replaces)
         sidecars.persist(notes)
-        return [list(each.outputs) for each in rewrites]
+        return [list(rewrite.outputs) for rewrite in rewrites]
 
     def persist_snapshots(self, snapshots: Sequence[TableSnapshot]) -> list[TableSnapshot]:
         """A cache keeps its writing note, so that older versions know the file and may remove it."""
-        notes = {self.location(each.topic_id, each.partition) / f"{each.uuid}{layout.NOTE}": each for each in snapshots}
+        notes = {
+            self.location(snapshot.topic_id, snapshot.partition) / f"{snapshot.uuid}{layout.NOTE}": snapshot
+            for snapshot in snapshots
+        }
         with files.translated("sync snapshots in", self._root):
             sidecars.persist(
-                {path: sidecars.base_sidecar(each) if each.is_base else None for path, each in notes.items()}
+                {
+                    path: sidecars.base_sidecar(snapshot) if snapshot.is_base else None
+                    for path, snapshot in notes.items()
+                }
             )
         return list(snapshots)
 

@@ -87,9 +87,10 @@ class DirectorySource:
 
     def offsets(self, partitions: Sequence[int]) -> list[PartitionOffsets]:
         def read_rows() -> list[PartitionRow]:
-            listed = self._catalog.partitions(self.topic_id) if len(partitions) > 1 else []
+            rows = self._catalog.partitions(self.topic_id) if len(partitions) > 1 else []
             return [
-                listed[p] if 0 <= p < len(listed) else self._catalog.partition(self.topic_id, p) for p in partitions
+                rows[partition] if 0 <= partition < len(rows) else self._catalog.partition(self.topic_id, partition)
+                for partition in partitions
             ]
 
         return [offsets for _, offsets in consistent_ends(read_rows, self.last_entry)]
@@ -126,49 +127,49 @@ class DirectorySource:
     def lineage(self, partition: int, offset: int) -> int:
         return self._catalog.partition(self.topic_id, partition).lineage
 
-    def _ends(self, partition: int) -> tuple[PartitionRow, int, bool]:
+    def _read_end(self, partition: int) -> tuple[PartitionRow, int, bool]:
         """The catalog's row, the partition's visible end, and whether the active file is closed."""
         while True:
             row = self._catalog.partition(self.topic_id, partition)
             if row.active is None:
                 return row, row.end_offset, False
-            if (last := self.last_entry(row)) is None:
+            if (entry := self.last_entry(row)) is None:
                 continue
-            if last.kind != CLOSE:
-                return row, last.end, False
+            if entry.kind != CLOSE:
+                return row, entry.end, False
             # The file was just closed. Unless the catalog has moved on, its end is the partition's end.
-            again = self._catalog.partition(self.topic_id, partition)
-            if again.active == row.active and again.end_offset == row.end_offset:
-                return row, last.end, True
+            current_row = self._catalog.partition(self.topic_id, partition)
+            if current_row.active == row.active and current_row.end_offset == row.end_offset:
+                return row, entry.end, True
 
     def _check_moved_on(self, row: PartitionRow) -> None:
         """Raise DamagedSegment if the catalog still lists a missing file as active."""
-        again = self._catalog.partition(self.topic_id, row.partition)
-        if (again.active, again.end_offset) == (row.active, row.end_offset):
-            raise self._missing(row)
+        current_row = self._catalog.partition(self.topic_id, row.partition)
+        if (current_row.active, current_row.end_offset) == (row.active, row.end_offset):
+            raise self._missing_active_error(row)
 
-    def _missing(self, row: PartitionRow) -> DamagedSegment:
+    def _missing_active_error(self, row: PartitionRow) -> DamagedSegment:
         self._catalog.check_not_replaced()
         return missing_active(self._partition_dir(row.partition) / f"{row.active}.arrows", row.end_offset)
 
     # Segments
 
     def cover(self, ranges: Sequence[OffsetRange]) -> list[Coverage]:
-        return [self._cover(*each) for each in ranges]
+        return [self._cover(*offset_range) for offset_range in ranges]
 
     def _cover(self, partition: int, start: int, end: int) -> Coverage:
         while True:
             row, segments = self._catalog.segments(self.topic_id, partition, start, end)
-            visible = row.end_offset
-            if end > visible and start >= row.start_offset:
-                current, visible, _ = self._ends(partition)
-                if current.end_offset != row.end_offset or current.active != row.active:
+            visible_end = row.end_offset
+            if end > visible_end and start >= row.start_offset:
+                current_row, visible_end, _ = self._read_end(partition)
+                if current_row.end_offset != row.end_offset or current_row.active != row.active:
                     continue
-                if visible > row.end_offset:
+                if visible_end > row.end_offset:
                     if (length := self._active_length(row)) is None:
                         continue
-                    segments.append(active_segment(row, visible, length))
-            return Coverage(PartitionOffsets(partition, row.start_offset, visible, row.lineage), segments)
+                    segments.append(active_segment(row, visible_end, length))
+            return Coverage(PartitionOffsets(partition, row.start_offset, visible_end, row.lineage), segments)
 
     def _active_length(self, row: PartitionRow) -> int | None:
         """The size of the active file, or None if it has just been replaced. Raises DamagedSegment if it is missing."""
@@ -185,7 +186,7 @@ class DirectorySource:
 
     def _first_with(self, partition: int, ts: int, closed: bool) -> Segment | None:
         """Timestamps can go backwards, so files are searched by their running maximum."""
-        row, end, _ = (None, 0, False) if closed else self._ends(partition)
+        row, end, _ = (None, 0, False) if closed else self._read_end(partition)
         segment = self._catalog.first_segment_reaching(self.topic_id, partition, ts)
         if segment is not None and segment.max_ts < ts:
             # Retention removed the file that set the maximum. Find the first remaining file with a match.
@@ -207,56 +208,56 @@ class DirectorySource:
                     files.close(fd)
 
     def active_bytes(self, partitions: Sequence[int]) -> list[int | None]:
-        return [self._active_bytes(self._catalog.partition(self.topic_id, each)) for each in partitions]
+        return [self._active_bytes(self._catalog.partition(self.topic_id, partition)) for partition in partitions]
 
     def _active_bytes(self, row: PartitionRow) -> int | None:
         if row.active is None or (size := self._active_length(row)) is None:
             return None
         if row.boot_id == self._boot_id:
-            last = last_entry(stream_paths(self._partition_dir(row.partition), row.active)[1])
+            entry = last_entry(stream_paths(self._partition_dir(row.partition), row.active)[1])
         else:  # the index may lag behind
             with self.live.reader(row) as reader:
-                last = reader.last()
-        return size if last is None else min(size, last.end_position)
+                entry = reader.last()
+        return size if entry is None else min(size, entry.end_position)
 
     def listing(self, partitions: Sequence[int]) -> list[tuple[list[Segment], str | None]]:
-        return [self._listing(partition) for partition in partitions]
+        return [self._list_segments(partition) for partition in partitions]
 
-    def _listing(self, partition: int) -> tuple[list[Segment], str | None]:
-        row, end, closed = self._ends(partition)
+    def _list_segments(self, partition: int) -> tuple[list[Segment], str | None]:
+        row, end, is_closed = self._read_end(partition)
         _, segments = self._catalog.segments(self.topic_id, partition, 0, row.end_offset)
         if row.active is None:
             return segments, None
         with self.live.reader(row) as reader:
-            last = reader.last()
-            lowest = reader.lowest_ts()
+            entry = reader.last()
+            min_ts = reader.lowest_ts()
         if self._active_length(row) is None:
-            return self._listing(partition)
+            return self._list_segments(partition)
         active = replace(
-            active_segment(row, end, last.end_position),
-            crc=last.file_crc,
-            min_ts=lowest,
-            max_ts=last.run_max_ts,
-            appended_at=last.appended_at,
+            active_segment(row, end, entry.end_position),
+            crc=entry.file_crc,
+            min_ts=min_ts,
+            max_ts=entry.run_max_ts,
+            appended_at=entry.appended_at,
         )
-        return [*segments, active], None if closed else row.active
+        return [*segments, active], None if is_closed else row.active
 
     def locate(self, partition: int, segment: Segment) -> SegmentLocation:
         path = self._partition_dir(partition) / f"{segment.uuid}.{segment.kind}"
         cold_path = None if segment.key is None else self._cold().location(segment.key)
-        local = segment.kind != LOST and (cold_path is None or path.exists())
-        return SegmentLocation(str(path) if local else cold_path, local, cold_path)
+        is_local = segment.kind != LOST and (cold_path is None or path.exists())
+        return SegmentLocation(str(path) if is_local else cold_path, is_local, cold_path)
 
     def missing(self, partition: int, segment: Segment, start: int, end: int) -> DamagedSegment:
         path = self._partition_dir(partition) / f"{segment.uuid}.{segment.kind}"
-        parts = [path, path.with_suffix(".index")] if segment.kind == "arrows" else [path]
-        missing = next((part for part in parts if not part.exists()), None)
-        if missing is not None:
+        paths = [path, path.with_suffix(".index")] if segment.kind == "arrows" else [path]
+        missing_path = next((file for file in paths if not file.exists()), None)
+        if missing_path is not None:
             self._catalog.check_not_replaced()
-        why = f"offsets {start} to {end - 1} are not in it" if missing is None else "the file is missing"
-        location = self._cold().location(segment.key) if missing and segment.key else str(missing or path)
+        reason = f"offsets {start} to {end - 1} are not in it" if missing_path is None else "the file is missing"
+        location = self._cold().location(segment.key) if missing_path and segment.key else str(missing_path or path)
         return DamagedSegment(
-            f"{location}: {why}; run `jjq repair` to recover the intact records",
+            f"{location}: {reason}; run `jjq repair` to recover the intact records",
             path=location,
             position=0,
             lost=(start, end),
@@ -281,28 +282,30 @@ class DirectorySource:
         return StreamReader(directory, uuid, schema, self._metadata.template(version), entries)
 
     def scan_stream(self, part: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
-        self._check_here(part)
+        self._check_same_machine(part)
         row = None
         open_stream = partial(self._open_stream, part.partition, segment.uuid, segment.schema_version)
         if self._recover is None:  # a read-only store: is this the active file of another boot?
-            current = self._catalog.partition(self.topic_id, part.partition)
-            row = current if current.active == segment.uuid else None
+            current_row = self._catalog.partition(self.topic_id, part.partition)
+            row = current_row if current_row.active == segment.uuid else None
         if row is None and self.live.mapped(part.partition, segment.uuid) is None:
             yield from cache(open_stream).scan(start, end)
             return
         with open_stream(row) as stream:
             yield from stream.scan(start, end)
 
-    def _check_here(self, each: Slice) -> None:
+    def _check_same_machine(self, log_slice: Slice) -> None:
         """Refuse to read an unsealed file from another machine, which may not see all of its pages yet."""
-        there = each.planned_on.split()
-        here = self.planned_on.split()
-        if len(there) == 2 and all(mine != theirs for mine, theirs in zip(here, there, strict=True)):
+        planner = log_slice.planned_on.split()
+        reader = self.planned_on.split()
+        if len(planner) == 2 and all(
+            reader_id != planner_id for reader_id, planner_id in zip(reader, planner, strict=True)
+        ):
             raise StoreError(
-                f"offsets {each.start} to {each.end - 1} of partition {each.partition} of topic {self.topic!r} are in a file "
-                f"that can be read safely only on {there[0]}, where the read was planned, and this is {here[0]}. Run the "
+                f"offsets {log_slice.start} to {log_slice.end - 1} of partition {log_slice.partition} of topic {self.topic!r} are in a file "
+                f"that can be read safely only on {planner[0]}, where the read was planned, and this is {reader[0]}. Run the "
                 f"executors there, or seal the file first (`jjq maintain`); serving a store to other machines needs a broker",
-                path=str(self._partition_dir(each.partition)),
+                path=str(self._partition_dir(log_slice.partition)),
             )
 
     def preload_stream(self, partition: int, segment: Segment, cache: StreamCache) -> None:

@@ -51,12 +51,12 @@ class DiskSpace:
     def after_fork(self) -> None:
         self._mutex = threading.RLock()
         self._closing = threading.Event()
-        self._reclaiming: _ReclaimThread | None = None
+        self._reclaim_thread: _ReclaimThread | None = None
 
     def close(self) -> None:
         with self._mutex:
             self._closing.set()
-            thread = self._reclaiming
+            thread = self._reclaim_thread
         if thread is not None and thread is not threading.current_thread():
             thread.join()
 
@@ -66,15 +66,15 @@ class DiskSpace:
             device = directory.stat().st_dev
         return self._disks.setdefault(device, Disk(self, directory))
 
-    def _rooms(self) -> list[reserve.Room]:
-        written = [disk.last_directory for disk in list(self._disks.values())]
-        return [reserve.measure(path) for path in (self._root, self._root / layout.TOPICS, *written)]
+    def _measure_disks(self) -> list[reserve.Room]:
+        directories = [disk.last_directory for disk in list(self._disks.values())]
+        return [reserve.measure(path) for path in (self._root, self._root / layout.TOPICS, *directories)]
 
     def is_short(self) -> bool:
-        return any(room.is_short for room in self._rooms())
+        return any(room.is_short for room in self._measure_disks())
 
     def is_exhausted(self) -> bool:
-        return any(room.for_records <= 0 for room in self._rooms())
+        return any(room.for_records <= 0 for room in self._measure_disks())
 
     def remove_obsolete(self) -> None:
         stop = threading.Event()
@@ -102,14 +102,14 @@ class DiskSpace:
         with self._mutex:
             if self._closing.is_set() or self.reclaim is None:
                 return None
-            if self._reclaiming is None or not self._reclaiming.is_alive():
+            if self._reclaim_thread is None or not self._reclaim_thread.is_alive():
                 thread = _ReclaimThread(self.reclaim, has_room, self._closing)
                 try:
                     thread.start()
                 except RuntimeError:  # the interpreter is exiting
                     return None
-                self._reclaiming = thread
-            return self._reclaiming
+                self._reclaim_thread = thread
+            return self._reclaim_thread
 
 
 class Disk:
@@ -118,40 +118,40 @@ class Disk:
     def __init__(self, space: DiskSpace, directory: Path) -> None:
         self.last_directory = directory
         self._space = space
-        self._written = 0
+        self._written_bytes = 0
         self._unchecked_to = 0
         self._unchecked_until = 0.0
 
     def admit(self, directory: Path, size: int) -> None:
         """Return if `size` bytes of new records fit in a directory. Raises StoreError otherwise."""
-        self._written += size
-        if self._written < self._unchecked_to and time.monotonic() < self._unchecked_until:
+        self._written_bytes += size
+        if self._written_bytes < self._unchecked_to and time.monotonic() < self._unchecked_until:
             return
         self.last_directory = directory
         room = reserve.measure(directory)
-        if room.free < reserve.AMPLE_BYTES or self._written > _BUSY_STORE_BYTES:
-            self._space.reserve.fill_if_large(self._written)
+        if room.free < reserve.AMPLE_BYTES or self._written_bytes > _BUSY_STORE_BYTES:
+            self._space.reserve.fill_if_large(self._written_bytes)
         if room.free - size >= reserve.AMPLE_BYTES:
-            self._unchecked_to = self._written + _UNCHECKED_BYTES
+            self._unchecked_to = self._written_bytes + _UNCHECKED_BYTES
             self._unchecked_until = time.monotonic() + reserve.RECHECK_S
             return
-        kept = int(room.margin * PURPOSE.get(Purpose.GROWTH).value)
+        reserved_bytes = int(room.margin * PURPOSE.get(Purpose.GROWTH).value)
 
         def has_room() -> bool:
-            return size <= reserve.measure(directory).free - kept
+            return size <= reserve.measure(directory).free - reserved_bytes
 
         if not has_room() and not self._space.wait_for_room(has_room):
-            raise _refusal(directory, kept)
+            raise _disk_full_error(directory, reserved_bytes)
 
 
 def admit_rewrite(directory: Path, size: int) -> None:
     """Like `Disk.admit` for a file that replaces others, which may use most of the margin."""
     room = reserve.measure(directory)
-    kept = int(room.margin * PURPOSE.get(Purpose.REWRITE).value)
-    if size > room.free - kept:
-        raise _refusal(directory, kept)
+    reserved_bytes = int(room.margin * PURPOSE.get(Purpose.REWRITE).value)
+    if size > room.free - reserved_bytes:
+        raise _disk_full_error(directory, reserved_bytes)
 
 
-def _refusal(directory: Path, kept: int) -> StoreError:
-    reason = f"{os.strerror(errno.ENOSPC)} (the last {kept:,} bytes are kept for consumers and maintenance)"
+def _disk_full_error(directory: Path, reserved_bytes: int) -> StoreError:
+    reason = f"{os.strerror(errno.ENOSPC)} (the last {reserved_bytes:,} bytes are kept for consumers and maintenance)"
     return files.translate(OSError(errno.ENOSPC, reason), "write to", directory)

@@ -42,7 +42,7 @@ Row = tuple[Any, ...]
 Result = TypeVar("Result")
 
 _drivers: weakref.WeakSet[SqliteDriver] = weakref.WeakSet()
-_stopped = threading.local()  # `drivers`: those locked for this thread's fork
+_fork_state = threading.local()  # `drivers`: those locked for this thread's fork
 _orphans: list[Any] = []  # temporary directories that belong to the parent process
 
 
@@ -87,9 +87,9 @@ _TRIGGERS = (_TRIGGER, _CASCADE, _FEED_VERSIONS)
 
 def _missing_additions(connection: sqlite3.Connection) -> list[str]:
     """The statements that create the added tables and indexes which this catalog lacks."""
-    present = {name for (name,) in connection.execute("SELECT name FROM sqlite_master").fetchall()}
-    named = ((re.search(r"IF NOT EXISTS (\w+)", each), each) for each in [*_ADDITIONS.split(";"), *_TRIGGERS])
-    return [statement for name, statement in named if name and name[1] not in present]
+    existing_names = {name for (name,) in connection.execute("SELECT name FROM sqlite_master").fetchall()}
+    named_statements = ((re.search(r"IF NOT EXISTS (\w+)", sql), sql) for sql in [*_ADDITIONS.split(";"), *_TRIGGERS])
+    return [statement for name, statement in named_statements if name and name[1] not in existing_names]
 
 
 def _run_script(connection: sqlite3.Connection, sql: str) -> None:
@@ -119,7 +119,7 @@ def connect_exclusively(path: Path) -> sqlite3.Connection:
 
 
 @functools.cache
-def _positional(name: str) -> tuple[str, list[str]]:
+def _positional_query(name: str) -> tuple[str, list[str]]:
     """A query with `?` for its parameters, and their names in order.
 
     Python gives up the GIL for each named parameter, which in a busy broker costs more than the statement.
@@ -129,7 +129,7 @@ def _positional(name: str) -> tuple[str, list[str]]:
 
 
 def _execute(connection: sqlite3.Connection, name: str, values: dict[str, Any]) -> sqlite3.Cursor:
-    sql, names = _positional(name)
+    sql, names = _positional_query(name)
     return connection.execute(sql, [values[name] for name in names])
 
 
@@ -146,7 +146,7 @@ class Transaction:
 
     def run_many(self, name: str, values: Iterable[dict[str, Any]], /) -> None:
         """Executes once for each set of values."""
-        sql, names = _positional(name)
+        sql, names = _positional_query(name)
         self.connection.executemany(sql, ([row[name] for name in names] for row in values))
 
     def run_both(self, first: str, second: str, values: list[dict[str, Any]], /) -> None:
@@ -157,13 +157,13 @@ class Transaction:
         return _execute(self.connection, name, values).fetchall()
 
     def run_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[int]:
-        return [_execute(self.connection, name, each).rowcount for each in values]
+        return [_execute(self.connection, name, row).rowcount for row in values]
 
     def row_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[Row | None]:
-        return [next(iter(_execute(self.connection, name, each).fetchall()), None) for each in values]
+        return [next(iter(_execute(self.connection, name, row).fetchall()), None) for row in values]
 
     def insert_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[int]:
-        return [_execute(self.connection, name, each).lastrowid or 0 for each in values]
+        return [_execute(self.connection, name, row).lastrowid or 0 for row in values]
 
     def try_lock(self, scopes: set[str], /) -> set[str]:
         return scopes
@@ -177,8 +177,8 @@ class Transaction:
         return self._connection
 
     def row(self, name: str, /, **values: Any) -> Row | None:
-        found = self.rows(name, **values)
-        return found[0] if found else None
+        rows = self.rows(name, **values)
+        return rows[0] if rows else None
 
 
 class SqliteDriver:
@@ -196,9 +196,9 @@ class SqliteDriver:
         self._mutex = threading.RLock()
         self._connection: sqlite3.Connection | None = None
         self._lock_fd = -1
-        self._full: bool | None = None
+        self._is_full_sync: bool | None = None
         self._transaction: Transaction | None = None  # the open transaction
-        self._opened: tuple[int, int] | None = None  # device and inode of the opened file
+        self._opened_file_id: tuple[int, int] | None = None  # device and inode of the opened file
         self._copy: tempfile.TemporaryDirectory[str] | None = None
         self._closed = False
         self.make_room: Callable[[], bool] = lambda: False  # see `Reserve.make_room`
@@ -224,8 +224,8 @@ class SqliteDriver:
             return _execute(self._idle_connection(), name, values).fetchall()
 
     def row(self, name: str, /, **values: Any) -> Row | None:
-        found = self.rows(name, **values)
-        return found[0] if found else None
+        rows = self.rows(name, **values)
+        return rows[0] if rows else None
 
     @contextlib.contextmanager
     def snapshot(self) -> Iterator[Transaction]:
@@ -296,9 +296,9 @@ class SqliteDriver:
         if log_pages != self._log_pages:
             connection.execute(f"PRAGMA wal_autocheckpoint = {log_pages}")
             self._log_pages = log_pages
-        if self._full is not durable:
+        if self._is_full_sync is not durable:
             connection.execute(f"PRAGMA synchronous = {'FULL' if durable else 'NORMAL'}")
-            self._full = durable
+            self._is_full_sync = durable
 
     def version(self) -> int:
         """Returns the number of the last applied migration."""
@@ -326,10 +326,10 @@ class SqliteDriver:
     def _check_version(self, connection: sqlite3.Connection) -> int:
         """Returns the catalog version, or raises StoreFormat if it is too new."""
         version = int(connection.execute("PRAGMA user_version").fetchone()[0])
-        known = migrations()[-1][0]
-        if version > known:
+        max_version = migrations()[-1][0]
+        if version > max_version:
             raise StoreFormat(
-                f"{self.path} has catalog version {version}, but this jjq supports up to {known}; upgrade jjq"
+                f"{self.path} has catalog version {version}, but this jjq supports up to {max_version}; upgrade jjq"
             )
         return version
 
@@ -346,9 +346,9 @@ class SqliteDriver:
         """Inserts the result of `table`, keeping existing rows."""
         if rows:
             names = ", ".join(f'"{column}"' for column in columns)
-            marks = ", ".join("?" * len(columns))
+            slots = ", ".join("?" * len(columns))
             with self.write(durable=True) as tx:
-                tx.connection.executemany(f'INSERT OR IGNORE INTO "{name}" ({names}) VALUES ({marks})', rows)  # noqa: S608 - as above
+                tx.connection.executemany(f'INSERT OR IGNORE INTO "{name}" ({names}) VALUES ({slots})', rows)  # noqa: S608 - as above
 
     def backup(self, target: Path) -> None:
         """Writes a consistent copy while others keep writing. It omits the rows of `NOT_BACKED_UP`."""
@@ -361,28 +361,28 @@ class SqliteDriver:
     def problems(self) -> list[str]:
         """Returns the findings of SQLite's integrity check."""
         with self._mutex, self._translated():
-            found = [str(row[0]) for row in self._idle_connection().execute("PRAGMA integrity_check(20)").fetchall()]
-        return [] if found == ["ok"] else found
+            findings = [str(row[0]) for row in self._idle_connection().execute("PRAGMA integrity_check(20)").fetchall()]
+        return [] if findings == ["ok"] else findings
 
     def check_not_replaced(self) -> None:
         """Raises StoreError if the catalog or the store was removed or replaced, since writes would be lost."""
-        if self._opened is None:  # a read-only store connects on first use
+        if self._opened_file_id is None:  # a read-only store connects on first use
             with self._mutex, self._translated():
                 self._open()
-        named = self._file_id()
-        if named == self._opened:
+        file_id = self._file_id()
+        if file_id == self._opened_file_id:
             return
         store = self.path.parent
-        if named is not None:
-            why = f"{store} was replaced by another store or a copy while it was open; open it again"
+        if file_id is not None:
+            message = f"{store} was replaced by another store or a copy while it was open; open it again"
         elif (store / "jjq.json").exists():
-            why = (
+            message = (
                 f"the catalog {self.path} was removed while it was open; "
                 "close the store and run `jjq repair`, also after restoring a copy, which may lack the latest records"
             )
         else:
-            why = f"{store} {files.GONE}"
-        raise StoreError(why, path=str(self.path), errno=errno.ENOTDIR)
+            message = f"{store} {files.GONE}"
+        raise StoreError(message, path=str(self.path), errno=errno.ENOTDIR)
 
     def close(self) -> None:
         with self._mutex:
@@ -418,7 +418,7 @@ class SqliteDriver:
         if self._connection is None:
             if self._closed:
                 raise StoreClosed(f"the store at {self.path.parent} was closed; open it again")
-            if self._opened is not None:  # reconnecting after a fork: SQLite would recreate a missing file
+            if self._opened_file_id is not None:  # reconnecting after a fork: SQLite would recreate a missing file
                 self.check_not_replaced()
             if self._exclusive:
                 connection = connect_exclusively(self.path)
@@ -427,10 +427,10 @@ class SqliteDriver:
             try:
                 if self.read_only:
                     self._check_version(connection)  # `migrate` checks writable catalogs
-                    if missing := [each for each in _missing_additions(connection) if "CREATE TABLE" in each]:
+                    if missing_tables := [sql for sql in _missing_additions(connection) if "CREATE TABLE" in sql]:
                         # Empty stand-ins. SQLite prefers a real table as soon as a writer has created it.
                         connection.execute("ATTACH ':memory:' AS fallback")
-                        _run_script(connection, ";".join(missing).replace("EXISTS ", "EXISTS fallback."))
+                        _run_script(connection, ";".join(missing_tables).replace("EXISTS ", "EXISTS fallback."))
                 else:
                     if self._lock_fd < 0:
                         self._lock_fd = files.open_lock(self._lock_path)
@@ -442,8 +442,8 @@ class SqliteDriver:
                         files.set_lock(self._lock_fd, files.FREE)
                     connection.execute(f"PRAGMA wal_autocheckpoint = {self._log_pages}")
                     connection.execute("PRAGMA secure_delete = ON")  # a file's statistics may hold an erased value
-                self._opened = self._file_id()
-                self._full = None
+                self._opened_file_id = self._file_id()
+                self._is_full_sync = None
                 self._connection = connection  # set last, so that an interrupt never leaves it half initialised
             except BaseException:
                 # `_closed_if_failed` would leave a closed connection assigned if it were interrupted on exit.
@@ -455,12 +455,12 @@ class SqliteDriver:
     def _file_id(self) -> tuple[int, int] | None:
         """Returns the device and inode of the file now at the catalog's path."""
         try:
-            found = os.stat(self.path)
+            status = os.stat(self.path)
         except (FileNotFoundError, NotADirectoryError):
             return None
         except OSError as error:
             raise files.translate(error, "stat", self.path) from error
-        return found.st_dev, found.st_ino
+        return status.st_dev, status.st_ino
 
     @staticmethod
     def _connect(uri: str, *pragmas: str) -> sqlite3.Connection:
@@ -504,11 +504,11 @@ class SqliteDriver:
         try:
             yield
         except sqlite3.OperationalError as error:
-            why = str(error)
+            reason = str(error)
             # The first connection needs disk space for the shared-memory file.
-            if "disk is full" in why or getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_IOERR_SHMSIZE:
-                why = f"database or disk is full{files.FULL}"
-            raise StoreError(f"the catalog {self.path} cannot be used: {why}", path=str(self.path)) from error
+            if "disk is full" in reason or getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_IOERR_SHMSIZE:
+                reason = f"database or disk is full{files.FULL}"
+            raise StoreError(f"the catalog {self.path} cannot be used: {reason}", path=str(self.path)) from error
         except sqlite3.DatabaseError as error:
             if _REPLACED in str(error):
                 raise TopicDeleted(_REPLACED) from None
@@ -556,9 +556,9 @@ def _before_fork() -> None:
     SQLite has process-wide mutexes, such as its allocator's. A child forked while another thread holds one would
     deadlock. See `SqliteDriver.before_fork` for file locks.
     """
-    _stopped.drivers = []
+    _fork_state.drivers = []
     for driver in live_members(_drivers):
-        _stopped.drivers.append(driver)
+        _fork_state.drivers.append(driver)
         # A signal handler may fork while this thread is using the connection.
         in_use = driver._mutex._is_owned()  # type: ignore[attr-defined]
         if driver._mutex.acquire(timeout=_BUSY_S) and not in_use:
@@ -566,14 +566,14 @@ def _before_fork() -> None:
 
 
 def _after_fork_in_parent() -> None:
-    for driver in _stopped.drivers:
+    for driver in _fork_state.drivers:
         with contextlib.suppress(RuntimeError):  # acquiring it timed out
             driver._mutex.release()
-    _stopped.drivers = []
+    _fork_state.drivers = []
 
 
 def _after_fork_in_child() -> None:
-    _stopped.drivers = []
+    _fork_state.drivers = []
     for driver in live_members(_drivers):
         driver.after_fork()
 

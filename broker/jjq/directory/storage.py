@@ -165,8 +165,8 @@ class DirectoryStorage:
         )
 
     def _watch(self, followers: Followers) -> DirectoryWatch:
-        parts = self.catalog, self.metadata, self.source, self.boot_id, self.appender.observers
-        return DirectoryWatch(followers, *parts, read_only=self.lifecycle.read_only)
+        components = self.catalog, self.metadata, self.source, self.boot_id, self.appender.observers
+        return DirectoryWatch(followers, *components, read_only=self.lifecycle.read_only)
 
     def segments(self, topic: TopicRow, partition: int) -> PartitionFiles:
         directory = self.partition_dir(topic.id, partition)
@@ -199,9 +199,9 @@ class DirectoryStorage:
         return provenance.is_unwritten_copy(self.path, self.catalog)
 
     def set_cold_store(self, url: object, *, adopt: bool) -> None:
-        local = object_url.local_path(object_url.check_url(url))
-        if local is not None and local.resolve().is_relative_to(self.path.resolve()):
-            raise InvalidArgument(f"the cold store {local} is inside the store; use a directory on another disk")
+        local_path = object_url.local_path(object_url.check_url(url))
+        if local_path is not None and local_path.resolve().is_relative_to(self.path.resolve()):
+            raise InvalidArgument(f"the cold store {local_path} is inside the store; use a directory on another disk")
         with root.settings_lock(self.path):
             self.cold.configure(url, adopt=adopt)
             root.record_cold_store(self.path, self.catalog)

@@ -20,7 +20,7 @@ class Syncer:
     """Syncs a topic's partitions together, one interval after the first unsynced append to any of them."""
 
     def __init__(self) -> None:
-        self._due: dict[PartitionLog, float] = {}  # deadlines on the monotonic clock
+        self._deadlines: dict[PartitionLog, float] = {}  # deadlines on the monotonic clock
         self._mutex = threading.Lock()  # acquired directly, because an interrupt in Condition.__enter__ can leak it
         self._wake = threading.Condition(self._mutex)
         self._stopping = False
@@ -29,46 +29,50 @@ class Syncer:
         self._thread.start()
 
     def watch(self, log: PartitionLog, interval_s: float) -> None:
-        if log not in self._due:
+        if log not in self._deadlines:
             with self._mutex:
-                if self._due.setdefault(log, time.monotonic() + interval_s) < self._next_at:
+                if self._deadlines.setdefault(log, time.monotonic() + interval_s) < self._next_at:
                     self._wake.notify()
 
     def _run(self) -> None:
         while True:
             with self._mutex:
                 while not self._stopping:
-                    self._next_at = min(self._due.values(), default=math.inf)
-                    left = self._next_at - time.monotonic() if self._due else None
-                    if left is not None and left <= 0:
+                    self._next_at = min(self._deadlines.values(), default=math.inf)
+                    wait_s = self._next_at - time.monotonic() if self._deadlines else None
+                    if wait_s is not None and wait_s <= 0:
                         break
-                    self._wake.wait(left)
+                    self._wake.wait(wait_s)
                 stopping, now = self._stopping, time.monotonic()
-                topics = {
-                    each.topic_id: list[PartitionLog]() for each, due in self._due.items() if stopping or due <= now
+                logs_by_topic = {
+                    partition_log.topic_id: list[PartitionLog]()
+                    for partition_log, deadline in self._deadlines.items()
+                    if stopping or deadline <= now
                 }
-                for each in [each for each in self._due if each.topic_id in topics]:
-                    topics[each.topic_id].append(each)
-                    del self._due[each]
-            for logs in topics.values():
-                self._sync(sorted(logs, key=lambda each: each.partition))
+                for partition_log in [
+                    partition_log for partition_log in self._deadlines if partition_log.topic_id in logs_by_topic
+                ]:
+                    logs_by_topic[partition_log.topic_id].append(partition_log)
+                    del self._deadlines[partition_log]
+            for logs in logs_by_topic.values():
+                self._sync(sorted(logs, key=lambda partition_log: partition_log.partition))
             if stopping:
                 return
 
     def _sync(self, logs: list[PartitionLog]) -> None:
         failures: Mapping[PartitionLog, Exception]
         try:
-            for each in logs:
-                each.write_back()
+            for partition_log in logs:
+                partition_log.write_back()
             _, failures = lock_and_run(logs, PartitionLog.sync_steps, "sync")
         except Exception as error:  # noqa: BLE001 - the other topics still need syncing
             failures = dict.fromkeys(logs, error)
-        for each, failure in failures.items():
+        for partition_log, failure in failures.items():
             if not isinstance(failure, (StoreClosed, TopicDeleted)):
                 # The pushes were already acknowledged. A failed sync closes the file at its last durable position.
                 # If that also failed, the retry closes it; a repeated fsync is never trusted.
                 log.warning("records pushed since the last sync may be lost: %s", failure)
-                self.watch(each, _RETRY_S)
+                self.watch(partition_log, _RETRY_S)
 
     def stop(self) -> None:
         with self._mutex:

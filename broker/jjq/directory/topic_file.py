@@ -37,36 +37,38 @@ def path_of(store: Path, topic_id: str) -> Path:
 
 def write(store: Path, catalog: Catalog, row: TopicRow, *, deleted: bool = False) -> None:
     """Replaces the file atomically and durably. The caller holds a partition lock, unless the topic is new."""
-    layout.write_json(path_of(store, row.id), _body(catalog, row, deleted))
+    layout.write_json(path_of(store, row.id), _build_body(catalog, row, deleted))
 
 
 def differs(store: Path, catalog: Catalog, row: TopicRow) -> bool:
     """Whether the file is out of date. End offsets are ignored, because they change constantly."""
-    known = layout.read_json(path_of(store, row.id))
-    wanted = _body(catalog, row, False)
-    return known is None or _without_ends(known) != _without_ends(wanted)
+    saved_body = layout.read_json(path_of(store, row.id))
+    current_body = _build_body(catalog, row, False)
+    return saved_body is None or _without_end_offsets(saved_body) != _without_end_offsets(current_body)
 
 
-def for_archive(catalog: Catalog, row: TopicRow, extra: dict[str, Any]) -> bytes:
+def for_archive(catalog: Catalog, row: TopicRow, extra_fields: dict[str, Any]) -> bytes:
     """The file's copy for the cold store. It claims no records, because restore finds the ends from the objects."""
-    body = _body(catalog, row, False) | extra
+    body = _build_body(catalog, row, False) | extra_fields
     return layout.to_json(body | {"offsets": {key: [start, start] for key, (start, _) in body["offsets"].items()}})
 
 
-def _without_ends(body: dict[str, Any]) -> dict[str, Any]:
+def _without_end_offsets(body: dict[str, Any]) -> dict[str, Any]:
     offsets = body.get("offsets")
-    starts = {key: span[:1] for key, span in offsets.items()} if isinstance(offsets, dict) else None
-    return body | {"offsets": starts}
+    start_offsets = (
+        {key: offset_range[:1] for key, offset_range in offsets.items()} if isinstance(offsets, dict) else None
+    )
+    return body | {"offsets": start_offsets}
 
 
-def _body(catalog: Catalog, row: TopicRow, deleted: bool) -> dict[str, Any]:
+def _build_body(catalog: Catalog, row: TopicRow, deleted: bool) -> dict[str, Any]:
     try:
         partitions = [] if deleted else catalog.partitions(row.id)
-        offsets = {str(p.partition): [p.start_offset, p.end_offset] for p in partitions}
+        offsets = {str(state.partition): [state.start_offset, state.end_offset] for state in partitions}
     except TopicDeleted:  # the topic is being created
         partitions, offsets = [], {str(partition): [0, 0] for partition in range(row.partitions)}
     schemas = {row.schema_version: row.schema} | catalog.schemas(row.id)
-    lineages = {p.partition: catalog.lineages(row.id, p.partition, -1) for p in partitions}
+    lineages = {state.partition: catalog.lineages(row.id, state.partition, -1) for state in partitions}
     return {
         "id": row.id,
         "name": row.name,
@@ -77,7 +79,9 @@ def _body(catalog: Catalog, row: TopicRow, deleted: bool) -> dict[str, Any]:
         "deleted": deleted,
         **({"keeps_offsets": True} if is_marked(catalog.driver, row) else {}),
         "offsets": offsets,
-        "lineages": {str(p): [list(each) for each in found] for p, found in lineages.items() if found},
+        "lineages": {
+            str(partition): [list(lineage) for lineage in history] for partition, history in lineages.items() if history
+        },
         "schemas": {
             str(version): None if schema is None else schema.serialize().to_pybytes().hex()
             for version, schema in sorted(schemas.items())
@@ -94,7 +98,7 @@ def read(store: Path, topic_id: str) -> TopicFile | None:
         check_name(visible_name(body["name"]), "topic")
         if not 1 <= body["partitions"] <= MAX_PARTITIONS:
             return None
-        schemas = {int(version): _schema(text) for version, text in body["schemas"].items()}
+        schemas = {int(version): _parse_schema(text) for version, text in body["schemas"].items()}
         version = int(body["schema_version"])
         row = TopicRow(
             topic_id,
@@ -105,15 +109,17 @@ def read(store: Path, topic_id: str) -> TopicFile | None:
             int(body["created_at"]),
             schemas[version],
         )
-        spans = {int(partition): (int(span[0]), int(span[1])) for partition, span in body["offsets"].items()}
-        lineages = {
-            int(partition): [(int(number), int(start)) for number, start in found]
-            for partition, found in body.get("lineages", {}).items()
+        offset_ranges = {
+            int(partition): (int(offsets[0]), int(offsets[1])) for partition, offsets in body["offsets"].items()
         }
-        return TopicFile(row, bool(body["deleted"]), schemas, spans, lineages, bool(body.get("keeps_offsets")))
+        lineages = {
+            int(partition): [(int(number), int(start)) for number, start in history]
+            for partition, history in body.get("lineages", {}).items()
+        }
+        return TopicFile(row, bool(body["deleted"]), schemas, offset_ranges, lineages, bool(body.get("keeps_offsets")))
     except (KeyError, TypeError, ValueError, IndexError, AttributeError, pa.ArrowException):
         return None
 
 
-def _schema(text: str | None) -> pa.Schema | None:
+def _parse_schema(text: str | None) -> pa.Schema | None:
     return None if text is None else pa.ipc.read_schema(pa.py_buffer(bytes.fromhex(text)))

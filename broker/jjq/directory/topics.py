@@ -42,7 +42,7 @@ class DirectoryTopics:
         source: Callable[[str, str], DirectorySource],
     ) -> None:
         self._root = root
-        self._topics = root / layout.TOPICS
+        self._topics_dir = root / layout.TOPICS
         self._catalog = catalog
         self._metadata = metadata
         self._logs = logs
@@ -53,23 +53,23 @@ class DirectoryTopics:
         """The files come first, so that a topic in the catalog always has them."""
         try:
             _add_partitions(self._root, self._catalog, row.id, range(row.partitions))
-            with files.translated("create", self._topics / row.id):
-                files.sync_dir(self._topics)
+            with files.translated("create", self._topics_dir / row.id):
+                files.sync_dir(self._topics_dir)
             topic_file.write(self._root, self._catalog, row)
         except BaseException:
             self._remove_unused(row.id)
             raise
-        if not (added := self._catalog.add_topic(row, self._boot_id, NO_TS)):
+        if not (was_added := self._catalog.add_topic(row, self._boot_id, NO_TS)):
             self._remove_unused(row.id)
-        return added
+        return was_added
 
     def _remove_unused(self, topic_id: str) -> None:
         """Undoes `create`."""
-        directory = self._topics / topic_id
+        directory = self._topics_dir / topic_id
         with contextlib.suppress(OSError):
             files.unlink(directory / layout.TOPIC_FILE)
-            for each in [*sorted(directory.iterdir()), directory]:
-                files.remove_dir(each)
+            for path in [*sorted(directory.iterdir()), directory]:
+                files.remove_dir(path)
 
     @contextlib.contextmanager
     def lock(self, topic_id: str, *, deleting: bool = False) -> Iterator[_TopicLock]:
@@ -101,30 +101,34 @@ class DirectoryTopics:
             _log.warning("could not update the metadata file of topic %s: %s", topic_id, error)
 
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
-        wanted = None if names is None else frozenset(names)
+        wanted_names = None if names is None else frozenset(names)
         name_of = dict[str, str]()
 
         def read_rows() -> list[PartitionRow]:
-            few = dict.fromkeys(names) if names is not None and len(names) <= _NAMES_ONE_BY_ONE else None
+            queried_names = dict.fromkeys(names) if names is not None and len(names) <= _NAMES_ONE_BY_ONE else None
             rows: list[PartitionRow] = []
-            for name, group in itertools.groupby(self._catalog.partitions_by_topic(few), key=lambda pair: pair[0]):
-                if (wanted is None or name in wanted) and (matching is None or matching(name)):
+            for name, group in itertools.groupby(
+                self._catalog.partitions_by_topic(queried_names), key=lambda pair: pair[0]
+            ):
+                if (wanted_names is None or name in wanted_names) and (matching is None or matching(name)):
                     rows += (row for _, row in group)
                     name_of[rows[-1].topic_id] = name
             return rows
 
-        ends = consistent_ends(read_rows, lambda row, until_us: self._last_entry(name_of[row.topic_id], row, until_us))
+        partition_offsets = consistent_ends(
+            read_rows, lambda row, until_us: self._last_entry(name_of[row.topic_id], row, until_us)
+        )
         return {
             name_of[topic_id]: TopicOffsets(topic_id, name_of[topic_id], tuple(offsets for _, offsets in group))
-            for topic_id, group in itertools.groupby(ends, key=lambda pair: pair[0])
+            for topic_id, group in itertools.groupby(partition_offsets, key=lambda pair: pair[0])
         }
 
     def _last_entry(self, name: str, row: PartitionRow, until_us: int | None) -> Entry | None:
         """Like `DirectorySource.last_entry`, but leaves no file open."""
         # Building the path with pathlib would cost more than reading the index.
-        index = f"{self._topics}/{row.topic_id}/{row.partition}/{row.active}.index"
-        if until_us is None and row.boot_id == self._boot_id and (last := last_entry(index)):
-            return last
+        index = f"{self._topics_dir}/{row.topic_id}/{row.partition}/{row.active}.index"
+        if until_us is None and row.boot_id == self._boot_id and (entry := last_entry(index)):
+            return entry
         try:
             with contextlib.closing(self._source(row.topic_id, name)) as source:
                 return source.last_entry(row, until_us)
@@ -134,17 +138,17 @@ class DirectoryTopics:
             raise DamagedSegment(f"topic {name!r} is damaged: {error.message}", **error.details) from error
 
     def used_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
-        used = dict.fromkeys(topic_ids, 0)
+        bytes_by_topic = dict.fromkeys(topic_ids, 0)
         for topic_id in topic_ids:
             with contextlib.suppress(OSError):  # the topic was deleted
-                for path in (self._topics / topic_id).glob("[0-9]*/*"):
+                for path in (self._topics_dir / topic_id).glob("[0-9]*/*"):
                     with contextlib.suppress(OSError):
-                        used[topic_id] += path.stat().st_size
-        return used
+                        bytes_by_topic[topic_id] += path.stat().st_size
+        return bytes_by_topic
 
     def modified_us(self, topic_id: str) -> int:
         """When any partition of the topic was last written. Raises OSError."""
-        return max(map(layout.modified_us, (self._topics / topic_id).glob("[0-9]*/*")), default=0)
+        return max(map(layout.modified_us, (self._topics_dir / topic_id).glob("[0-9]*/*")), default=0)
 
 
 class _TopicLock:
@@ -160,9 +164,9 @@ class _TopicLock:
     def close_active(self, reason: str) -> None:
         rows = {}
         segments = {}
-        for key, (row, closed) in self._locks.close_active(reason).items():
+        for key, (row, segment) in self._locks.close_active(reason).items():
             if row.active is not None:
-                rows[key], segments[key] = row, [closed] if closed else []
+                rows[key], segments[key] = row, [segment] if segment else []
         self._locks.check()
         if rows:
             linking.link(self._catalog, rows, segments, writer=None, positions={}, now=now_us())
@@ -193,18 +197,18 @@ class _TopicLock:
 
     def drop(self, due_at: int) -> None:
         topic_id = self._row.id
-        closed = self._locks.close_active("deleted", skip_damaged=True)
-        damaged = {
+        closed_partitions = self._locks.close_active("deleted", skip_damaged=True)
+        damaged_files = {
             partition: self._catalog.partition(topic_id, partition).active
             for partition in range(self._row.partitions)
-            if (topic_id, partition) not in closed
+            if (topic_id, partition) not in closed_partitions
         }
-        locks = [f"subscribers/{each.id}.lock" for each in self._catalog.subscribers() if each.topic_id == topic_id]
+        locks = [f"subscribers/{row.id}.lock" for row in self._catalog.subscribers() if row.topic_id == topic_id]
         self._locks.check()
         self._catalog.drop_topic(topic_id, [layout.topic_key(topic_id), *locks], due_at)
         topic_file.write(self._root, self._catalog, self._row, deleted=True)
         # A process that has a damaged file open notices the deletion when that file is unlinked.
-        for partition, active in damaged.items():
+        for partition, active in damaged_files.items():
             for path in stream_paths(self._root / layout.partition_key(topic_id, partition), active) if active else ():
                 with contextlib.suppress(OSError):
                     files.unlink(path)

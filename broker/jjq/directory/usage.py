@@ -55,24 +55,24 @@ class DiskUsage:
         self._catalog = catalog
         self._listings: dict[str, _Listing] = {}  # by the directory's key
         self._forget_at = 0.0
-        self._last: Usage | None = None
+        self._last_usage: Usage | None = None
         self._reuse_until = 0.0
 
     def measure(self) -> Usage:
-        if self._last is not None and time.monotonic() < self._reuse_until:
-            return self._last
+        if self._last_usage is not None and time.monotonic() < self._reuse_until:
+            return self._last_usage
         if time.monotonic() >= self._forget_at:
             self._listings = {}
             self._forget_at = time.monotonic() + _FORGET_S
-        began = time.thread_time()
+        started_at = time.thread_time()
         listings: dict[str, _Listing] = {}
         directories = dict(self._visit("", listings))
         self._listings = listings
-        self._last = self._divide(directories)
-        cost = time.thread_time() - began
+        self._last_usage = self._divide_by_purpose(directories)
+        cost = time.thread_time() - started_at
         if len(listings) > _MANY_DIRECTORIES:
             self._reuse_until = time.monotonic() + cost * _REUSE_FACTOR
-        return self._last
+        return self._last_usage
 
     def _visit(self, key: str, listings: dict[str, _Listing]) -> Iterator[tuple[str, dict[str, _File]]]:
         """Yield the key and the files of a directory and of each one below it. Their listings are added to `listings`."""
@@ -81,34 +81,34 @@ class DiskUsage:
         try:
             status = os.stat(path)
             if status.st_mtime_ns != listing.modified_ns:
-                listing = _list(path, key, status.st_mtime_ns, listing)
+                listing = _list_directory(path, key, status.st_mtime_ns, listing)
         except OSError:  # it was just removed, or belongs to another user
             return
         listings[key] = listing
-        found = listing.finished | {".": _File.of(status)}
+        files = listing.finished | {".": _File.of(status)}
         for name in listing.growing:
             with contextlib.suppress(OSError):
-                found[name] = _File.of(os.lstat(f"{path}/{name}"))
-        yield key, found
+                files[name] = _File.of(os.lstat(f"{path}/{name}"))
+        yield key, files
         for child in listing.directories:
             yield from self._visit(child, listings)
 
-    def _divide(self, directories: dict[str, dict[str, _File]]) -> Usage:
+    def _divide_by_purpose(self, directories: dict[str, dict[str, _File]]) -> Usage:
         names = dict(self._catalog.driver.rows("topic_names_by_id"))
-        current = {topic_id for topic_id, name in names.items() if not is_hidden(name)}
+        visible_ids = {topic_id for topic_id, name in names.items() if not is_hidden(name)}
         garbage = set(self._catalog.garbage())
-        by_purpose: dict[str, set[_File]] = {purpose: set() for purpose in Usage._fields}
+        files_by_purpose: dict[str, set[_File]] = {purpose: set() for purpose in Usage._fields}
 
         def assign(key: str, purpose: str) -> None:
             directory, _, name = key.rpartition("/")
             if name in directories.get(directory, ()):
-                by_purpose[purpose].add(directories[directory].pop(name))
+                files_by_purpose[purpose].add(directories[directory].pop(name))
 
         def purpose_of(directory: str) -> str:
             topic = layout.TOPIC_PATH.match(directory)
             if topic is None:
                 return "records_bytes" if directory.startswith(layout.OBJECTS) else "other_bytes"
-            if topic["topic"] in current:
+            if topic["topic"] in visible_ids:
                 return "records_bytes"
             if topic["topic"] in names:
                 return "replaced_bytes"
@@ -117,20 +117,23 @@ class DiskUsage:
         for key in garbage:
             assign(key, "obsolete_bytes")
         for snapshot, _ in self._catalog.snapshots.all():
-            if snapshot.topic_id in current:
+            if snapshot.topic_id in visible_ids:
                 for key in segment_keys(snapshot.topic_id, snapshot.partition, [snapshot.file]):
                     assign(key, "snapshot_bytes")
-        for key, rest in directories.items():
-            by_purpose[purpose_of(key)].update(rest.values())
-        counted: set[_File] = set()
+        for key, remaining_files in directories.items():
+            files_by_purpose[purpose_of(key)].update(remaining_files.values())
+        counted_files: set[_File] = set()
         sizes = {}
-        for purpose, own in by_purpose.items():  # a file with several links counts for the first of its purposes
-            sizes[purpose] = sum(file.bytes for file in own - counted)
-            counted |= own
+        for (
+            purpose,
+            files,
+        ) in files_by_purpose.items():  # a file with several links counts for the first of its purposes
+            sizes[purpose] = sum(file.bytes for file in files - counted_files)
+            counted_files |= files
         return Usage(**sizes)
 
 
-def _list(path: str, key: str, modified_ns: int, earlier: _Listing) -> _Listing:
+def _list_directory(path: str, key: str, modified_ns: int, old_listing: _Listing) -> _Listing:
     listing = _Listing()
     if time.time_ns() - modified_ns > _TICK_NS:
         listing.modified_ns = modified_ns
@@ -138,10 +141,10 @@ def _list(path: str, key: str, modified_ns: int, earlier: _Listing) -> _Listing:
         entries = {entry.name: entry for entry in scan}
     for name, entry in entries.items():
         child = f"{key}/{name}".removeprefix("/")
-        known = earlier.finished.get(name)
+        known_file = old_listing.finished.get(name)
         with contextlib.suppress(OSError):  # it was just removed
-            if known is not None and known.inode == entry.inode():
-                listing.finished[name] = known
+            if known_file is not None and known_file.inode == entry.inode():
+                listing.finished[name] = known_file
             elif entry.is_dir() and (not entry.is_symlink() or layout.may_be_linked(child)):
                 listing.directories.append(child)
             elif _is_finished(child, entry, entries):

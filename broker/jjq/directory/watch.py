@@ -30,7 +30,7 @@ from jjq.system.notification import FileWatch
 _CATALOG_S = 1.0  # how long a partition's row is reused while its active file stays open
 
 
-class _Partition:
+class _WatchedPartition:
     """The watched files of one follower. Implements `AppendObserver`."""
 
     def __init__(
@@ -47,8 +47,8 @@ class _Partition:
         self._unwatched = unwatched
         self.files = source.live
         self.directory = source.directory / str(follower.key[1])
-        self.lock = FileWatch(self._lock_written)
-        self.index = FileWatch(self._index_written)
+        self.lock = FileWatch(self._on_lock_written)
+        self.index = FileWatch(self._on_index_written)
         self.listed: tuple[object, ...] | None = None  # the catalog's last answer
         self.row: PartitionRow | None = None
         self.name = ""
@@ -56,13 +56,13 @@ class _Partition:
         self.listed_at = self.read_at = float("-inf")
         self._own_size = 0  # of the index after this process's last write, or 0
 
-    def _lock_written(self) -> None:
+    def _on_lock_written(self) -> None:
         self._unwatched.add(self.follower)
         if not self.follower.listeners:  # it has ended, so no check would remove it
             self._unwatched.discard(self.follower)
         self.follower.notify(is_append=False)
 
-    def _index_written(self) -> None:
+    def _on_index_written(self) -> None:
         if self._own_size:
             with contextlib.suppress(OSError):
                 if os.stat(self.index.path).st_size <= self._own_size:
@@ -83,11 +83,11 @@ class _Partition:
         if (row := self.row) is None or row.active != uuid:
             return self.missed()
         batches = []
-        at = 0
+        position = 0
         version = row.active_schema
         for entry in iter_entries(entries):
-            message = data[at : at + entry.length]
-            at = at + entry.length
+            message = data[position : position + entry.length]
+            position = position + entry.length
             batches.append(RecentBatch(entry.base, entry.rows, message, entry.length, self.metadata, version))
         return self._followers.add(self.follower, (uuid, self.name), batches, time.monotonic())
 
@@ -119,7 +119,7 @@ class DirectoryWatch:
         self._boot_id = boot_id
         self._observers = observers
         self._read_only = read_only
-        self._partitions: dict[Follower, _Partition] = {}
+        self._partitions: dict[Follower, _WatchedPartition] = {}
         self._unwatched: set[Follower] = set()
         self._polled: set[Follower] = set()  # their files could not be watched
         observers.clear()
@@ -141,9 +141,9 @@ class DirectoryWatch:
         if self._read_only:  # another machine may be writing
             return [None] * len(followers)
         now = time.monotonic()
-        partitions = list(map(self._partition, followers))
+        partitions = list(map(self._watch_partition, followers))
         try:
-            if with_starts or not all(self._is_listed(partition, now) for partition in partitions):
+            if with_starts or not all(self._has_fresh_row(partition, now) for partition in partitions):
                 self._unwatched.difference_update(followers)
                 self._list(partitions, now)
             return [self._tail(partition, now) for partition in partitions]
@@ -153,16 +153,16 @@ class DirectoryWatch:
         finally:
             self._release_ended(partitions)
 
-    def _is_listed(self, partition: _Partition, now: float) -> bool:
+    def _has_fresh_row(self, partition: _WatchedPartition, now: float) -> bool:
         tail = partition.follower.tail
         is_recent = now < partition.listed_at + _CATALOG_S
         return is_recent and tail is not None and tail.active is not None and partition.follower not in self._unwatched
 
-    def _partition(self, follower: Follower) -> _Partition:
+    def _watch_partition(self, follower: Follower) -> _WatchedPartition:
         if (partition := self._partitions.get(follower)) is None:
             metadata = self._metadata.of(follower.key[0])
             source = self._open_source(follower.key[0], "")
-            partition = _Partition(self._followers, follower, metadata, source, self._unwatched)
+            partition = _WatchedPartition(self._followers, follower, metadata, source, self._unwatched)
             self._partitions[follower] = partition
         if not partition.lock.path:  # before the catalog is read, so that no later change is missed
             lock = partition.directory / "lock"
@@ -172,20 +172,21 @@ class DirectoryWatch:
             partition.lock.move(lock)
         return partition
 
-    def _list(self, partitions: Sequence[_Partition], now: float) -> None:
+    def _list(self, partitions: Sequence[_WatchedPartition], now: float) -> None:
         """Reads the partitions' rows, and watches their active files."""
-        ids, numbers = (sorted(set(each)) for each in zip(*(each.follower.key for each in partitions), strict=True))
+        keys = [partition.follower.key for partition in partitions]
+        ids, numbers = (sorted(set(column)) for column in zip(*keys, strict=True))
         bounds = {"low_id": ids[0], "high_id": ids[-1], "low": numbers[0], "high": numbers[-1]}
-        found = self._catalog.driver.rows("followed_partitions", topic_ids=" ".join(ids), **bounds)
-        rows = {row[2:4]: row for row in found}
+        catalog_rows = self._catalog.driver.rows("followed_partitions", topic_ids=" ".join(ids), **bounds)
+        rows = {row[2:4]: row for row in catalog_rows}
         for partition in partitions:
             follower = partition.follower
             partition.listed_at = now
-            if (listed := rows.get(follower.key)) == partition.listed and follower not in self._polled:
+            if (columns := rows.get(follower.key)) == partition.listed and follower not in self._polled:
                 continue
             self._stop_observing(partition)
-            row = partition.row = PartitionRow(*listed[2:]) if listed else None
-            partition.name, partition.partitions = listed[:2] if listed else ("", 0)
+            row = partition.row = PartitionRow(*columns[2:]) if columns else None
+            partition.name, partition.partitions = columns[:2] if columns else ("", 0)
             index = partition.directory / f"{row.active}{layout.INDEX}" if row and row.active else None
             if partition.watch_index(index) and partition.lock.path:
                 self._polled.discard(follower)
@@ -194,9 +195,9 @@ class DirectoryWatch:
             else:
                 self._polled.add(follower)
             partition.read_at = float("-inf")
-            partition.listed = listed
+            partition.listed = columns
 
-    def _tail(self, partition: _Partition, now: float) -> Tail | None:
+    def _tail(self, partition: _WatchedPartition, now: float) -> Tail | None:
         follower = partition.follower
         row = partition.row
         if row is None or follower in self._polled or (row.active is not None and row.boot_id != self._boot_id):
@@ -208,22 +209,22 @@ class DirectoryWatch:
         if row.active is not None:
             try:
                 with partition.files.reader(row) as reader:
-                    last = reader.last()
+                    entry = reader.last()
                 partition.metadata.row_codec(row.active_schema)  # so that an append needs no query
             except (FileNotFoundError, JjqError):
                 return None
-            if last.kind == CLOSE:
+            if entry.kind == CLOSE:
                 return None
-            active = active_segment(row, last.end, last.end_position)
+            active = active_segment(row, entry.end, entry.end_position)
         offsets = PartitionOffsets(
             row.partition, row.start_offset, active.end if active else row.end_offset, row.lineage
         )
         return Tail(offsets, partition.name, partition.partitions, (row.active, partition.name), active)
 
     def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
-        partitions = [each for follower, _, _ in wanted if (each := self._partitions.get(follower))]
+        partitions = [partition for follower, _, _ in wanted if (partition := self._partitions.get(follower))]
         try:
-            return [self._load(*each) for each in wanted]
+            return [self._load(*request) for request in wanted]
         finally:
             self._release_ended(partitions)
 
@@ -243,16 +244,16 @@ class DirectoryWatch:
                 return from_scan(reader.scan(start, active.end), start, active.end, partition.metadata, version)
             size = sum(len(key or b"") + len(value or b"") for _, key, value in rows)
             if size <= MAX_BYTES:
-                stamps, keys, values = zip(*rows, strict=True)
+                timestamps, keys, values = zip(*rows, strict=True)
                 headers = [None] * count
-                return RecentBatch(start, count, [stamps, keys, headers, values], size, partition.metadata, version)
+                return RecentBatch(start, count, [timestamps, keys, headers, values], size, partition.metadata, version)
         return None
 
     def forget(self, follower: Follower) -> None:
         if (partition := self._partitions.get(follower)) is not None:
             self._release_ended([partition])
 
-    def _release_ended(self, partitions: Sequence[_Partition]) -> None:
+    def _release_ended(self, partitions: Sequence[_WatchedPartition]) -> None:
         """A check or load calls this too, because it may have reopened the files of a follower that ended meanwhile."""
         for partition in partitions:
             if not (follower := partition.follower).listeners:
@@ -264,6 +265,6 @@ class DirectoryWatch:
                 self._unwatched.discard(follower)
                 self._polled.discard(follower)
 
-    def _stop_observing(self, partition: _Partition) -> None:
+    def _stop_observing(self, partition: _WatchedPartition) -> None:
         if (row := partition.row) and row.active and self._observers.get(row.active) is partition:
             self._observers.pop(row.active, None)

@@ -94,9 +94,8 @@ class DirectoryAppender:
         else:
             return
         requests_by_log = {self.partitions[topic_id, partition]: group for partition, group in groups[number:]}
-        (self._wide_appends.get(topic_id) or self._wide_appends.setdefault(topic_id, WideAppends())).append(
-            requests_by_log, partition_count
-        )
+        wide_appends = self._wide_appends.get(topic_id) or self._wide_appends.setdefault(topic_id, WideAppends())
+        wide_appends.append(requests_by_log, partition_count)
 
     def _admit(self, topic_id: str, requests: Sequence[tuple[int, Append]]) -> None:
         """Refuses all of the requests unless their disks have room for them."""

@@ -28,9 +28,8 @@ class CommitVersions:
         self._logs = logs
         self._boot_id = boot_id
         self._recovered_topics: set[str] = set()
-        self._end_cache: dict[
-            str, tuple[tuple[int, int], int]
-        ] = {}  # by index, its size and time, and the end that it had
+        # By index path: the file's size and time, and the end offset that it had then.
+        self._end_cache: dict[str, tuple[tuple[int, int], int]] = {}
 
     def recover(self, batch: CommitBatch) -> None:
         """Checks the active files from before a reboot, whose indexes may be wrong. Call it without any lock."""

@@ -92,9 +92,8 @@ def written_topic(root: Path, catalog: Catalog) -> str | None:
     """The name of a topic that has gained records since the store was copied to `root`."""
     end_offsets = copied_ends(catalog)
     for name, row in catalog.partitions_by_topic():
-        if end_of(root, catalog, row, recover=False) > end_offsets.get(
-            layout.partition_key(row.topic_id, row.partition), 0
-        ):
+        copied_end = end_offsets.get(layout.partition_key(row.topic_id, row.partition), 0)
+        if end_of(root, catalog, row, recover=False) > copied_end:
             return name
     return None
 

@@ -215,9 +215,8 @@ class DirectorySink:
     def _lock(self, locks: LockedPartitions, partitions: Iterable[tuple[str, int]], changes: SchemaChanges) -> None:
         """Locks the written partitions and all partitions of changing topics. Raises SchemaMismatch."""
         locked_partitions = []
-        for topic_id, partition in sorted(
-            {(topic, 0 if topic in changes.topic_ids else number) for topic, number in partitions}
-        ):
+        first_locks = {(topic, 0 if topic in changes.topic_ids else number) for topic, number in partitions}
+        for topic_id, partition in sorted(first_locks):
             locks.acquire(topic_id, partition)
             locked_partitions.append((topic_id, partition))
             if topic_id in changes.topic_ids:
@@ -226,9 +225,8 @@ class DirectorySink:
                 for later_partition in range(1, topic.partitions):
                     locks.acquire(topic_id, later_partition)
                     locked_partitions.append((topic_id, later_partition))
-        for topic_id in dict(
-            locked_partitions
-        ):  # before the manifest is written, from which repair could restore the commit
+        # Check before the manifest is written, because repair could restore the commit from it.
+        for topic_id in dict(locked_partitions):
             self._catalog.check_current(topic_id)
 
     def _save_topics(self, topics: Iterable[TopicRow]) -> None:

@@ -298,9 +298,7 @@ class DirectorySource:
         """Refuse to read an unsealed file from another machine, which may not see all of its pages yet."""
         planner = log_slice.planned_on.split()
         reader = self.planned_on.split()
-        if len(planner) == 2 and all(
-            reader_id != planner_id for reader_id, planner_id in zip(reader, planner, strict=True)
-        ):
+        if len(planner) == 2 and all(own_id != other_id for own_id, other_id in zip(reader, planner, strict=True)):
             raise StoreError(
                 f"offsets {log_slice.start} to {log_slice.end - 1} of partition {log_slice.partition} of topic {self.topic!r} are in a file "
                 f"that can be read safely only on {planner[0]}, where the read was planned, and this is {reader[0]}. Run the "

@@ -49,9 +49,10 @@ class Syncer:
                     for partition_log, deadline in self._deadlines.items()
                     if stopping or deadline <= now
                 }
-                for partition_log in [
+                due_logs = [
                     partition_log for partition_log in self._deadlines if partition_log.topic_id in logs_by_topic
-                ]:
+                ]
+                for partition_log in due_logs:
                     logs_by_topic[partition_log.topic_id].append(partition_log)
                     del self._deadlines[partition_log]
             for logs in logs_by_topic.values():

@@ -107,9 +107,8 @@ class DirectoryTopics:
         def read_rows() -> list[PartitionRow]:
             queried_names = dict.fromkeys(names) if names is not None and len(names) <= _NAMES_ONE_BY_ONE else None
             rows: list[PartitionRow] = []
-            for name, group in itertools.groupby(
-                self._catalog.partitions_by_topic(queried_names), key=lambda pair: pair[0]
-            ):
+            named_rows = self._catalog.partitions_by_topic(queried_names)
+            for name, group in itertools.groupby(named_rows, key=lambda pair: pair[0]):
                 if (wanted_names is None or name in wanted_names) and (matching is None or matching(name)):
                     rows += (row for _, row in group)
                     name_of[rows[-1].topic_id] = name

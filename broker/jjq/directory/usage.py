@@ -124,10 +124,8 @@ class DiskUsage:
             files_by_purpose[purpose_of(key)].update(remaining_files.values())
         counted_files: set[_File] = set()
         sizes = {}
-        for (
-            purpose,
-            files,
-        ) in files_by_purpose.items():  # a file with several links counts for the first of its purposes
+        # A file with several links counts for the first of its purposes.
+        for purpose, files in files_by_purpose.items():
             sizes[purpose] = sum(file.bytes for file in files - counted_files)
             counted_files |= files
         return Usage(**sizes)

@@ -103,8 +103,9 @@ def test_second_run_finds_nothing_to_do(store: jjq.Store) -> None:
     assert [each.id for each in topic.segments()] == before
 
 
-def test_messages_are_split_or_joined_into_batches_of_a_few_mebibytes(store: jjq.Store) -> None:
-    topic = store.create_topic("t", segment_bytes=32 << 20)
+@pytest.mark.parametrize(("compression", "batch_bytes"), [(None, SEALED_BATCH_BYTES), ("zstd", 1 << 20)])
+def test_messages_are_split_or_joined_into_batches_of_a_few_mebibytes(store, compression, batch_bytes) -> None:
+    topic = store.create_topic("t", segment_bytes=32 << 20, compression=compression)
     topic.push_table(pa.table({"value": [os.urandom(1000)] * 20_000}))
     for i in range(300):
         topic.push(b"%d" % i)
@@ -113,8 +114,8 @@ def test_messages_are_split_or_joined_into_batches_of_a_few_mebibytes(store: jjq
     (segment,) = (each for each in store.context.catalog.segments(topic.id, 0, 0, 1 << 62)[1])
     reader = SealedReader(topic.directory(0), segment, physical(None))
     sizes = [batch.nbytes for _, batch in reader.scan(0, segment.end)]
-    assert len(sizes) < 12
-    assert max(sizes) <= 1.5 * SEALED_BATCH_BYTES
+    assert len(sizes) <= sum(sizes) // batch_bytes + 3
+    assert max(sizes) <= 1.5 * batch_bytes
 
 
 def test_compressed_batches_have_a_row_limit(store: jjq.Store) -> None:

@@ -105,16 +105,16 @@ _api("DescribeConfigs", 32, (0, 2),
         results:[error_code:int16 error_message?:string resource_type:int8 resource_name:string
             configs:[name:string value?:string read_only:bool config_source@1:int8=-1 is_default@0-0:bool
                 is_sensitive:bool synonyms@1:[name:string value?:string source:int8]]]""")
-_ALTERED = """throttle_time_ms:int32
+_ALTER_CONFIGS_RESPONSE = """throttle_time_ms:int32
     responses:[error_code:int16 error_message?:string resource_type:int8 resource_name:string]"""
 _api("IncrementalAlterConfigs", 44, (0, 0),
     request="""resources:[resource_type:int8 resource_name:string
         configs:[name:string config_operation:int8 value?:string]] validate_only:bool""",
-    response=_ALTERED)
+    response=_ALTER_CONFIGS_RESPONSE)
 _api("AlterConfigs", 33, (0, 1),
     request="""resources:[resource_type:int8 resource_name:string configs:[name:string value?:string]]
         validate_only:bool""",
-    response=_ALTERED)
+    response=_ALTER_CONFIGS_RESPONSE)
 _api("DeleteRecords", 21, (0, 1),
     request="topics:[name:string partitions:[partition_index:int32 offset:int64]] timeout_ms:int32",
     response="""throttle_time_ms:int32
@@ -153,15 +153,15 @@ _api("OffsetCommit", 8, (1, 9), flexible=8,
         topics:[name:string partitions:[partition_index:int32 committed_offset:int64 committed_leader_epoch@6:int32=-1
             commit_timestamp@1-1:int64=-1 committed_metadata?:string]]""",
     response="throttle_time_ms@3:int32 topics:[name:string partitions:[partition_index:int32 error_code:int16]]")
-_COMMITTED = """[name:string partitions:[partition_index:int32 committed_offset:int64 committed_leader_epoch@5:int32=-1
+_COMMITTED_OFFSETS = """[name:string partitions:[partition_index:int32 committed_offset:int64 committed_leader_epoch@5:int32=-1
     metadata?:string error_code:int16]]"""
 _api("OffsetFetch", 9, (1, 9), flexible=6,
     request="""group_id@0-7:string topics@0-7?2:[name:string partition_indexes:[]int32]
         groups@8:[group_id:string member_id@9?:string=null member_epoch@9:int32=-1
             topics?:[name:string partition_indexes:[]int32]]
         require_stable@7:bool""",
-    response=f"""throttle_time_ms@3:int32 topics@0-7:{_COMMITTED} error_code@2-7:int16
-        groups@8:[group_id:string topics:{_COMMITTED} error_code:int16]""")
+    response=f"""throttle_time_ms@3:int32 topics@0-7:{_COMMITTED_OFFSETS} error_code@2-7:int16
+        groups@8:[group_id:string topics:{_COMMITTED_OFFSETS} error_code:int16]""")
 _api("OffsetDelete", 47, (0, 0),
     request="group_id:string topics:[name:string partitions:[partition_index:int32]]",
     response="""error_code:int16 throttle_time_ms:int32

@@ -84,7 +84,7 @@ class KafkaError(Exception):
         super().__init__(message or code.name)
         self.code = code
         self.message = message
-        self.records = [each for each in records if each is not None]
+        self.records = [index for index in records if index is not None]
 
 
 class ProtocolError(Exception):
@@ -110,8 +110,8 @@ def code_of(error: errors.JjqError, invalid: Code, *, read_only: bool = False) -
 
     `read_only` tells whether the broker opened the store for reading only. A database is also read-only in a failover.
     """
-    for kind, code in _CODES:
-        if isinstance(error, kind):
+    for error_class, code in _CODES:
+        if isinstance(error, error_class):
             return code
     if isinstance(error, errors.InvalidArgument):
         return invalid

@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from jjq.server.kafka.codes import Code, KafkaError
 
-_STREAMS = {1: "gzip", 3: "lz4", 4: "zstd"}
+_STREAM_CODECS = {1: "gzip", 3: "lz4", 4: "zstd"}
 _SNAPPY = 2
 _XERIAL = b"\x82SNAPPY\x00"  # Java's framing: this, two version numbers, and then blocks with their lengths
 _XERIAL_HEADER = 16
@@ -21,12 +21,12 @@ def decompress(codec: int, data: bytes, limit: int, use_memory: Callable[[int], 
 
     `use_memory` is given the size of each piece of the output, and may raise.
     """
-    if codec != _SNAPPY and codec not in _STREAMS:
+    if codec != _SNAPPY and codec not in _STREAM_CODECS:
         raise KafkaError(Code.UNSUPPORTED_COMPRESSION_TYPE, f"unknown compression codec {codec}")
     try:
         if codec == _SNAPPY:
-            return _snappy(data, limit, use_memory)
-        return _stream(_STREAMS[codec], data, limit, use_memory)
+            return _decompress_snappy(data, limit, use_memory)
+        return _decompress_stream(_STREAM_CODECS[codec], data, limit, use_memory)
     except (OSError, ValueError, pa.ArrowException) as error:
         raise KafkaError(Code.INVALID_RECORD, f"the batch cannot be decompressed: {error}") from error
 
@@ -36,7 +36,7 @@ def check_size(size: int, limit: int) -> None:
         raise KafkaError(Code.MESSAGE_TOO_LARGE, "the decompressed request exceeds the broker's max_request_bytes")
 
 
-def _stream(codec: str, data: bytes, limit: int, use_memory: Callable[[int], object]) -> bytes:
+def _decompress_stream(codec: str, data: bytes, limit: int, use_memory: Callable[[int], object]) -> bytes:
     chunks = []
     size = 0
     with pa.CompressedInputStream(pa.BufferReader(data), codec) as stream:
@@ -48,7 +48,7 @@ def _stream(codec: str, data: bytes, limit: int, use_memory: Callable[[int], obj
     return b"".join(chunks)
 
 
-def _snappy(data: bytes, limit: int, use_memory: Callable[[int], object]) -> bytes:
+def _decompress_snappy(data: bytes, limit: int, use_memory: Callable[[int], object]) -> bytes:
     blocks = [data]
     if data.startswith(_XERIAL):
         blocks = []

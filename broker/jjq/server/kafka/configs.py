@@ -27,7 +27,8 @@ _LONG_MAX = (1 << 63) - 1
 _POLICY = "cleanup.policy"
 _RETENTION = ("retention.ms", "retention.bytes")
 _FLUSH = ("flush.messages", "flush.ms")
-_SUSPENDED = "suspended.history.us"  # in a topic's `kafka_settings`, while its policy does not allow its history
+# This key is in a topic's `kafka_settings` while its policy does not allow its history.
+_SUSPENDED_HISTORY = "suspended.history.us"
 
 Parser = Callable[[str], Any]  # raises ValueError with what it expects
 
@@ -47,7 +48,7 @@ def _ratio(text: str) -> float:
     return float(text)
 
 
-def _matching(pattern: str, expected: str) -> Parser:
+def _pattern_parser(pattern: str, expected: str) -> Parser:
     def parse(text: str) -> str:
         if not re.fullmatch(pattern, text):
             raise ValueError(expected)
@@ -56,31 +57,31 @@ def _matching(pattern: str, expected: str) -> Parser:
     return parse
 
 
-def _choice(*choices: str) -> Parser:
-    return _matching("|".join(choices), f"one of {', '.join(choices)}")
+def _choice_parser(*choices: str) -> Parser:
+    return _pattern_parser("|".join(choices), f"one of {', '.join(choices)}")
 
 
-def _items(text: str) -> list[str]:
-    return [each.strip() for each in text.split(",")] if text.strip() else []
+def _split_list(text: str) -> list[str]:
+    return [element.strip() for element in text.split(",")] if text.strip() else []
 
 
-def _policies(text: str) -> list[str]:
-    if not set(_items(text)) <= {"compact", "delete"}:
+def _parse_policies(text: str) -> list[str]:
+    if not set(_split_list(text)) <= {"compact", "delete"}:
         raise ValueError("a list of compact and delete")
-    return _items(text)
+    return _split_list(text)
 
 
-def _replicas(text: str) -> list[str]:
-    if text != "*" and not all(re.fullmatch(r"([0-9]+:[0-9]+)?", each) for each in _items(text)):
+def _parse_replicas(text: str) -> list[str]:
+    if text != "*" and not all(re.fullmatch(r"([0-9]+:[0-9]+)?", replica) for replica in _split_list(text)):
         raise ValueError("* or a list of PARTITION:BROKER")
-    return _items(text)
+    return _split_list(text)
 
 
-def _size(value: int) -> int | None:
+def _to_size_limit(value: int) -> int | None:
     return None if value < 0 else max(value, 1)
 
 
-def _duration(milliseconds: int) -> timedelta | None:
+def _to_duration(milliseconds: int) -> timedelta | None:
     return timedelta(milliseconds=max(milliseconds, 1)) if 0 <= milliseconds <= _FOREVER_MS else None
 
 
@@ -88,7 +89,7 @@ def _milliseconds(us: int | None, unlimited: int = -1) -> int:
     return unlimited if us is None else max(us // 1000, 1)
 
 
-class _Applied(NamedTuple):
+class _Equivalent(NamedTuple):
     setting: str
     parse: Parser
     convert: Callable[[Any], Any]
@@ -97,62 +98,69 @@ class _Applied(NamedTuple):
 
 # Sealed segments have two codecs, and each of the others gets its nearest. `producer` means the store's default.
 _CODECS = {"uncompressed": None, "lz4": "lz4", "snappy": "lz4", "zstd": "zstd", "gzip": "zstd"}
-_APPLIED = {
-    _POLICY: _Applied(
+_EQUIVALENTS = {
+    _POLICY: _Equivalent(
         "cleanup_policy",
-        _policies,
+        _parse_policies,
         lambda policies: "compact" if set(policies) == {"compact"} else "delete",
         lambda config: config.cleanup_policy,
     ),
-    "retention.ms": _Applied("retention", _integer(-1), _duration, lambda config: _milliseconds(config.retention_us)),
-    "retention.bytes": _Applied(
-        "retention_bytes", _integer(-_LONG_MAX), _size, lambda config: config.retention_bytes or -1
+    "retention.ms": _Equivalent(
+        "retention", _integer(-1), _to_duration, lambda config: _milliseconds(config.retention_us)
     ),
-    "local.retention.ms": _Applied(
-        "local_retention", _integer(-2), _duration, lambda config: _milliseconds(config.local_retention_us, -2)
+    "retention.bytes": _Equivalent(
+        "retention_bytes", _integer(-_LONG_MAX), _to_size_limit, lambda config: config.retention_bytes or -1
     ),
-    "local.retention.bytes": _Applied(
+    "local.retention.ms": _Equivalent(
+        "local_retention", _integer(-2), _to_duration, lambda config: _milliseconds(config.local_retention_us, -2)
+    ),
+    "local.retention.bytes": _Equivalent(
         "local_retention_bytes",
         _integer(-2),
         lambda size: None if size < 0 else size,
         lambda config: -2 if config.local_retention_bytes is None else config.local_retention_bytes,
     ),
-    "segment.ms": _Applied("segment_age", _integer(-1), _duration, lambda config: _milliseconds(config.roll_age_us)),
-    "segment.bytes": _Applied(
+    "segment.ms": _Equivalent(
+        "segment_age", _integer(-1), _to_duration, lambda config: _milliseconds(config.roll_age_us)
+    ),
+    "segment.bytes": _Equivalent(
         "segment_bytes", _integer(14, 1 << 40), lambda size: max(size, 4096), lambda config: config.segment_bytes
     ),
-    "max.message.bytes": _Applied(  # programs write Integer.MAX_VALUE for no limit
+    "max.message.bytes": _Equivalent(  # programs write Integer.MAX_VALUE for no limit
         "max_record_bytes",
         _integer(0),
         lambda size: min(max(size, 1), MAX_RECORD_BYTES),
         lambda config: config.max_record_bytes,
     ),
-    "message.timestamp.type": _Applied(
+    "message.timestamp.type": _Equivalent(
         "timestamps",
-        _choice("CreateTime", "LogAppendTime"),
+        _choice_parser("CreateTime", "LogAppendTime"),
         lambda kind: "producer" if kind == "CreateTime" else "broker",
         lambda config: "CreateTime" if config.timestamps == "producer" else "LogAppendTime",
     ),
-    "compression.type": _Applied(
-        "compression", _choice("producer", *_CODECS), _CODECS.get, lambda config: config.compression or "uncompressed"
+    "compression.type": _Equivalent(
+        "compression",
+        _choice_parser("producer", *_CODECS),
+        _CODECS.get,
+        lambda config: config.compression or "uncompressed",
     ),
 }
-_FLAG = _matching("(?i)true|false", "true or false")
+_FLAG = _pattern_parser("(?i)true|false", "true or false")
 # These tune parts of Kafka that jjq does not have, with the defaults that are reported. Those without one are from Kafka 3.
-_STORED: dict[str, tuple[Parser, object]] = {
-    "compression.gzip.level": (_matching("-1|[1-9]", "-1 or an integer from 1 to 9"), -1),
+_INERT_SETTINGS: dict[str, tuple[Parser, object]] = {
+    "compression.gzip.level": (_pattern_parser("-1|[1-9]", "-1 or an integer from 1 to 9"), -1),
     "compression.lz4.level": (_integer(1, 17), 9),
     "compression.zstd.level": (_integer(-131072, 22), 3),
     "delete.retention.ms": (_integer(0), 86_400_000),
     "file.delete.delay.ms": (_integer(0), 60_000),
     "flush.messages": (_integer(1), _LONG_MAX),
     "flush.ms": (_integer(0), _LONG_MAX),
-    "follower.replication.throttled.replicas": (_replicas, ""),
+    "follower.replication.throttled.replicas": (_parse_replicas, ""),
     "index.interval.bytes": (_integer(0, _INT_MAX), 4096),
-    "leader.replication.throttled.replicas": (_replicas, ""),
+    "leader.replication.throttled.replicas": (_parse_replicas, ""),
     "max.compaction.lag.ms": (_integer(1), _LONG_MAX),
     "message.downconversion.enable": (_FLAG, None),
-    "message.format.version": (_matching(r"[-.\w]{1,20}", "a version of Kafka"), None),
+    "message.format.version": (_pattern_parser(r"[-.\w]{1,20}", "a version of Kafka"), None),
     "message.timestamp.after.max.ms": (_integer(0), _LONG_MAX),
     "message.timestamp.before.max.ms": (_integer(0), _LONG_MAX),
     "message.timestamp.difference.max.ms": (_integer(0), None),
@@ -167,26 +175,27 @@ _STORED: dict[str, tuple[Parser, object]] = {
     "segment.jitter.ms": (_integer(0), 0),
     "unclean.leader.election.enable": (_FLAG, "false"),
 }
-_PARSERS = {name: each.parse for name, each in _APPLIED.items()} | {name: each[0] for name, each in _STORED.items()}
+_PARSERS = {name: equivalent.parse for name, equivalent in _EQUIVALENTS.items()}
+_PARSERS |= {name: parse for name, (parse, _) in _INERT_SETTINGS.items()}
 
 
-def _parser(name: str) -> Parser:
+def _find_parser(name: str) -> Parser:
     if name not in _PARSERS:
         hint = did_you_mean(name, sorted(_PARSERS), "'")
         raise KafkaError(Code.INVALID_CONFIG, f"{short_repr(name)} is not a topic setting{hint and f'; {hint}'}")
     return _PARSERS[name]
 
 
-def _parse(name: str, text: str) -> Any:
+def _parse_value(name: str, text: str) -> Any:
     try:
-        return _parser(name)(text.strip())
+        return _find_parser(name)(text.strip())
     except ValueError as error:
         raise KafkaError(Code.INVALID_CONFIG, f"{name} must be {error}, not {short_repr(text)}") from error
 
 
 def requires_keys(config: TopicConfig) -> bool:
     """Whether a Kafka client has asked for compaction. Topics of earlier releases go on accepting any record."""
-    policies = _items(dict(config.kafka_settings).get(_POLICY, "")) if config.kafka_settings else []
+    policies = _split_list(dict(config.kafka_settings).get(_POLICY, "")) if config.kafka_settings else []
     return "compact" in policies and (config.cleanup_policy == "compact" or "delete" in policies)
 
 
@@ -196,46 +205,47 @@ class Configs:
     def __init__(self, config: TopicConfig, default: TopicConfig) -> None:
         self._config = config
         self._default = default
-        stored = dict(config.kafka_settings)
-        self._values = {name: text for name, text in stored.items() if name in _STORED}  # those that are not defaults
-        for name, each in _APPLIED.items():  # the policy comes first
-            if name in stored and self._is_in_effect(name, stored[name]):
-                self._values[name] = stored[name]
-            elif (shown := str(each.show(config))) != str(each.show(self._fresh())):
-                self._values[name] = shown
-        self._before = dict(self._values)
+        stored_values = dict(config.kafka_settings)
+        # `_values` omits the settings that have their defaults.
+        self._values = {name: text for name, text in stored_values.items() if name in _INERT_SETTINGS}
+        for name, equivalent in _EQUIVALENTS.items():  # the policy comes first
+            if name in stored_values and self._is_in_effect(name, stored_values[name]):
+                self._values[name] = stored_values[name]
+            elif (current_text := str(equivalent.show(config))) != str(equivalent.show(self._effective_defaults())):
+                self._values[name] = current_text
+        self._initial_values = dict(self._values)
 
-    def _fresh(self) -> TopicConfig:
+    def _effective_defaults(self) -> TopicConfig:
         """The default age of a segment follows the retention."""
         return replace(self._default, segment_age_us=replace(self._config, segment_age_us=None).roll_age_us)
 
     def _is_in_effect(self, name: str, text: str) -> bool:
         config = self._config
-        each = _APPLIED[name]
+        equivalent = _EQUIVALENTS[name]
         try:
-            value = self._setting(name, text)
+            value = self._convert_value(name, text)
             if name == _POLICY:
                 expires = config.retention_us is not None or config.retention_bytes is not None
-                return value == config.cleanup_policy and ("delete" in _items(text) or not expires)
-            return each.show(replace(config, cleanup_policy="delete").changed({each.setting: value})) == each.show(
-                config
-            )
+                return value == config.cleanup_policy and ("delete" in _split_list(text) or not expires)
+            return equivalent.show(
+                replace(config, cleanup_policy="delete").changed({equivalent.setting: value})
+            ) == equivalent.show(config)
         except (KafkaError, ValueError):  # it was not written through Kafka's protocol
             return False
 
-    def _setting(self, name: str, text: str | None) -> Any:
+    def _convert_value(self, name: str, text: str | None) -> Any:
         """The value of the equivalent setting. As in Kafka, retention applies only with the policy `delete`."""
-        each = _APPLIED[name]
-        if name in _RETENTION and "delete" not in _items(self._values.get(_POLICY, "delete")):
+        equivalent = _EQUIVALENTS[name]
+        if name in _RETENTION and "delete" not in _split_list(self._values.get(_POLICY, "delete")):
             return None
-        if text is None or (value := _parse(name, text)) == "producer":
-            return getattr(self._default, each.setting, None)  # no duration has a default
-        return each.convert(value)
+        if text is None or (value := _parse_value(name, text)) == "producer":
+            return getattr(self._default, equivalent.setting, None)  # no duration has a default
+        return equivalent.convert(value)
 
     def describe(self) -> list[tuple[str, str, bool]]:
         """Each name, its value, and whether that is the default."""
-        defaults = {name: each.show(self._fresh()) for name, each in _APPLIED.items()}
-        defaults |= {name: value for name, (_, value) in _STORED.items() if value is not None}
+        defaults = {name: equivalent.show(self._effective_defaults()) for name, equivalent in _EQUIVALENTS.items()}
+        defaults |= {name: value for name, (_, value) in _INERT_SETTINGS.items() if value is not None}
         defaults["compression.type"] = "producer"
         if self._config.history_us:
             defaults["delete.retention.ms"] = self._config.delete_retention_us // 1000
@@ -245,20 +255,22 @@ class Configs:
 
     def alter(self, name: str, operation: int, text: str | None) -> None:
         """A value of None means the default."""
-        is_list = _parser(name) in (_policies, _replicas)
+        is_list = _find_parser(name) in (_parse_policies, _parse_replicas)
         if operation in (APPEND, SUBTRACT):
             if not is_list or text is None:
                 raise KafkaError(Code.INVALID_CONFIG, f"{name} is not a list, or the value is null; set it instead")
-            old = _items(self._values.get(name, "delete" if name == _POLICY else ""))
-            given = _items(text)
-            new = old + given if operation == APPEND else [each for each in old if each not in given]
-            text = ",".join(dict.fromkeys(new))
+            old_list = _split_list(self._values.get(name, "delete" if name == _POLICY else ""))
+            operands = _split_list(text)
+            new_list = (
+                old_list + operands if operation == APPEND else [word for word in old_list if word not in operands]
+            )
+            text = ",".join(dict.fromkeys(new_list))
         elif operation not in (SET, DELETE):
             raise KafkaError(Code.INVALID_REQUEST, f"{operation} is not an operation on a setting")
         if operation == DELETE or text is None:
             self._values.pop(name, None)
         else:
-            _parse(name, text)
+            _parse_value(name, text)
             self._values[name] = text
 
     def replace(self, values: Mapping[str, str | None]) -> None:
@@ -268,28 +280,31 @@ class Configs:
 
     def history(self, default: str) -> timedelta:
         """The history of a new compacted topic, which is no shorter than its settings promise to keep records."""
-        promised = (int(self._values.get(name, 0)) * 1000 for name in ("delete.retention.ms", "min.compaction.lag.ms"))
-        return timedelta(microseconds=min(MAX_INT, max(parse_duration(default, "history") or 0, *promised)))
+        minimums_us = (
+            int(self._values.get(name, 0)) * 1000 for name in ("delete.retention.ms", "min.compaction.lag.ms")
+        )
+        return timedelta(microseconds=min(MAX_INT, max(parse_duration(default, "history") or 0, *minimums_us)))
 
     def changes(self) -> dict[str, Any]:
         """The topic settings that put the alterations into effect."""
-        changed = {name for name in _PARSERS if self._values.get(name) != self._before.get(name)}
-        if _POLICY in changed:
-            changed.update(_RETENTION)
+        changed_names = {name for name in _PARSERS if self._values.get(name) != self._initial_values.get(name)}
+        if _POLICY in changed_names:
+            changed_names.update(_RETENTION)
         settings = {
-            _APPLIED[name].setting: self._setting(name, self._values.get(name)) for name in changed & {*_APPLIED}
+            _EQUIVALENTS[name].setting: self._convert_value(name, self._values.get(name))
+            for name in changed_names & {*_EQUIVALENTS}
         }
-        stored = {name: self._values.get(name) for name in changed}
+        stored_values = {name: self._values.get(name) for name in changed_names}
         if not self._config.key and settings.get("cleanup_policy") not in (None, self._config.cleanup_policy):
-            settings["history"], stored[_SUSPENDED] = self._history_after_policy_change()
-        flushes = any(int(self._values.get(name, _LONG_MAX)) < _LONG_MAX for name in changed.intersection(_FLUSH))
+            settings["history"], stored_values[_SUSPENDED_HISTORY] = self._history_after_policy_change()
+        flushes = any(int(self._values.get(name, _LONG_MAX)) < _LONG_MAX for name in changed_names.intersection(_FLUSH))
         if flushes and not self._config.ephemeral:
             settings["sync"] = "always"
-        return settings | {"kafka_settings": stored} if changed else {}
+        return settings | {"kafka_settings": stored_values} if changed_names else {}
 
     def _history_after_policy_change(self) -> tuple[timedelta | None, str | None]:
         """The history to apply and the one to remember. It is suspended while the policy is not `compact` alone."""
         if self._config.cleanup_policy == "compact":
             return None, str(self._config.history_us) if self._config.history_us else None
-        text = dict(self._config.kafka_settings).get(_SUSPENDED, "")
+        text = dict(self._config.kafka_settings).get(_SUSPENDED_HISTORY, "")
         return timedelta(microseconds=int(text)) if re.fullmatch("[0-9]{1,19}", text) else None, None

@@ -14,7 +14,7 @@ from jjq.model import PartitionOffsets
 from jjq.server.kafka.codes import Code, KafkaError
 
 NO_EPOCH = -1
-_OWN_FROM = 1 << 26  # a time in 2022. Kafka counts its epochs from 0, and Go clients send 0 for none
+_FIRST_JJQ_EPOCH = 1 << 26  # a time in 2022. Kafka counts its epochs from 0, and Go clients send 0 for none
 MAX_HOLD_S = 2.0  # a topic that is further in the future was created under a wrong clock
 
 
@@ -24,28 +24,28 @@ def epoch_of(created_at: int, lineage: int) -> int:
 
 def hold_s(created_at: int, now: int) -> float:
     """How long a new topic's records are withheld. Until its first second ends, a replacement would get its epoch."""
-    left = ((created_at // 1_000_000 + 1) * 1_000_000 - now) / 1e6
-    return left if 0 < left <= MAX_HOLD_S else 0.0
+    remaining_s = ((created_at // 1_000_000 + 1) * 1_000_000 - now) / 1e6
+    return remaining_s if 0 < remaining_s <= MAX_HOLD_S else 0.0
 
 
 def is_own(epoch: int) -> bool:
     """Whether a jjq store may have issued this epoch. Any other says nothing about a position."""
-    return epoch >= _OWN_FROM
+    return epoch >= _FIRST_JJQ_EPOCH
 
 
-def check_epoch(claimed: int, current: int) -> None:
+def check_epoch(client_epoch: int, current_epoch: int) -> None:
     """Make a client refresh its metadata unless it knows the current epoch. It then validates its position."""
-    if claimed != current and is_own(claimed):
-        raise KafkaError(Code.FENCED_LEADER_EPOCH if claimed < current else Code.UNKNOWN_LEADER_EPOCH)
+    if client_epoch != current_epoch and is_own(client_epoch):
+        raise KafkaError(Code.FENCED_LEADER_EPOCH if client_epoch < current_epoch else Code.UNKNOWN_LEADER_EPOCH)
 
 
-def lineage_of(topic: Topic, current: int, epoch: int, known: Callable[[], Iterable[int]]) -> int | None:
-    """The latest of the `known` lineages up to an epoch, or None if that is from before the topic got its name."""
-    if not is_own(epoch) or epoch >= epoch_of(topic.created_at, current):
-        return current
+def lineage_of(topic: Topic, current_lineage: int, epoch: int, lineages: Callable[[], Iterable[int]]) -> int | None:
+    """The latest of the `lineages` up to an epoch, or None if that is from before the topic got its name."""
+    if not is_own(epoch) or epoch >= epoch_of(topic.created_at, current_lineage):
+        return current_lineage
     if epoch + ORIGIN_S < max(epoch_s(topic.created_at, 0), topic.row.swap.first_epoch_s):
         return None
-    return max((number for number in known() if epoch_of(topic.created_at, number) <= epoch), default=0)
+    return max((number for number in lineages() if epoch_of(topic.created_at, number) <= epoch), default=0)
 
 
 def end_of_lineage(topic: Topic, offsets: PartitionOffsets, lineage: int | None) -> int:
@@ -54,9 +54,11 @@ def end_of_lineage(topic: Topic, offsets: PartitionOffsets, lineage: int | None)
     A position in an earlier topic is valid up to this one's first offset, because a fetch from there skips nothing.
     """
     if lineage is None:
-        found = topic.row.swap.continuation
-        if found is None or offsets.partition >= len(found.lowest):
+        continuation = topic.row.swap.continuation
+        if continuation is None or offsets.partition >= len(continuation.lowest):
             return 0
-        return found.starts[offsets.partition]
-    reused = None if lineage == offsets.lineage else topic.reader.check_lineage(offsets.partition, offsets.end, lineage)
-    return offsets.end if reused is None else reused
+        return continuation.starts[offsets.partition]
+    reused_from = (
+        None if lineage == offsets.lineage else topic.reader.check_lineage(offsets.partition, offsets.end, lineage)
+    )
+    return offsets.end if reused_from is None else reused_from

@@ -71,23 +71,23 @@ class _Cursor:
 class _Fetch:
     """Collects records over several polls, until there are enough."""
 
-    def __init__(self, client: Client, request: Request, reading: WaitingRead) -> None:
+    def __init__(self, client: Client, request: Request, waiting_read: WaitingRead) -> None:
         body = request.body
         self._request = request
         self._version = request.version
         client.quiet.clear()
         self._client = client
-        self._reading = reading
+        self._waiting_read = waiting_read
         self._min_bytes = max(body.min_bytes, 1)
-        self._room = min(body.max_bytes, RESPONSE_BYTES)
-        self._size = 0
+        self._free_bytes = min(body.max_bytes, RESPONSE_BYTES)
+        self._response_bytes = 0
         self._has_more = False  # a partition has records that did not fit
         self._is_full = False
         self._cursors: list[_Cursor] = []
         self._replies: list[Reply] = []
         self.hold_s = 0.0  # until the last poll's withheld records may be read
         for topic in body.topics:
-            replies = [{"partition_index": each.partition, "high_watermark": -1} for each in topic.partitions]
+            replies = [{"partition_index": partition.partition, "high_watermark": -1} for partition in topic.partitions]
             self._replies.append({"topic": topic.topic, "partitions": replies})
             self._cursors += [
                 _Cursor(topic.topic, p.partition, p.current_leader_epoch, p.fetch_offset, p.partition_max_bytes, reply)
@@ -95,132 +95,137 @@ class _Fetch:
             ]
         # The partition that has waited longest comes first, where a record of any size fits.
         client.fetches += 1
-        self._cursors.sort(key=self._last_turn)
+        self._cursors.sort(key=self._last_fetch_number)
 
-    def _last_turn(self, cursor: _Cursor) -> int:
-        served = self._client.served.get((cursor.name, cursor.partition))
-        return 0 if served is None else served.turn
+    def _last_fetch_number(self, cursor: _Cursor) -> int:
+        position = self._client.served.get((cursor.name, cursor.partition))
+        return 0 if position is None else position.turn
 
     def poll(self, wait: Wait) -> bool:
         """Read what has arrived, and return whether the response is due."""
-        # before the offsets are read
+        # The clock must be read before the offsets.
         now = store_time_us(self._client.state.store)
-        due = []
+        due_reads = []
         self.hold_s = 0.0
         self._is_full = False
         self._limit_room()
-        for cursor, part in self._parts(wait):
-            with self._reporting(cursor):
-                self._check(cursor, part)
-                topic = part.wanted.topic
-                if not (held_s := hold_s(topic.created_at, now)):
+        for cursor, read in self._poll_partitions(wait):
+            with self._reporting_errors(cursor):
+                self._check_cursor(cursor, read)
+                topic = read.wanted.topic
+                if not (delay_s := hold_s(topic.created_at, now)):
                     self._client.settled.add((topic.id, topic.created_at))
-                if part.offsets.end and held_s:
-                    self.hold_s = held_s
-                elif cursor.offset < part.offsets.end:
-                    due.append((cursor, part))
-        if due:
+                if read.offsets.end and delay_s:
+                    self.hold_s = delay_s
+                elif cursor.offset < read.offsets.end:
+                    due_reads.append((cursor, read))
+        if due_reads:
             # A read from a database or object storage can take long, so only its encoding occupies a slot.
             slot = self._client.state.conversions
             no_slot = contextlib.nullcontext()
-            is_local = all(_is_local(part) for _, part in due)
+            is_local = all(_is_local(read) for _, read in due_reads)
             with slot if is_local else no_slot:
-                self._fill(due, no_slot if is_local else slot)
-        if any(each.failed for each in self._cursors):
-            self._reading.stop()  # one more poll, in case the other partitions' offsets came from an earlier check
-        return self._has_more or self._size >= self._min_bytes
+                self._fill_response(due_reads, no_slot if is_local else slot)
+        if any(cursor.failed for cursor in self._cursors):
+            self._waiting_read.stop()  # one more poll, in case the other partitions' offsets came from an earlier check
+        return self._has_more or self._response_bytes >= self._min_bytes
 
     def _limit_room(self) -> None:
         """Responses get shorter as their memory runs out, so no consumer waits for a slower one."""
         memory = self._client.state.response_memory
-        free = memory.limit - memory.used
-        self._room = min(self._room, max(SMALL_BYTES - self._size, free // _MEMORY_SHARE))
+        free_memory = memory.limit - memory.used
+        self._free_bytes = min(self._free_bytes, max(SMALL_BYTES - self._response_bytes, free_memory // _MEMORY_SHARE))
 
-    def _fill(self, due: list[tuple[_Cursor, Part]], encoding: _Slot) -> None:
-        """Add the records of the parts in turn. Those that a full response has no room for are not read."""
+    def _fill_response(self, due_reads: list[tuple[_Cursor, Part]], encoding_slot: _Slot) -> None:
+        """Add the records of each read in turn. Those that a full response has no room for are not read."""
         self._limit_room()
-        before = self._size
-        reserved = max(self._room, 0)
-        self._client.responses.grow(reserved)
-        found = batches_of([part for _, part in due], METADATA)
-        for cursor, part in due:
-            if self._is_full or (self._size and self._room <= reserved // 32):
+        initial_bytes = self._response_bytes
+        reserved_bytes = max(self._free_bytes, 0)
+        self._client.responses.grow(reserved_bytes)
+        batch_streams = batches_of([read for _, read in due_reads], METADATA)
+        for cursor, read in due_reads:
+            if self._is_full or (self._response_bytes and self._free_bytes <= reserved_bytes // 32):
                 break
-            if cursor.position == self._client.withheld and self._withholds(cursor):
+            if cursor.position == self._client.withheld and self._withhold_large_record(cursor):
                 break
-            part.max_bytes = max(1, min(part.max_bytes, self._room))
-            with self._reporting(cursor):
-                self._advance(cursor, part, next(found), encoding)
-        self._client.responses.grow(self._size - before - reserved)
-        self._has_more = self._size > 0 and any(c.offset < part.offsets.end and not c.failed for c, part in due)
+            read.max_bytes = max(1, min(read.max_bytes, self._free_bytes))
+            with self._reporting_errors(cursor):
+                self._encode_records(cursor, read, next(batch_streams), encoding_slot)
+        self._client.responses.grow(self._response_bytes - initial_bytes - reserved_bytes)
+        self._has_more = self._response_bytes > 0 and any(
+            cursor.offset < read.offsets.end and not cursor.failed for cursor, read in due_reads
+        )
 
-    def _parts(self, wait: Wait, *, retry: bool = True) -> list[tuple[_Cursor, Part]]:
+    def _poll_partitions(self, wait: Wait, *, retry: bool = True) -> list[tuple[_Cursor, Part]]:
         """Read at every cursor that has not failed."""
         state = self._client.state
-        wanted = []
-        parts = []
+        read_requests = []
+        reads = []
         for cursor in self._open_cursors():
-            with self._reporting(cursor):
+            with self._reporting_errors(cursor):
                 self._client.caller.authorize("read", cursor.name)
-        with self._reporting(*self._open_cursors()):
-            found = state.topics(each.name for each in self._open_cursors())
-            topics = {name: _unmoving(topic) for name, topic in found.items()}
+        with self._reporting_errors(*self._open_cursors()):
+            shared_topics = state.topics(cursor.name for cursor in self._open_cursors())
+            topics = {name: _pin_topic(topic) for name, topic in shared_topics.items()}
             keep_offsets(state.store, topics.values())
             for cursor in self._open_cursors():
-                with self._reporting(cursor):
-                    wanted.append(self._wanted(cursor, topics))
-            parts = self._reading.poll(wanted, self._room, wait)
-        deleted = [each.wanted.topic.name for each in parts if _is_deleted(each)]
-        for name in deleted:  # its name may belong to a new topic
+                with self._reporting_errors(cursor):
+                    read_requests.append(self._plan_read(cursor, topics))
+            reads = self._waiting_read.poll(read_requests, self._free_bytes, wait)
+        deleted_names = [read.wanted.topic.name for read in reads if _is_deleted(read)]
+        for name in deleted_names:  # its name may belong to a new topic
             state.forget_topic(name)
         return (
-            self._parts(wait, retry=False) if deleted and retry else list(zip(self._open_cursors(), parts, strict=True))
+            self._poll_partitions(wait, retry=False)
+            if deleted_names and retry
+            else list(zip(self._open_cursors(), reads, strict=True))
         )
 
     def _open_cursors(self) -> list[_Cursor]:
-        return [each for each in self._cursors if not each.failed]
+        return [cursor for cursor in self._cursors if not cursor.failed]
 
-    def _wanted(self, cursor: _Cursor, topics: Mapping[str, Topic]) -> Wanted:
+    def _plan_read(self, cursor: _Cursor, topics: Mapping[str, Topic]) -> Wanted:
         if (topic := topics.get(cursor.name)) is None:
             raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
         if cursor.partition >= topic.partitions:
             self._client.state.forget_topic(cursor.name)
-            (topic := _unmoving(self._client.state.topic(cursor.name))).keep_offsets()
+            (topic := _pin_topic(self._client.state.topic(cursor.name))).keep_offsets()
         check_partition(cursor.partition, range(topic.partitions))
         self._switch_to_successor(cursor, topic)
-        served = self._served(cursor)
-        room = max(min(cursor.room, self._room), 1)
-        lineage = None if served is None or served.topic_id != topic.id else served.lineage
+        last_fetch = self._served_position(cursor)
+        room = max(min(cursor.room, self._free_bytes), 1)
+        lineage = None if last_fetch is None or last_fetch.topic_id != topic.id else last_fetch.lineage
         # Records that turn out not to fit have been read and encoded for nothing, so expect the size of the last ones.
-        rows = min((room - room // 16) // max(_MIN_RECORD_BYTES, served.record_bytes if served else 0) + 1, _MAX_ROWS)
+        record_bytes = max(_MIN_RECORD_BYTES, last_fetch.record_bytes if last_fetch else 0)
+        rows = min((room - room // 16) // record_bytes + 1, _MAX_ROWS)
         return Wanted(topic, cursor.partition, cursor.offset, lineage, rows, room, with_base=True)
 
     def _switch_to_successor(self, cursor: _Cursor, topic: Topic) -> None:
-        served = self._served(cursor)
-        if served is not None and served.topic_id == topic.id:
+        last_fetch = self._served_position(cursor)
+        if last_fetch is not None and last_fetch.topic_id == topic.id:
             return
-        if served is not None and not topic.row.keeps_offsets_of(served.topic_id):
-            found = topic.row.swap.continuation
-            if not found or cursor.partition >= len(found.starts):
+        if last_fetch is not None and not topic.row.keeps_offsets_of(last_fetch.topic_id):
+            continuation = topic.row.swap.continuation
+            if not continuation or cursor.partition >= len(continuation.starts):
                 return
             # Records of a marked topic only move to higher offsets, so the client can continue without skipping any.
-            is_same_table = bool(found.lowest) and served.row.origin == topic.row.origin
-            if not is_same_table and cursor.offset > found.starts[cursor.partition]:
+            is_same_table = bool(continuation.lowest) and last_fetch.row.origin == topic.row.origin
+            if not is_same_table and cursor.offset > continuation.starts[cursor.partition]:
                 return
             self._client.served.pop((cursor.name, cursor.partition))
-            served = None
-        offset = resume_at(topic.row, served.topic_id if served else None, cursor.partition, cursor.offset)
-        if served is not None:
-            self._client.served[cursor.name, cursor.partition] = served._replace(topic_id=topic.id, offset=offset)
+            last_fetch = None
+        offset = resume_at(topic.row, last_fetch.topic_id if last_fetch else None, cursor.partition, cursor.offset)
+        if last_fetch is not None:
+            self._client.served[cursor.name, cursor.partition] = last_fetch._replace(topic_id=topic.id, offset=offset)
         cursor.offset, cursor.is_moved = offset, cursor.is_moved or offset != cursor.offset
 
-    def _served(self, cursor: _Cursor) -> Served | None:
-        """Where the records came from that the client continues after. Old clients send no leader epoch."""
-        served = self._client.served.get((cursor.name, cursor.partition))
-        return served if served is not None and served.offset == cursor.offset and cursor.offset else None
+    def _served_position(self, cursor: _Cursor) -> Served | None:
+        """Return the end of the last fetch, if the cursor continues there. Old clients send no leader epoch."""
+        position = self._client.served.get((cursor.name, cursor.partition))
+        return position if position is not None and position.offset == cursor.offset and cursor.offset else None
 
     @contextlib.contextmanager
-    def _reporting(self, *cursors: _Cursor) -> Iterator[None]:
+    def _reporting_errors(self, *cursors: _Cursor) -> Iterator[None]:
         try:
             with self._client.translated():
                 yield
@@ -230,10 +235,10 @@ class _Fetch:
                     cursor.reply["error_code"] = error.code
                 cursor.failed = True
 
-    def _check(self, cursor: _Cursor, part: Part) -> None:
-        topic = part.wanted.topic
-        offsets = part.offsets
-        served = self._served(cursor)
+    def _check_cursor(self, cursor: _Cursor, read: Part) -> None:
+        topic = read.wanted.topic
+        offsets = read.offsets
+        last_fetch = self._served_position(cursor)
         check_epoch(cursor.epoch, epoch := epoch_of(topic.created_at, offsets.lineage))
         cursor.current_epoch = epoch
         if self._client.needs_idle_epochs and cursor.offset and not cursor.chunks:
@@ -243,10 +248,10 @@ class _Fetch:
             "last_stable_offset": offsets.end,
             "log_start_offset": offsets.start,
         }
-        loss = part.check()
-        if part.base is not None or topic.config.history_us:
+        loss = read.check()
+        if read.base is not None or topic.config.history_us:
             cursor.reply["log_start_offset"] = emptied_at(topic.row, cursor.partition)
-        if loss is not None or (served is not None and served.topic_id != topic.id):
+        if loss is not None or (last_fetch is not None and last_fetch.topic_id != topic.id):
             if not cursor.chunks:
                 self._client.served.pop((cursor.name, cursor.partition), None)
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
@@ -254,37 +259,42 @@ class _Fetch:
             topic.id,
             offsets.lineage,
             cursor.offset,
-            served.record_bytes if served else 0,
-            self._last_turn(cursor),
+            last_fetch.record_bytes if last_fetch else 0,
+            self._last_fetch_number(cursor),
             topic.row,
         )
 
-    def _advance(
-        self, cursor: _Cursor, part: Part, found: Iterator[pa.RecordBatch] | Loss | JjqError, encoding: _Slot
+    def _encode_records(
+        self,
+        cursor: _Cursor,
+        read: Part,
+        batches: Iterator[pa.RecordBatch] | Loss | JjqError,
+        encoding_slot: _Slot,
     ) -> None:
-        if isinstance(found, Loss):
-            raise found.error if found.kind == "missing" else KafkaError(Code.OFFSET_OUT_OF_RANGE)
-        if isinstance(found, JjqError):
-            raise found
-        topic = part.wanted.topic
-        epoch = epoch_of(topic.created_at, part.offsets.lineage)
-        for batch in found:
-            room = min(cursor.room, self._room)
-            with encoding:
+        if isinstance(batches, Loss):
+            raise batches.error if batches.kind == "missing" else KafkaError(Code.OFFSET_OUT_OF_RANGE)
+        if isinstance(batches, JjqError):
+            raise batches
+        topic = read.wanted.topic
+        epoch = epoch_of(topic.created_at, read.offsets.lineage)
+        for batch in batches:
+            room = min(cursor.room, self._free_bytes)
+            with encoding_slot:
                 chunks, count, end = encode_stored(topic, batch, cursor.offset, epoch, room)
-            if (size := sum(map(len, chunks))) > room and self._size:  # only a response's first record may exceed it
+            size = sum(map(len, chunks))
+            if size > room and self._response_bytes:  # only a response's first record may exceed it
                 self._is_full = not cursor.chunks  # the next fetch begins with this record
                 return
-            if size > max(room, SMALL_BYTES) and self._withholds(cursor):
+            if size > max(room, SMALL_BYTES) and self._withhold_large_record(cursor):
                 return
-            self._add(cursor, part, chunks, count, end)
+            self._add_chunks(cursor, read, chunks, count, end)
             if count < batch.num_rows or size >= room - room // 8:
                 return
-        if cursor.offset < part.position:  # the last records before the log were not kept in the base
-            marked = part.position >= part.offsets.end and self._version >= _MARKERS_FROM
-            self._add(cursor, part, [encode_gap(part.position, epoch, marked=marked)], 1, part.position)
+        if cursor.offset < read.position:  # the last records before the log were not kept in the base
+            needs_marker = read.position >= read.offsets.end and self._version >= _MARKERS_FROM
+            self._add_chunks(cursor, read, [encode_gap(read.position, epoch, marked=needs_marker)], 1, read.position)
 
-    def _withholds(self, cursor: _Cursor) -> bool:
+    def _withhold_large_record(self, cursor: _Cursor) -> bool:
         """Make the large record at a cursor wait, if other responses fill the memory. Returns whether it waits."""
         client = self._client
         memory = self._client.state.response_memory
@@ -294,20 +304,24 @@ class _Fetch:
             self._is_full = True
         return client.withheld is not None
 
-    def _add(self, cursor: _Cursor, part: Part, chunks: list[Buffer], records: int, end: int) -> None:
+    def _add_chunks(
+        self, cursor: _Cursor, read: Part, chunks: list[Buffer], record_count: int, end_offset: int
+    ) -> None:
         size = sum(map(len, chunks))
         cursor.chunks += chunks
-        cursor.offset = end
+        cursor.offset = end_offset
         cursor.room = cursor.room - size
         cursor.is_moved = False
-        self._size = self._size + size
-        self._room = self._room - size
-        topic = part.wanted.topic
-        served = Served(topic.id, part.offsets.lineage, end, size // records, self._client.fetches, topic.row)
-        self._client.served[cursor.name, cursor.partition] = served
+        self._response_bytes = self._response_bytes + size
+        self._free_bytes = self._free_bytes - size
+        topic = read.wanted.topic
+        position = Served(
+            topic.id, read.offsets.lineage, end_offset, size // record_count, self._client.fetches, topic.row
+        )
+        self._client.served[cursor.name, cursor.partition] = position
 
     def reply(self) -> Reply:
-        self._client.is_live = not self._has_more and self._size <= _LIVE_BYTES
+        self._client.is_live = not self._has_more and self._response_bytes <= _LIVE_BYTES
         for cursor in self._cursors:
             if cursor.is_moved and not cursor.failed:
                 cursor.chunks.append(
@@ -320,23 +334,23 @@ class _Fetch:
         return reply
 
 
-def _unmoving(topic: Topic) -> Topic:
+def _pin_topic(topic: Topic) -> Topic:
     """Producers share the broker's handles, and a push moves one to the successor of a corrected topic."""
     return copy.copy(topic).stay()
 
 
-def _is_local(part: Part) -> bool:
-    if part.is_live or part.reader.is_remote:
-        return part.is_live
+def _is_local(read: Part) -> bool:
+    if read.is_live or read.reader.is_remote:
+        return read.is_live
     try:
-        return not (base.key if (base := part.base) else any(each.cold_url for each in part.slices))
+        return not (snapshot.key if (snapshot := read.base) else any(log_slice.cold_url for log_slice in read.slices))
     except JjqError:  # the read reports it
         return True
 
 
-def _is_deleted(part: Part) -> bool:
+def _is_deleted(read: Part) -> bool:
     try:
-        part.check_name()
+        read.check_name()
     except JjqError as error:
         return isinstance(error, TopicDeleted)
     return False
@@ -352,14 +366,14 @@ async def fetch(client: Client, request: Request) -> Reply:
         if (reply := await fetch_live(client, request, deadline)) is not None:
             return reply
         wait_s = deadline - time.monotonic()
-    with internals(client.state.store).waiting_read(wait_s) as reading, contextlib.ExitStack() as waiting:
-        fetching = _Fetch(client, request, reading)
-        first = reading.next_attempt()
-        if await asyncio.to_thread(fetching.poll, first) or first.is_last:
-            return fetching.reply()
+    with internals(client.state.store).waiting_read(wait_s) as waiting_read, contextlib.ExitStack() as cleanup:
+        pending_fetch = _Fetch(client, request, waiting_read)
+        first_attempt = waiting_read.next_attempt()
+        if await asyncio.to_thread(pending_fetch.poll, first_attempt) or first_attempt.is_last:
+            return pending_fetch.reply()
         try:
-            waiting.enter_context(client.state.guard.subscription(client.caller))
+            cleanup.enter_context(client.state.guard.subscription(client.caller))
         except TooManyRequests:  # this client polls instead of being notified
-            await asyncio.sleep(reading.left_s)
-        await reading.until_in_thread(fetching.poll, lambda: fetching.hold_s or _MAX_WAIT_S)
-        return fetching.reply()
+            await asyncio.sleep(waiting_read.left_s)
+        await waiting_read.until_in_thread(pending_fetch.poll, lambda: pending_fetch.hold_s or _MAX_WAIT_S)
+        return pending_fetch.reply()

@@ -16,19 +16,19 @@ METADATA = ("_timestamp", "_key", "_headers")
 
 def encode_recent(topic: Topic, partition: int, recent: RecentBatch, epoch: int) -> bytes:
     """Encode all of a follower's batch."""
-    if found := recent.values(topic.schema_version):
-        stamps, keys, headers, *own = found
-        values = own[0] if topic.schema is None else few_to_values(topic, recent.codec.types, own)
-        records = zip([stamp // 1000 for stamp in stamps], keys, values, headers, strict=True)
+    if value_lists := recent.values(topic.schema_version):
+        timestamps, keys, headers, *data_columns = value_lists
+        values = data_columns[0] if topic.schema is None else few_to_values(topic, recent.codec.types, data_columns)
+        records = zip([stamp // 1000 for stamp in timestamps], keys, values, headers, strict=True)
         return encode_batches(recent.base, epoch, records, topic.config.timestamps == "broker", MAX_INT).data
     batch = recent.columns(topic.name, partition, topic.select(None), METADATA)
-    pieces = []
-    done = 0
-    while done < len(batch):
-        chunks, count, _ = encode_stored(topic, batch.slice(done), recent.base + done, epoch, 1 << 30)
-        pieces += chunks
-        done += count
-    return b"".join(pieces)
+    all_chunks = []
+    encoded_rows = 0
+    while encoded_rows < len(batch):
+        chunks, count, _ = encode_stored(topic, batch.slice(encoded_rows), recent.base + encoded_rows, epoch, 1 << 30)
+        all_chunks += chunks
+        encoded_rows += count
+    return b"".join(all_chunks)
 
 
 def encode_stored(
@@ -37,14 +37,16 @@ def encode_stored(
     """Encode the records that fit, but at least one. Returns the data, their number and the offset after them."""
     append_time = topic.config.timestamps == "broker"
     if batch.schema.names[-1] != "_offset":
-        chunks, count = encode_columns(offset, epoch, _columns(topic, batch), append_time, room)
+        chunks, count = encode_columns(offset, epoch, _to_kafka_columns(topic, batch), append_time, room)
         return chunks, count, offset + count
     offsets = batch["_offset"].to_pylist()  # the rows of a base
-    data, count = encode_sparse(offsets, epoch, _columns(topic, batch.drop_columns("_offset")), append_time, room)
+    data, count = encode_sparse(
+        offsets, epoch, _to_kafka_columns(topic, batch.drop_columns("_offset")), append_time, room
+    )
     return [data], count, offsets[count - 1] + 1
 
 
-def _columns(topic: Topic, batch: pa.RecordBatch) -> Columns:
+def _to_kafka_columns(topic: Topic, batch: pa.RecordBatch) -> Columns:
     *columns, timestamps, keys, headers = batch.columns
     values = (
         columns[0] if topic.schema is None else to_values(topic, dict(zip(batch.schema.names, columns, strict=False)))

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 
 MAX_ELEMENTS = 200_000  # array elements in one request
 
-_FIXED = {"bool": "?", "int8": "b", "int16": "h", "int32": "i", "int64": "q", "uuid": "16s"}
-_ZERO: dict[str, Any] = {"bool": False, "uuid": bytes(16), "string": "", "bytes": b"", "struct": None}
-_WORDS = {"null": None, "true": True}
+_FORMATS = {"bool": "?", "int8": "b", "int16": "h", "int32": "i", "int64": "q", "uuid": "16s"}
+_ZERO_VALUES: dict[str, Any] = {"bool": False, "uuid": bytes(16), "string": "", "bytes": b"", "struct": None}
+_LITERALS = {"null": None, "true": True}
 _INT16 = struct.Struct(">h")
 _INT32 = struct.Struct(">i")
-# before a nullable struct
+# One of these bytes precedes a nullable struct.
 _NULL = b"\xff"
 _PRESENT = b"\1"
 _LAST_VERSION = 1 << 15
@@ -43,34 +43,34 @@ def parse(definition: str) -> tuple[Field, ...]:
     of one such as `[]int32`, a struct with its fields between `{` and `}`, or an array of structs between `[` and `]`.
     """
 
-    def until_closed(tokens: Iterator[re.Match[str]]) -> Iterator[Field]:
-        for token in itertools.takewhile(lambda each: each[0] not in "]}", tokens):
-            name, first, last, nullable, written, default = token.groups()
-            kind = written.strip("[]{") or "struct"
-            is_array = written.startswith("[")
-            zero = [] if is_array else _ZERO.get(kind, 0)
+    def parse_struct(tokens: Iterator[re.Match[str]]) -> Iterator[Field]:
+        for token in itertools.takewhile(lambda token: token[0] not in "]}", tokens):
+            name, first_version, last_version, nullable, type_text, default = token.groups()
+            kind = type_text.strip("[]{") or "struct"
+            is_array = type_text.startswith("[")
+            zero = [] if is_array else _ZERO_VALUES.get(kind, 0)
             yield Field(
                 name,
                 kind,
                 is_array,
-                range(int(first or 0), int(last or _LAST_VERSION) + 1),
+                range(int(first_version or 0), int(last_version or _LAST_VERSION) + 1),
                 range(int(nullable[1:] or 0), _LAST_VERSION) if nullable else range(0),
-                zero if default is None else _WORDS[default] if default in _WORDS else int(default, 0),
-                tuple(until_closed(tokens)) if kind == "struct" else (),
+                zero if default is None else _LITERALS[default] if default in _LITERALS else int(default, 0),
+                tuple(parse_struct(tokens)) if kind == "struct" else (),
             )
 
-    return tuple(until_closed(_TOKEN.finditer(definition)))
+    return tuple(parse_struct(_TOKEN.finditer(definition)))
 
 
-def _runs(fields: tuple[Field, ...], version: int) -> Iterator[tuple[struct.Struct | None, list[Field]]]:
+def _group_fields(fields: tuple[Field, ...], version: int) -> Iterator[tuple[struct.Struct | None, list[Field]]]:
     """A version's fields. Neighbours of a fixed size come together with their format, and the others singly."""
-    present = (each for each in fields if version in each.versions)
-    for fixed, run in itertools.groupby(present, lambda each: each.kind in _FIXED and not each.is_array):
-        if fixed:
-            together = list(run)
-            yield struct.Struct(">" + "".join(_FIXED[each.kind] for each in together)), together
+    present_fields = (field for field in fields if version in field.versions)
+    for is_fixed, run in itertools.groupby(present_fields, lambda field: field.kind in _FORMATS and not field.is_array):
+        if is_fixed:
+            neighbours = list(run)
+            yield struct.Struct(">" + "".join(_FORMATS[field.kind] for field in neighbours)), neighbours
         else:
-            yield from ((None, [each]) for each in run)
+            yield from ((None, [field]) for field in run)
 
 
 class Input:
@@ -117,17 +117,17 @@ Reader = Callable[[Input], Any]
 
 def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> Reader:
     """A function that reads a struct as an object. Fields that the version lacks have their defaults."""
-    kind = type("Struct", (), {each.name: each.default for each in fields})
+    struct_class = type("Struct", (), {field.name: field.default for field in fields})
     steps: list[tuple[Any, Any, int]] = [
         (run[0].name, _value_reader(run[0], version, flexible), 0)
-        if fixed is None
-        else ([each.name for each in run], fixed.unpack_from, fixed.size)
-        for fixed, run in _runs(fields, version)
+        if layout is None
+        else ([field.name for field in run], layout.unpack_from, layout.size)
+        for layout, run in _group_fields(fields, version)
     ]
 
     def read(source: Input) -> Any:
-        found = kind()
-        values = found.__dict__
+        instance = struct_class()
+        values = instance.__dict__
         for names, step, size in steps:
             if size:
                 values.update(zip(names, step(source.data, source.position), strict=False))
@@ -136,7 +136,7 @@ def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> Reader:
                 values[names] = step(source)
         if flexible:
             source.skip_tags()
-        return found
+        return instance
 
     return read
 
@@ -146,16 +146,16 @@ def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
     is_text = field.kind == "string" and not field.is_array
     nullable = version in field.nullable
     prefix = _INT16 if is_text else _INT32
-    code = _FIXED.get(field.kind)
-    element = None
+    code = _FORMATS.get(field.kind)
+    read_element = None
     if field.fields:
-        element = present = reader(field.fields, version, flexible)
+        read_element = read_struct = reader(field.fields, version, flexible)
         if not field.is_array:
-            return lambda source: None if nullable and source.take(1) == _NULL else present(source)
+            return lambda source: None if nullable and source.take(1) == _NULL else read_struct(source)
     elif field.is_array and code is None:
-        element = _value_reader(field._replace(is_array=False, nullable=range(0)), version, flexible)
+        read_element = _value_reader(field._replace(is_array=False, nullable=range(0)), version, flexible)
 
-    rows = None if flexible else _rows_reader(field.fields, version)
+    read_rows = None if flexible else _rows_reader(field.fields, version)
 
     def read(source: Input) -> Any:
         if flexible:
@@ -170,10 +170,10 @@ def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
         if not field.is_array:
             return source.take(length).decode() if is_text else source.take(length)
         source.count(length)
-        if rows is not None:
-            return rows(source, length)
-        if element is not None:
-            return [element(source) for _ in range(length)]
+        if read_rows is not None:
+            return read_rows(source, length)
+        if read_element is not None:
+            return [read_element(source) for _ in range(length)]
         layout = f">{length}{code}"
         return list(struct.unpack(layout, source.take(struct.calcsize(layout))))
 
@@ -182,13 +182,13 @@ def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
 
 def _rows_reader(fields: tuple[Field, ...], version: int) -> Callable[[Input, int], list[Any]] | None:
     """For an array of structs with a fixed size, such as the partitions of a fetch. They are read as named tuples."""
-    runs = list(_runs(fields, version))
+    runs = list(_group_fields(fields, version))
     if len(runs) != 1 or (layout := runs[0][0]) is None:
         return None
-    members = {each.name: each.default for each in fields}
-    members |= {each.name: property(operator.itemgetter(number)) for number, each in enumerate(runs[0][1])}
-    kind = type("Struct", (tuple,), members | {"__slots__": ()})
-    return lambda source, count: list(map(kind, layout.iter_unpack(source.take(count * layout.size))))
+    members = {field.name: field.default for field in fields}
+    members |= {field.name: property(operator.itemgetter(number)) for number, field in enumerate(runs[0][1])}
+    struct_class = type("Struct", (tuple,), members | {"__slots__": ()})
+    return lambda source, count: list(map(struct_class, layout.iter_unpack(source.take(count * layout.size))))
 
 
 Writer = Callable[[Any, list[Any]], None]  # appends the parts of a value to a list
@@ -198,69 +198,69 @@ def writer(fields: tuple[Field, ...], version: int, flexible: bool) -> Writer:
     """A function that writes a struct from a dict. Omitted fields get their defaults."""
     steps: list[tuple[Any, Any, Any, bool]] = [
         (run[0].name, run[0].default, _value_writer(run[0], version, flexible), False)
-        if fixed is None
-        else ([each.name for each in run], [each.default for each in run], fixed.pack, True)
-        for fixed, run in _runs(fields, version)
+        if layout is None
+        else ([field.name for field in run], [field.default for field in run], layout.pack, True)
+        for layout, run in _group_fields(fields, version)
     ]
 
-    def write(values: Mapping[str, Any], parts: list[Any]) -> None:
+    def write(values: Mapping[str, Any], chunks: list[Any]) -> None:
         for names, defaults, step, is_fixed in steps:
             if is_fixed:
-                parts.append(step(*map(values.get, names, defaults)))
+                chunks.append(step(*map(values.get, names, defaults)))
             else:
-                step(values.get(names, defaults), parts)
+                step(values.get(names, defaults), chunks)
         if flexible:
-            parts.append(b"\0")  # no tagged fields
+            chunks.append(b"\0")  # no tagged fields
 
     return write
 
 
 def _value_writer(field: Field, version: int, flexible: bool) -> Writer:
     is_text = field.kind == "string" and not field.is_array
-    length = _compact_length if flexible else (_INT16 if is_text else _INT32).pack
-    code = _FIXED.get(field.kind)
-    element = None
+    encode_length = _encode_compact_length if flexible else (_INT16 if is_text else _INT32).pack
+    code = _FORMATS.get(field.kind)
+    write_element = None
     if field.fields:
-        element = writer(field.fields, version, flexible)
+        write_element = writer(field.fields, version, flexible)
         if not field.is_array:
-            return _nullable_struct(element) if version in field.nullable else element
+            return _nullable_struct_writer(write_element) if version in field.nullable else write_element
     elif field.is_array and code is None:
-        element = _value_writer(field._replace(is_array=False), version, flexible)
+        write_element = _value_writer(field._replace(is_array=False), version, flexible)
 
-    def write(value: Any, parts: list[Any]) -> None:
+    def write(value: Any, chunks: list[Any]) -> None:
         if value is None:
-            parts.append(length(-1))
-        elif element is not None:
-            parts.append(length(len(value)))
+            chunks.append(encode_length(-1))
+        elif write_element is not None:
+            chunks.append(encode_length(len(value)))
             if field.fields and value and type(value[0]) is bytes:  # structs that are already encoded
-                parts += value
+                chunks += value
                 return
-            for each in value:
-                element(each, parts)
+            for element in value:
+                write_element(element, chunks)
         elif code is not None:
-            parts += length(len(value)), struct.pack(f">{len(value)}{code}", *value)
+            chunks += encode_length(len(value)), struct.pack(f">{len(value)}{code}", *value)
         elif type(value) is list:  # bytes in pieces, which are then copied only once
-            parts += length(sum(map(len, value))), *value
+            chunks += encode_length(sum(map(len, value))), *value
         else:
             data = value.encode() if is_text else value
-            parts += length(len(data)), data
+            chunks += encode_length(len(data)), data
 
     return write
 
 
-def _nullable_struct(present: Writer) -> Writer:
-    def write(value: Any, parts: list[Any]) -> None:
-        parts.append(_NULL if value is None else _PRESENT)
+def _nullable_struct_writer(write_struct: Writer) -> Writer:
+    def write(value: Any, chunks: list[Any]) -> None:
+        chunks.append(_NULL if value is None else _PRESENT)
         if value is not None:
-            present(value, parts)
+            write_struct(value, chunks)
 
     return write
 
 
-def _compact_length(length: int) -> bytes:
+def _encode_compact_length(length: int) -> bytes:
     value = length + 1
-    encoded = b""
+    leading_bytes = b""
     while value >= 0x80:
-        encoded += (value & 0x7F | 0x80).to_bytes()
+        leading_bytes += (value & 0x7F | 0x80).to_bytes()
         value >>= 7
-    return encoded + value.to_bytes()
+    return leading_bytes + value.to_bytes()

@@ -23,27 +23,27 @@ def is_needed(api_versions: Request) -> bool:
     return bool(body and body.client_software_name == "kafka-python" and body.client_software_version.startswith("3."))
 
 
-def require_validation(client: Client, version: int, key: tuple[str, int], claimed: int, current: int) -> None:
+def require_validation(client: Client, version: int, key: tuple[str, int], client_epoch: int, epoch: int) -> None:
     """Fence a fetch that has no epoch, which makes the client validate its position in that partition.
 
     The client discards the epochs of a topic whose ID has changed. It is fenced only once in each epoch, so that it
     still makes progress if it never sends one.
     """
-    if claimed == NO_EPOCH and version >= _EPOCHS_FROM and client.fenced_epochs.get(key) != current:
-        client.fenced_epochs[key] = current
+    if client_epoch == NO_EPOCH and version >= _EPOCHS_FROM and client.fenced_epochs.get(key) != epoch:
+        client.fenced_epochs[key] = epoch
         raise KafkaError(Code.FENCED_LEADER_EPOCH)
 
 
 def add(fetch: Request, reply: Reply) -> None:
     """Give each idle partition an empty batch. The request's epoch is current, or the partition would have an error."""
-    for topic, answered in zip(fetch.body.topics, reply.get("responses", ()), strict=False):
-        for asked, partition in zip(topic.partitions, answered["partitions"], strict=True):
+    for topic, topic_reply in zip(fetch.body.topics, reply.get("responses", ()), strict=False):
+        for partition_request, partition in zip(topic.partitions, topic_reply["partitions"], strict=True):
             if not (partition.get("error_code") or partition.get("records")):
-                partition["records"] = empty_batch(asked)
+                partition["records"] = empty_batch(partition_request)
 
 
-def empty_batch(asked: Any) -> bytes:
+def empty_batch(query: Any) -> bytes:
     """The records for an idle partition of a request."""
-    if asked.fetch_offset > 0 and is_own(asked.current_leader_epoch):
-        return encode_gap(asked.fetch_offset, asked.current_leader_epoch, marked=False)
+    if query.fetch_offset > 0 and is_own(query.current_leader_epoch):
+        return encode_gap(query.fetch_offset, query.current_leader_epoch, marked=False)
     return b""

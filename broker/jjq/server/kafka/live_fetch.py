@@ -47,102 +47,102 @@ class _LiveFetch:
         self._request = request
         self._followers = followers_of(client.state.store)
         self._has_waited = False
-        self._room = 0  # the bytes that the running attempt may still encode
-        self._keys: set[tuple[str, int]] = set()
-        self._stale: list[ReaderPosition] = []  # the last attempt's positions, if their followers need a check
+        self._encodable_bytes = 0  # the bytes that the running attempt may still encode
+        self._partition_keys: set[tuple[str, int]] = set()
+        self._stale_positions: list[ReaderPosition] = []  # of the last attempt, if their followers need a check
         for topic in request.body.topics:
-            for asked in topic.partitions:
-                served = client.served.get((topic.topic, partition := asked.partition))
-                if served is None or served.offset != asked.fetch_offset:
+            for query in topic.partitions:
+                position = client.served.get((topic.topic, partition := query.partition))
+                if position is None or position.offset != query.fetch_offset:
                     raise _NotLive
-                self._keys.add((served.topic_id, partition))
+                self._partition_keys.add((position.topic_id, partition))
 
     async def answer(self, deadline: float) -> Reply | None:
-        began = time.monotonic()
+        now = time.monotonic()
         client = self._client
-        keys = self._keys
+        keys = self._partition_keys
         listener = client.listener
-        if listener is None or (keys != client.followed and (began > client.followed_until or keys - client.followed)):
-            listener = await self._follow(keys, began)
+        if listener is None or (keys != client.followed and (now > client.followed_until or keys - client.followed)):
+            listener = await self._tail_partitions(keys, now)
         if not listener.is_notified:
             raise _NotLive
-        return await Waiting(listener, deadline - time.monotonic()).until_async(self._attempt_anywhere)
+        return await Waiting(listener, deadline - time.monotonic()).until_async(self._try_on_loop_or_thread)
 
-    async def _follow(self, keys: set[tuple[str, int]], now: float) -> Listener:
+    async def _tail_partitions(self, keys: set[tuple[str, int]], now: float) -> Listener:
         client = self._client
-        wanted = frozenset(keys | client.followed if now < client.followed_until else keys)
-        listener = listen_to(client.state.store, lambda: wanted)
+        tailed_keys = frozenset(keys | client.followed if now < client.followed_until else keys)
+        listener = listen_to(client.state.store, lambda: tailed_keys)
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(listener.close)
             await asyncio.to_thread(listener.arm)
             on_failure.pop_all()
         client.stop_following()
         client.listener = listener
-        client.followed = wanted
+        client.followed = tailed_keys
         client.followed_until = now + _FOLLOW_S
         return listener
 
-    async def _attempt_anywhere(self, wait: Wait) -> Reply | None:
+    async def _try_on_loop_or_thread(self, wait: Wait) -> Reply | None:
         """Attempts on the event loop if that need not block, and otherwise in a thread."""
         try:
-            return self._attempt(wait, may_block=False)
+            return self._try_reply(wait, may_block=False)
         except WouldBlock:
-            stale = self._stale
-            self._stale = []
-        if stale:
-            await self._client.state.polls.update(stale, wait)
+            stale_positions = self._stale_positions
+            self._stale_positions = []
+        if stale_positions:
+            await self._client.state.polls.update(stale_positions, wait)
             with contextlib.suppress(WouldBlock):
-                return self._attempt(wait, may_block=False)
-        return await asyncio.to_thread(self._attempt, wait, may_block=True)
+                return self._try_reply(wait, may_block=False)
+        return await asyncio.to_thread(self._try_reply, wait, may_block=True)
 
-    def _attempt(self, wait: Wait, *, may_block: bool) -> Reply | None:
+    def _try_reply(self, wait: Wait, *, may_block: bool) -> Reply | None:
         """The response, if it is due."""
         client = self._client
         body = self._request.body
-        topics = self._topics(may_block)
-        remaining = iter(self._unread(topics, wait, may_block))
-        self._room = _RESPONSE_BYTES if may_block else _LOOP_BYTES
+        topics = self._resolve_topics(may_block)
+        tails = iter(self._read_tails(topics, wait, may_block))
+        self._encodable_bytes = _RESPONSE_BYTES if may_block else _LOOP_BYTES
         responses = []
-        reached = dict[tuple[str, int], Served]()
+        new_positions = dict[tuple[str, int], Served]()
         size = 0
         version = self._request.version
-        for requested, topic in zip(body.topics, topics, strict=True):
-            name = requested.topic
+        for topic_query, topic in zip(body.topics, topics, strict=True):
+            name = topic_query.topic
             replies = []
-            for asked, unread in zip(requested.partitions, remaining, strict=False):
-                if unread is None:
+            for query, tail in zip(topic_query.partitions, tails, strict=False):
+                if tail is None:
                     raise _NotLive
-                key = (name, asked.partition)
-                inputs = (version, asked, topic, unread.offsets)
-                if (quiet := client.quiet.get(key)) is not None and quiet[:-1] == inputs:
-                    replies.append(quiet.reply)
+                key = (name, query.partition)
+                inputs = (version, query, topic, tail.offsets)
+                if (idle_reply := client.quiet.get(key)) is not None and idle_reply[:-1] == inputs:
+                    replies.append(idle_reply.reply)
                     continue
-                records = self._records(topic, asked, unread, may_block)
-                end = unread.offsets.end
-                if (size := size + len(records)) > _RESPONSE_BYTES or len(records) > asked.partition_max_bytes:
+                records = self._encode_records(topic, query, tail, may_block)
+                end = tail.offsets.end
+                if (size := size + len(records)) > _RESPONSE_BYTES or len(records) > query.partition_max_bytes:
                     raise _NotLive
-                replies.append(self._reply(topic, asked, unread, records))
+                replies.append(self._encode_partition_reply(topic, query, tail, records))
                 if records:
-                    record_bytes = len(records) // (end - asked.fetch_offset)
-                    reached[key] = Served(
-                        topic.id, unread.offsets.lineage, end, record_bytes, client.fetches + 1, topic.row
+                    record_bytes = len(records) // (end - query.fetch_offset)
+                    new_positions[key] = Served(
+                        topic.id, tail.offsets.lineage, end, record_bytes, client.fetches + 1, topic.row
                     )
                 else:
                     client.quiet[key] = Quiet(*inputs, replies[-1])
             responses.append({"topic": name, "partitions": replies})
         is_due = size >= max(body.min_bytes, 1) or wait.is_last
-        if (is_due or self._has_waited) and not all(client.caller.is_granted("read", each.name) for each in topics):
+        if (is_due or self._has_waited) and not all(client.caller.is_granted("read", topic.name) for topic in topics):
             raise _NotLive
         self._has_waited = True
         if is_due:
-            self._charge(size)
-            client.served |= reached
+            self._charge_response_memory(size)
+            client.served |= new_positions
             client.fetches += 1
         return {"responses": responses} if is_due else None
 
-    def _topics(self, may_block: bool) -> list[Topic]:
+    def _resolve_topics(self, may_block: bool) -> list[Topic]:
         client = self._client
-        names = [requested.topic for requested in self._request.body.topics]
+        names = [topic_query.topic for topic_query in self._request.body.topics]
         topics = []
         for topic in map(client.state.topics(names).get if may_block else client.state.recent_topic, names):
             if topic is None:
@@ -152,54 +152,54 @@ class _LiveFetch:
             topics.append(topic)
         return topics
 
-    def _unread(self, topics: list[Topic], wait: Wait, may_block: bool) -> list[Unread | None]:
+    def _read_tails(self, topics: list[Topic], wait: Wait, may_block: bool) -> list[Unread | None]:
         positions: list[ReaderPosition] = []
-        for requested, topic in zip(self._request.body.topics, topics, strict=True):
+        for topic_query, topic in zip(self._request.body.topics, topics, strict=True):
             row = topic.row
-            name = requested.topic
-            for asked in requested.partitions:
-                served = self._client.served[name, asked.partition]
-                if served.topic_id != row.id or name != row.name:
+            name = topic_query.topic
+            for query in topic_query.partitions:
+                position = self._client.served[name, query.partition]
+                if position.topic_id != row.id or name != row.name:
                     raise _NotLive
-                positions.append((row, asked.partition, served.offset, served.lineage))
+                positions.append((row, query.partition, position.offset, position.lineage))
         try:
             return self._followers.unread(positions, wait, may_block=may_block)
         except WouldBlock:
-            self._stale = positions
+            self._stale_positions = positions
             raise
 
-    def _records(self, topic: Topic, asked: Any, unread: Unread, may_block: bool) -> bytes:
-        served = self._client.served[topic.name, asked.partition]
-        claimed = asked.current_leader_epoch
-        if topic.id != served.topic_id:
+    def _encode_records(self, topic: Topic, query: Any, tail: Unread, may_block: bool) -> bytes:
+        position = self._client.served[topic.name, query.partition]
+        client_epoch = query.current_leader_epoch
+        if topic.id != position.topic_id:
             raise _NotLive
-        if claimed != (epoch := epoch_of(topic.created_at, served.lineage)) and is_own(claimed):
+        if client_epoch != (epoch := epoch_of(topic.created_at, position.lineage)) and is_own(client_epoch):
             raise _NotLive
         chunks = []
-        for batch in unread.batches:
-            if batch.base < served.offset:
+        for batch in tail.batches:
+            if batch.base < position.offset:
                 raise _NotLive
-            form = "kafka", epoch, topic.schema_version, topic.config.timestamps
-            if (data := batch.forms.get(form)) is None:
-                self._room -= batch.size
-                if self._room < 0:
+            cache_key = "kafka", epoch, topic.schema_version, topic.config.timestamps
+            if (data := batch.forms.get(cache_key)) is None:
+                self._encodable_bytes -= batch.size
+                if self._encodable_bytes < 0:
                     raise _NotLive if may_block else WouldBlock
-                data = batch.forms[form] = encode_recent(topic, asked.partition, batch, epoch)
+                data = batch.forms[cache_key] = encode_recent(topic, query.partition, batch, epoch)
             chunks.append(data)
         return b"".join(chunks)
 
-    def _reply(self, topic: Topic, asked: Any, unread: Unread, records: bytes) -> bytes:
-        offsets = unread.offsets
+    def _encode_partition_reply(self, topic: Topic, query: Any, tail: Unread, records: bytes) -> bytes:
+        offsets = tail.offsets
         reply = {
             "partition_index": offsets.partition,
             "high_watermark": offsets.end,
             "last_stable_offset": offsets.end,
             "log_start_offset": emptied_at(topic.row, offsets.partition) if topic.config.history_us else offsets.start,
-            "records": records or (idle_epochs.empty_batch(asked) if self._client.needs_idle_epochs else b""),
+            "records": records or (idle_epochs.empty_batch(query) if self._client.needs_idle_epochs else b""),
         }
         return encode_partition(self._request, reply)
 
-    def _charge(self, size: int) -> None:
+    def _charge_response_memory(self, size: int) -> None:
         memory = self._client.state.response_memory
         if size > self._request.body.max_bytes or size > max(SMALL_BYTES, (memory.limit - memory.used) // 8):
             raise _NotLive

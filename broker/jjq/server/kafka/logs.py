@@ -24,9 +24,11 @@ def describe_log_dirs(client: Client, request: Request) -> Reply:
     Each broker lists the partitions that it leads, so the sizes from all brokers add up to the store's.
     """
     nodes = client.state.nodes()
-    asked = request.body.topics
-    wanted = None if asked is None else {(entry.topic, number) for entry in asked for number in entry.partitions}
-    names = None if wanted is None else {name for name, _ in wanted}
+    queries = request.body.topics
+    requested_keys = (
+        None if queries is None else {(query.topic, number) for query in queries for number in query.partitions}
+    )
+    names = None if requested_keys is None else {name for name, _ in requested_keys}
 
     def is_listed(topic: Topic) -> bool:
         return (names is None or topic.name in names) and client.caller.can(ANY, topic.name)
@@ -35,41 +37,41 @@ def describe_log_dirs(client: Client, request: Request) -> Reply:
         sizes = []
         for partition in topic.describe()["partitions"]:
             number = partition["partition"]
-            is_wanted = wanted is None or (topic.name, number) in wanted
+            is_wanted = requested_keys is None or (topic.name, number) in requested_keys
             if is_wanted and replicas.leader(nodes, topic.name, number) == nodes.own.id:
                 sizes.append({"partition_index": number, "partition_size": partition["bytes"]})
         return {"name": topic.name, "partitions": sizes}
 
-    listed = filter(is_listed, client.state.store.topics())
-    descriptions = describe_existing(listed, describe, damaged=[])
+    visible_topics = filter(is_listed, client.state.store.topics())
+    descriptions = describe_existing(visible_topics, describe, damaged=[])
     topics = [description for description in descriptions if description["partitions"]]
     return {"results": [{"log_dir": _LOG_DIR, "topics": topics}]}
 
 
 def delete_records(client: Client, request: Request) -> Reply:
     topics = []
-    for each in request.body.topics:
-        replies = [{"partition_index": p.partition_index, "low_watermark": -1} for p in each.partitions]
-        shared: Reply = {}
-        with outcome(client, shared, Code.POLICY_VIOLATION, message=False):  # as Kafka's for a compacted topic
-            client.caller.authorize("topic.trim", each.name)
-            _trim(client.state.store.topic(each.name), each.partitions, replies)
-        topics.append({"name": each.name, "partitions": [shared | reply for reply in replies]})
+    for topic in request.body.topics:
+        replies = [{"partition_index": p.partition_index, "low_watermark": -1} for p in topic.partitions]
+        topic_outcome: Reply = {}
+        with outcome(client, topic_outcome, Code.POLICY_VIOLATION, message=False):  # as Kafka's for a compacted topic
+            client.caller.authorize("topic.trim", topic.name)
+            _trim_partitions(client.state.store.topic(topic.name), topic.partitions, replies)
+        topics.append({"name": topic.name, "partitions": [topic_outcome | reply for reply in replies]})
     return {"topics": topics}
 
 
-def _trim(topic: Topic, asked: Sequence[Any], replies: Sequence[Reply]) -> None:
+def _trim_partitions(topic: Topic, requests: Sequence[Any], replies: Sequence[Reply]) -> None:
     topic.keep_offsets()
-    ends = {each.partition: each.end for each in topic.offsets()}
-    offsets = {}
-    for each, reply in zip(asked, replies, strict=True):
-        if (end := ends.get(each.partition_index)) is None:
+    end_offsets = {offsets.partition: offsets.end for offsets in topic.offsets()}
+    trim_offsets = {}
+    for request, reply in zip(requests, replies, strict=True):
+        if (end := end_offsets.get(request.partition_index)) is None:
             reply["error_code"] = Code.UNKNOWN_TOPIC_OR_PARTITION
-        elif not _END <= each.offset <= end:
+        elif not _END <= request.offset <= end:
             reply["error_code"] = Code.OFFSET_OUT_OF_RANGE
         else:
-            offsets[each.partition_index] = end if each.offset == _END else each.offset
-    starts = topic.trim(offsets)
+            trim_offsets[request.partition_index] = end if request.offset == _END else request.offset
+    start_offsets = topic.trim(trim_offsets)
     for reply in replies:
         if "error_code" not in reply:
-            reply["low_watermark"] = starts[reply["partition_index"]]
+            reply["low_watermark"] = start_offsets[reply["partition_index"]]

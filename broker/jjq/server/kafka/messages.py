@@ -17,9 +17,9 @@ __all__ = ["APIS", "PRODUCE"]
 Reply = dict[str, Any]
 
 _HEADER = struct.Struct(">hhih")  # API key, version, correlation ID, length of the client ID
-_MALFORMED = (struct.error, IndexError, ValueError)
+_DECODE_ERRORS = (struct.error, IndexError, ValueError)
 _read_subscription = fields.reader(fields.parse("version:int16 topics:[]string"), 0, False)
-_read_owned = fields.reader(
+_read_owned_partitions = fields.reader(
     fields.parse("version:int16 topics:[]string user_data?:bytes owned:[topic:string partitions:[]int32]"), 0, False
 )
 _read_assignment = fields.reader(fields.parse("version:int16 topics:[topic:string partitions:[]int32]"), 0, False)
@@ -52,8 +52,8 @@ def decode(frame: bytes) -> Request:
         client_id = source.take(max(length, 0)).decode(errors="replace")
         if version >= api.first_flexible:
             source.skip_tags()
-        return Request(api, version, correlation_id, client_id, _reader(api, version)(source))
-    except _MALFORMED as error:
+        return Request(api, version, correlation_id, client_id, _request_reader(api, version)(source))
+    except _DECODE_ERRORS as error:
         raise ProtocolError(f"malformed request: {error}") from error
 
 
@@ -61,49 +61,49 @@ def encode(request: Request, reply: Reply) -> bytearray:
     """Encode the response to a request, with its length prefix."""
     api = request.api
     version = request.version
-    parts = [bytes(9 if version >= api.first_flexible and api is not API_VERSIONS else 8)]  # ends with no tags
-    _writer(api, version)(reply, parts)
-    frame = bytearray().join(parts)
+    chunks = [bytes(9 if version >= api.first_flexible and api is not API_VERSIONS else 8)]  # ends with no tags
+    _response_writer(api, version)(reply, chunks)
+    frame = bytearray().join(chunks)
     struct.pack_into(">ii", frame, 0, len(frame) - 4, request.correlation_id)
     return frame
 
 
 def encode_partition(request: Request, reply: Reply) -> bytes:
     """Encode one partition of a response. A reply may list such values instead of dicts."""
-    parts: list[bytes] = []
-    _partition_writer(request.api, request.version)(reply, parts)
-    return b"".join(parts)
+    chunks: list[bytes] = []
+    _partition_writer(request.api, request.version)(reply, chunks)
+    return b"".join(chunks)
 
 
 @functools.cache
 def _partition_writer(api: Api, version: int) -> fields.Writer:
-    (found,) = (inner for outer in api.response for inner in outer.fields if inner.name == "partitions")
-    return fields.writer(found.fields, version, version >= api.first_flexible)
+    (partitions_field,) = (inner for outer in api.response for inner in outer.fields if inner.name == "partitions")
+    return fields.writer(partitions_field.fields, version, version >= api.first_flexible)
 
 
 @functools.cache
-def _reader(api: Api, version: int) -> fields.Reader:
+def _request_reader(api: Api, version: int) -> fields.Reader:
     return fields.reader(api.request, version, version >= api.first_flexible)
 
 
 @functools.cache
-def _writer(api: Api, version: int) -> fields.Writer:
+def _response_writer(api: Api, version: int) -> fields.Writer:
     return fields.writer(api.response, version, version >= api.first_flexible)
 
 
 def assigned_partitions(assignment: bytes) -> dict[str, list[int]]:
     """The partitions in a consumer's assignment, by topic. Only clients rely on it, so a malformed one has none."""
     try:
-        return {each.topic: sorted(each.partitions) for each in _read_assignment(fields.Input(assignment, 0)).topics}
-    except _MALFORMED:
+        return {topic.topic: sorted(topic.partitions) for topic in _read_assignment(fields.Input(assignment, 0)).topics}
+    except _DECODE_ERRORS:
         return {}
 
 
 def owns_partitions(subscription: bytes) -> bool:
     """Whether a consumer's JoinGroup metadata lists partitions that it still holds. Version 0 has no such list."""
     try:
-        return any(each.partitions for each in _read_owned(fields.Input(subscription, 0)).owned)
-    except _MALFORMED:
+        return any(topic.partitions for topic in _read_owned_partitions(fields.Input(subscription, 0)).owned)
+    except _DECODE_ERRORS:
         return False
 
 
@@ -111,5 +111,5 @@ def subscribed_topics(subscription: bytes) -> frozenset[str]:
     """The topics in a consumer's JoinGroup metadata, which begins with a version and that list. Raises ValueError."""
     try:
         return frozenset(_read_subscription(fields.Input(subscription, 0)).topics)
-    except _MALFORMED as error:
+    except _DECODE_ERRORS as error:
         raise ValueError(f"malformed subscription: {error}") from error

@@ -39,20 +39,20 @@ class Partitions:
         self._offsets: dict[str, TopicOffsets] = {}
         self._lineages = functools.cache(functools.partial(lineage_numbers, client.state.store))
         self._now = store_time_us(client.state.store)  # before the offsets are read
-        allowed = [
-            name for name in dict.fromkeys(names) if self._attempt(name, client.caller.authorize, operation, name)
+        allowed_names = [
+            name for name in dict.fromkeys(names) if self._try_for_topic(name, client.caller.authorize, operation, name)
         ]
         try:
-            self._load(allowed)
+            self._load_offsets(allowed_names)
         except DamagedSegment:  # the other topics are still served
-            for name in allowed:
-                self._attempt(name, self._load, [name])
+            for name in allowed_names:
+                self._try_for_topic(name, self._load_offsets, [name])
 
-    def _load(self, names: list[str]) -> None:
+    def _load_offsets(self, names: list[str]) -> None:
         if names:
             self._offsets |= self._client.state.kept_offsets(names)
 
-    def _attempt(self, name: str, call: Callable[..., object], *arguments: object) -> bool:
+    def _try_for_topic(self, name: str, call: Callable[..., object], *arguments: object) -> bool:
         try:
             with self._client.translated():
                 call(*arguments)
@@ -64,11 +64,11 @@ class Partitions:
         """Raises KafkaError or JjqError. `epoch` is the leader epoch that the client believes to be current."""
         if name in self._errors:
             raise KafkaError(self._errors[name].code)
-        if (found := self._offsets.get(name)) is None:
+        if (topic_offsets := self._offsets.get(name)) is None:
             raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
-        check_partition(partition, found.partitions)
-        topic = self._client.state.topic(name, found.id)
-        offsets = found.partitions[partition]
+        check_partition(partition, topic_offsets.partitions)
+        topic = self._client.state.topic(name, topic_offsets.id)
+        offsets = topic_offsets.partitions[partition]
         check_epoch(epoch, epoch_of(topic.created_at, offsets.lineage))
         return topic, offsets
 
@@ -80,9 +80,9 @@ class Partitions:
 
 
 async def list_offsets(client: Client, request: Request) -> Reply:
-    reply, held_s = await asyncio.to_thread(_list_offsets, client, request)
-    if held_s:
-        await asyncio.sleep(held_s)
+    reply, delay_s = await asyncio.to_thread(_list_offsets, client, request)
+    if delay_s:
+        await asyncio.sleep(delay_s)
         reply, _ = await asyncio.to_thread(_list_offsets, client, request)
     return reply
 
@@ -90,53 +90,53 @@ async def list_offsets(client: Client, request: Request) -> Reply:
 def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
     """The reply, and the seconds to wait before computing it again because a topic is too new, or 0."""
     client.check_token()
-    partitions = Partitions(client, (each.name for each in request.body.topics))
-    holds = [0.0]
-    by_time: dict[tuple[str, int], set[int]] = {}
+    partitions = Partitions(client, (topic.name for topic in request.body.topics))
+    delays_s = [0.0]
+    partitions_by_time: dict[tuple[str, int], set[int]] = {}
     for topic in request.body.topics:
-        for each in topic.partitions:
-            by_time.setdefault((topic.name, each.timestamp), set()).add(each.partition_index)
+        for query in topic.partitions:
+            partitions_by_time.setdefault((topic.name, query.timestamp), set()).add(query.partition_index)
 
     @functools.cache
     def seek_together(topic: Topic, milliseconds: int) -> dict[int, tuple[int, int]]:
-        numbers = sorted(each for each in by_time[topic.name, milliseconds] if 0 <= each < topic.partitions)
+        numbers = sorted(p for p in partitions_by_time[topic.name, milliseconds] if 0 <= p < topic.partitions)
         try:
-            return _seek(topic, numbers, milliseconds)
+            return _seek_by_time(topic, numbers, milliseconds)
         except (DamagedSegment, DataLoss):  # each partition then reports its own error
             return {}
 
-    highest_of = functools.cache(highest_times)
-    bases = functools.cache(lambda topic: bases_of(topic) if may_have_bases(topic) else {})
+    highest_times_of = functools.cache(highest_times)
+    snapshots_of = functools.cache(lambda topic: bases_of(topic) if may_have_bases(topic) else {})
 
     def offset_at(topic: Topic, offsets: PartitionOffsets, milliseconds: int) -> tuple[int, int]:
-        if milliseconds == _EARLIEST and offsets.start and (base := bases(topic).get(offsets.partition)):
-            return base.start, NO_TIMESTAMP
+        if milliseconds == _EARLIEST and offsets.start and (snapshot := snapshots_of(topic).get(offsets.partition)):
+            return snapshot.start, NO_TIMESTAMP
         if milliseconds in (_LATEST, _EARLIEST):
             return offsets.end if milliseconds == _LATEST else offsets.start, NO_TIMESTAMP
         if milliseconds == _HIGHEST_TIMESTAMP:
-            if (highest := highest_of(topic).get(offsets.partition)) is None:
+            if (highest_us := highest_times_of(topic).get(offsets.partition)) is None:
                 return -1, NO_TIMESTAMP
-            return _seek(topic, [offsets.partition], highest // 1000)[offsets.partition]
+            return _seek_by_time(topic, [offsets.partition], highest_us // 1000)[offsets.partition]
         if milliseconds < 0:
             raise KafkaError(Code.UNSUPPORTED_VERSION)
-        found = seek_together(topic, milliseconds).get(offsets.partition)
-        return found or _seek(topic, [offsets.partition], milliseconds)[offsets.partition]
+        first_record = seek_together(topic, milliseconds).get(offsets.partition)
+        return first_record or _seek_by_time(topic, [offsets.partition], milliseconds)[offsets.partition]
 
-    def answer(name: str, asked: Any) -> Reply:
-        reply: Reply = {"partition_index": asked.partition_index}
+    def answer(name: str, query: Any) -> Reply:
+        reply: Reply = {"partition_index": query.partition_index}
         try:
             with client.translated():
-                topic, offsets = partitions.find(name, asked.partition_index, asked.current_leader_epoch)
-                reply["offset"], reply["timestamp"] = offset_at(topic, offsets, asked.timestamp)
-                served = client.served.get(key := (name, asked.partition_index))
+                topic, offsets = partitions.find(name, query.partition_index, query.current_leader_epoch)
+                reply["offset"], reply["timestamp"] = offset_at(topic, offsets, query.timestamp)
+                position = client.served.get(key := (name, query.partition_index))
                 if (
-                    served is not None
-                    and served.offset == reply["offset"] < offsets.end
-                    and served.topic_id != topic.id
+                    position is not None
+                    and position.offset == reply["offset"] < offsets.end
+                    and position.topic_id != topic.id
                 ):
                     del client.served[key]  # a fetch from there is now a seek, which no correction may move
                 if reply["offset"] > 0:
-                    holds.append(partitions.hold_s(topic, offsets))
+                    delays_s.append(partitions.hold_s(topic, offsets))
                 if reply["offset"] >= 0:
                     reply["leader_epoch"] = epoch_of(topic.created_at, offsets.lineage)
         except KafkaError as error:
@@ -144,38 +144,39 @@ def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
         return reply
 
     topics = [
-        {"name": topic.name, "partitions": [answer(topic.name, each) for each in topic.partitions]}
+        {"name": topic.name, "partitions": [answer(topic.name, query) for query in topic.partitions]}
         for topic in request.body.topics
     ]
-    return {"topics": topics}, max(holds)
+    return {"topics": topics}, max(delays_s)
 
 
-def _seek(topic: Topic, partitions: list[int], milliseconds: int) -> dict[int, tuple[int, int]]:
+def _seek_by_time(topic: Topic, partitions: list[int], milliseconds: int) -> dict[int, tuple[int, int]]:
     """Each partition's first offset at or after a time, and its timestamp."""
-    found = first_records(topic, partitions, min(milliseconds * 1000, MAX_INT))
-    return dict.fromkeys(partitions, (-1, NO_TIMESTAMP)) | {p: (at, us // 1000) for p, (at, us) in found.items()}
+    records = first_records(topic, partitions, min(milliseconds * 1000, MAX_INT))
+    defaults = dict.fromkeys(partitions, (-1, NO_TIMESTAMP))
+    return defaults | {p: (offset, us // 1000) for p, (offset, us) in records.items()}
 
 
 def offset_for_leader_epoch(client: Client, request: Request) -> Reply:
     """After the epoch has changed, a consumer asks how much of what it read is still valid, and goes back there."""
-    partitions = Partitions(client, (each.topic for each in request.body.topics))
+    partitions = Partitions(client, (topic.topic for topic in request.body.topics))
 
-    def answer(name: str, asked: Any) -> Reply:
-        reply: Reply = {"partition": asked.partition}
+    def answer(name: str, query: Any) -> Reply:
+        reply: Reply = {"partition": query.partition}
         try:
             with client.translated():
-                topic, offsets = partitions.find(name, asked.partition, asked.current_leader_epoch)
+                topic, offsets = partitions.find(name, query.partition, query.current_leader_epoch)
                 reply["end_offset"] = end_of_lineage(
-                    topic, offsets, partitions.lineage_of(topic, offsets, asked.leader_epoch)
+                    topic, offsets, partitions.lineage_of(topic, offsets, query.leader_epoch)
                 )
-                reply["leader_epoch"] = min(asked.leader_epoch, epoch_of(topic.created_at, offsets.lineage))
+                reply["leader_epoch"] = min(query.leader_epoch, epoch_of(topic.created_at, offsets.lineage))
         except KafkaError as error:
             reply["error_code"] = error.code
         return reply
 
     return {
         "topics": [
-            {"topic": topic.topic, "partitions": [answer(topic.topic, each) for each in topic.partitions]}
+            {"topic": topic.topic, "partitions": [answer(topic.topic, query) for query in topic.partitions]}
             for topic in request.body.topics
         ]
     }

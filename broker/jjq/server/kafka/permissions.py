@@ -17,5 +17,5 @@ def on_topic(caller: Caller, name: str) -> int:
 
 
 def on_cluster(caller: Caller) -> int:
-    granted = _CREATE * caller.can("admin", None) | _IDEMPOTENT_WRITE * caller.can_somewhere("write")
-    return _DESCRIBE | _DESCRIBE_CONFIGS | granted
+    granted_bits = _CREATE * caller.can("admin", None) | _IDEMPOTENT_WRITE * caller.can_somewhere("write")
+    return _DESCRIBE | _DESCRIBE_CONFIGS | granted_bits

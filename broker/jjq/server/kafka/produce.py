@@ -70,7 +70,7 @@ class NoMemory(Exception):
     """A request cannot be decoded until the connection's memory is admitted. Call `ProduceGroup.read` again then."""
 
 
-class _Received(NamedTuple):
+class _ReceivedBatch(NamedTuple):
     """A batch that awaits decoding. `budget` is its request's."""
 
     topic: Topic
@@ -82,7 +82,7 @@ class _Received(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Write:
+class _PartitionWrite:
     topic: Topic
     partition: int
     request: Append
@@ -102,22 +102,22 @@ class ProduceGroup:
     def __init__(self, client: Client, memory: Hold) -> None:
         self._client = client
         self._memory = memory
-        self._decoded = self._charged = 0  # bytes of memory
+        self._decoded_bytes = self._charged_bytes = 0  # bytes of memory
         self.largest = 0  # the size of the largest batch
         self.small_batches: list[str] = []  # the topic of each
-        self._received: list[_Received] = []
-        self._undecoded: deque[list[_Received]] = deque()
+        self._received_batches: list[_ReceivedBatch] = []
+        self._undecoded_groups: deque[list[_ReceivedBatch]] = deque()
         self._joint_budget = Budget(0, use_memory=self._use_memory)  # for the headers of batches that are joined
-        self._writes: list[_Write] = []
-        self._transaction: str | None = None  # the transactional ID of all its requests
+        self._writes: list[_PartitionWrite] = []
+        self._transactional_id: str | None = None  # the transactional ID of all its requests
         self._has_begun = False  # it was charged to the token's rate, and may be partly written
-        self._records = self._bytes = self._batches = 0
+        self._record_count = self._body_bytes = self._batch_count = 0
         self.replies: list[tuple[Request, Reply]] = []
         self.hold_s = math.inf  # how long the requests can wait without their client sending them again
 
     @property
     def is_read(self) -> bool:
-        return bool(self.replies) and not self._undecoded
+        return bool(self.replies) and not self._undecoded_groups
 
     @property
     def wants_more(self) -> bool:
@@ -131,36 +131,40 @@ class ProduceGroup:
     @property
     def is_small(self) -> bool:
         """Whether the shared writer may append it."""
-        return self._transaction is None and self._bytes <= LARGE_WRITE_BYTES
+        return self._transactional_id is None and self._body_bytes <= LARGE_WRITE_BYTES
 
     @property
     def _has_room(self) -> bool:
-        return self._bytes < _GROUP_BYTES and self._batches < _GROUP_BATCHES
+        return self._body_bytes < _GROUP_BYTES and self._batch_count < _GROUP_BATCHES
 
     def read(self, frames: deque[bytes]) -> None:
         """Take and decode requests, and at least one in the first call. Raises ProtocolError or NoMemory.
 
         It can run under `without_blocking`, and continues after WouldBlock.
         """
-        if not self._undecoded:
-            self._take(frames)
-            self.small_batches += [got.topic.name for got in self._received if len(got.batch.body) < SMALL_BYTES]
-            self._undecoded = _joinable(self._received)
-            self._received = []
-        while self._undecoded:
-            group = self._undecoded[0]
+        if not self._undecoded_groups:
+            self._take_requests(frames)
+            self.small_batches += [
+                received_batch.topic.name
+                for received_batch in self._received_batches
+                if len(received_batch.batch.body) < SMALL_BYTES
+            ]
+            self._undecoded_groups = _group_small_batches(self._received_batches)
+            self._received_batches = []
+        while self._undecoded_groups:
+            group = self._undecoded_groups[0]
             budget = self._joint_budget if len(group) > 1 else group[0].budget
-            before = self._decoded, budget.items
+            savepoint = self._decoded_bytes, budget.items
             try:
-                is_done = self._decode(group, budget)
+                is_done = self._decode_batches(group, budget)
             except (NoMemory, WouldBlock):
-                self._decoded, budget.items = before
+                self._decoded_bytes, budget.items = savepoint
                 raise
-            self._undecoded.popleft()
+            self._undecoded_groups.popleft()
             if not is_done:
-                self._undecoded.extendleft([each] for each in reversed(group))
+                self._undecoded_groups.extendleft([batch] for batch in reversed(group))
 
-    def _take(self, frames: deque[bytes]) -> None:
+    def _take_requests(self, frames: deque[bytes]) -> None:
         """Take and check requests. One that is malformed or needs memory is left for the next group.
 
         If it is the first, this raises ProtocolError or NoMemory.
@@ -172,11 +176,11 @@ class ProduceGroup:
                 if self.replies:
                     return
                 raise
-            if self.replies and request.body.transactional_id != self._transaction:
+            if self.replies and request.body.transactional_id != self._transactional_id:
                 return
-            self._transaction = request.body.transactional_id
+            self._transactional_id = request.body.transactional_id
             try:
-                topics = self._add_all(request)
+                topics = self._add_request(request)
             except (NoMemory, WouldBlock):
                 if self.replies:
                     return
@@ -187,24 +191,25 @@ class ProduceGroup:
                 self.hold_s = min(self.hold_s, _MAX_HOLD_S, timeout_ms / 2000 if timeout_ms > 0 else math.inf)
             self.replies.append((request._replace(body=request.body.acks), {"responses": topics}))
 
-    def _add_all(self, request: Request) -> list[Reply]:
+    def _add_request(self, request: Request) -> list[Reply]:
         """Add all batches of a request, or none."""
         budget = Budget(self._client.state.settings.max_request_bytes, use_memory=self._use_memory)
-        before = len(self._received), self._bytes, self._batches, self._decoded, self.largest
+        savepoint = len(self._received_batches), self._body_bytes, self._batch_count, self._decoded_bytes, self.largest
         refusals: list[Callable[[], None]] = []  # recorded last, because an interrupted request is added again
         try:
             topics = [
                 {
                     "name": topic.name,
                     "partition_responses": [
-                        self._add(request, topic.name, each, budget, refusals) for each in topic.partition_data
+                        self._add_batch(request, topic.name, partition, budget, refusals)
+                        for partition in topic.partition_data
                     ],
                 }
                 for topic in request.body.topic_data
             ]
         except (NoMemory, WouldBlock):
-            count, self._bytes, self._batches, self._decoded, self.largest = before
-            del self._received[count:]
+            count, self._body_bytes, self._batch_count, self._decoded_bytes, self.largest = savepoint
+            del self._received_batches[count:]
             raise
         for refuse in refusals:
             refuse()
@@ -215,23 +220,25 @@ class ProduceGroup:
 
         Each interruption doubles the charge, which is kept. That limits the attempts, and keeps the queue moving.
         """
-        self._decoded += size
-        if self._decoded > _LOOP_BYTES:
+        self._decoded_bytes += size
+        if self._decoded_bytes > _LOOP_BYTES:
             before_blocking()
-        if self._decoded > self._charged:
-            self._charge(self._decoded)
+        if self._decoded_bytes > self._charged_bytes:
+            self._charge_memory(self._decoded_bytes)
             if not self._memory.try_admit():
-                self._charge(self._decoded if self.is_read else 2 * self._decoded)
+                self._charge_memory(self._decoded_bytes if self.is_read else 2 * self._decoded_bytes)
                 raise NoMemory
 
-    def _charge(self, total: int) -> None:
-        self._memory.grow(total - self._charged)
-        self._charged = total
+    def _charge_memory(self, total: int) -> None:
+        self._memory.grow(total - self._charged_bytes)
+        self._charged_bytes = total
 
-    def _add(self, request: Request, name: str, data: Any, budget: Budget, refusals: list[Callable[[], None]]) -> Reply:
+    def _add_batch(
+        self, request: Request, name: str, partition: Any, budget: Budget, refusals: list[Callable[[], None]]
+    ) -> Reply:
         client = self._client
-        reply = {"index": data.index}
-        self._batches = self._batches + 1
+        reply = {"index": partition.index}
+        self._batch_count = self._batch_count + 1
         topic = None
         try:
             if request.body.acks not in (-1, 0, 1):
@@ -239,83 +246,96 @@ class ProduceGroup:
             with client.translated(Code.INVALID_RECORD):
                 client.caller.authorize("push", name)
                 topic = client.state.topic(name)
-                if data.index >= topic.partitions:
+                if partition.index >= topic.partitions:
                     topic.catch_up()
-                if not 0 <= data.index < topic.partitions:
-                    raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"the topic has no partition {data.index}")
-                batch = open_batch(data.records or b"", budget, self._transaction is not None)
-                self._bytes, self.largest = self._bytes + len(batch.body), max(self.largest, len(batch.body))
-                self._received.append(_Received(topic, data.index, batch, sequence_of(data.records), budget, reply))
+                if not 0 <= partition.index < topic.partitions:
+                    raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"the topic has no partition {partition.index}")
+                batch = open_batch(partition.records or b"", budget, self._transactional_id is not None)
+                self._body_bytes, self.largest = self._body_bytes + len(batch.body), max(self.largest, len(batch.body))
+                self._received_batches.append(
+                    _ReceivedBatch(topic, partition.index, batch, sequence_of(partition.records), budget, reply)
+                )
         except KafkaError as error:
-            name, sequenced = name[: _MAX_TOPIC_NAME + 1], sequence_of(data.records)
-            refusal = KafkaError(
-                error.code, error.message, *error.records
-            )  # a traceback would keep the batch in memory
-            refusals.append(functools.partial(self._refuse, name, reply, sequenced, refusal, exists=topic is not None))
+            name, sequenced = name[: _MAX_TOPIC_NAME + 1], sequence_of(partition.records)
+            # Copy the error, because its traceback would keep the batch in memory.
+            refusal = KafkaError(error.code, error.message, *error.records)
+            refusals.append(
+                functools.partial(self._refuse_batch, name, reply, sequenced, refusal, exists=topic is not None)
+            )
         return reply
 
-    def _decode(self, group: list[_Received], budget: Budget) -> bool:
+    def _decode_batches(self, group: list[_ReceivedBatch], budget: Budget) -> bool:
         """Prepare or refuse batches. Returns False if they must be decoded singly, so that an invalid one fails alone."""
-        first = group[0]
-        opened = [each.batch for each in group]
+        first_batch = group[0]
+        opened_batches = [member.batch for member in group]
         try:
             with self._client.translated(Code.INVALID_RECORD):
-                batch = decode_together(opened, budget) if len(group) > 1 else decode_batch(first.batch, budget)
+                batch = (
+                    decode_together(opened_batches, budget)
+                    if len(group) > 1
+                    else decode_batch(first_batch.batch, budget)
+                )
                 if batch is None:
                     return False
                 _check_sizes(batch, self._client.state.settings.max_record_bytes)
-                topic, request = self._prepare(first.topic, first.partition, batch)
+                topic, request = self._prepare_append(first_batch.topic, first_batch.partition, batch)
         except KafkaError as error:
             if len(group) > 1:
                 return False
-            self._refuse(first.topic.name, first.reply, first.sequenced, error)
+            self._refuse_batch(first_batch.topic.name, first_batch.reply, first_batch.sequenced, error)
         else:
-            request.sequenced, self._records = first.sequenced, self._records + request.rows
-            replies = [(each.batch.rows, each.reply) for each in group]
-            self._writes.append(_Write(topic, first.partition, request, replies))
+            request.sequenced, self._record_count = first_batch.sequenced, self._record_count + request.rows
+            replies = [(member.batch.rows, member.reply) for member in group]
+            self._writes.append(_PartitionWrite(topic, first_batch.partition, request, replies))
         return True
 
-    def _prepare(self, topic: Topic, partition: int, batch: Batch) -> tuple[Topic, Append]:
+    def _prepare_append(self, topic: Topic, partition: int, batch: Batch) -> tuple[Topic, Append]:
         """Clients do not retry a refused record, so a cached topic refuses one only if it is still current."""
         now = store_time_us(self._client.state.store)
         try:
-            return topic, _request(topic, partition, batch, now)
+            return topic, _build_append(topic, partition, batch, now)
         except (JjqError, KafkaError):
             self._client.state.forget_topic(topic.name)
-            current = self._client.state.topic(topic.name)
-            if (current.id, current.config) == (topic.id, topic.config):
+            current_topic = self._client.state.topic(topic.name)
+            if (current_topic.id, current_topic.config) == (topic.id, topic.config):
                 raise
-        check_partition(partition, range(current.partitions))
-        return current, _request(current, partition, batch, now)
+        check_partition(partition, range(current_topic.partitions))
+        return current_topic, _build_append(current_topic, partition, batch, now)
 
     def write(self, *, may_block: bool = True) -> None:
         """Raises TooManyRequests, without writing, while the token is over its rate. It continues after WouldBlock."""
         if self._writes and not self._has_begun:
-            self._client.caller.spend(self._records, self._bytes)
+            self._client.caller.spend(self._record_count, self._body_bytes)
             self._has_begun = True
-        if self._transaction is not None and self._writes:
-            self._hold(self._transaction, may_block)
-        by_topic = self._unanswered()
+        if self._transactional_id is not None and self._writes:
+            self._buffer_in_transaction(self._transactional_id, may_block)
+        by_topic = self._unanswered_by_topic()
         # A shared store sends the first topic at once, and the concurrent others in one more round trip.
         is_concurrent = len(by_topic) > 2 and not self._client.state.is_local
-        list((overlapped if is_concurrent else map)(lambda writes: self._append(writes, may_block), by_topic.values()))
+        map_topics = overlapped if is_concurrent else map
+        list(map_topics(lambda writes: self._append_to_topic(writes, may_block), by_topic.values()))
 
     async def write_shared(self) -> bool:
         """Continue a `write` after WouldBlock, in the shared writer. Returns False if it needs a thread of its own."""
         writer = self._client.state.writer
-        groups = self._unanswered().values()
+        groups = self._unanswered_by_topic().values()
         is_corrected = len({writes[0].topic.name for writes in groups}) < len(groups)  # two rounds would have no order
         if is_corrected or not self._has_begun:
             return False
-        for running in [writer.submit(writes[0].topic, self._requests(writes), len(self.replies)) for writes in groups]:
-            await running
+        futures = [
+            writer.submit(writes[0].topic, self._unwritten_requests(writes), len(self.replies)) for writes in groups
+        ]
+        for future in futures:
+            await future
         for write in itertools.chain(*groups):
             error = write.request.error
-            self._answer(write, _error_of(write.request, self._failure(write.topic, error) if error else None))
+            self._answer_write(
+                write, _error_of(write.request, self._translate_failure(write.topic, error) if error else None)
+            )
         return True
 
-    def _unanswered(self) -> dict[str, list[_Write]]:
-        by_topic: dict[str, list[_Write]] = {}
+    def _unanswered_by_topic(self) -> dict[str, list[_PartitionWrite]]:
+        by_topic: dict[str, list[_PartitionWrite]] = {}
         for write in self._writes:
             if not write.is_answered:
                 by_topic.setdefault(write.topic.id, []).append(write)
@@ -325,45 +345,45 @@ class ProduceGroup:
         """Answer the requests without writing."""
         for write in self._writes:
             for _, reply in write.replies:
-                self._refuse(write.topic.name, reply, write.request.sequenced, error)
+                self._refuse_batch(write.topic.name, reply, write.request.sequenced, error)
 
-    def _hold(self, transaction: str, may_block: bool) -> None:
+    def _buffer_in_transaction(self, transactional_id: str, may_block: bool) -> None:
         if not may_block:
             raise WouldBlock
         writes = [(write.topic, write.partition, write.request) for write in self._writes]
-        for write, refusal in zip(self._writes, holding.hold(self._client, transaction, writes), strict=True):
-            self._answer(write, refusal)
+        for write, refusal in zip(self._writes, holding.hold(self._client, transactional_id, writes), strict=True):
+            self._answer_write(write, refusal)
 
-    def _requests(self, writes: Sequence[_Write]) -> list[tuple[int, Append]]:
+    def _unwritten_requests(self, writes: Sequence[_PartitionWrite]) -> list[tuple[int, Append]]:
         """The unwritten requests, with their partitions.
 
         A producer that the partition does not know may have been forgotten, or its first batch may still be on the way
         to another broker. Clients retry in order, so it may begin at a later batch once it has sent that batch again.
         """
         for write in writes:
-            if (failed := self._client.failed_batches.get(write.key)) and write.request.sequenced == failed.first:
-                write.request.sequenced = failed.first._replace(resumes=True)
-        return [(each.partition, each.request) for each in writes if each.request.offset < 0]
+            if (failures := self._client.failed_batches.get(write.key)) and write.request.sequenced == failures.first:
+                write.request.sequenced = failures.first._replace(resumes=True)
+        return [(write.partition, write.request) for write in writes if write.request.offset < 0]
 
-    def _append(self, writes: Sequence[_Write], may_block: bool) -> None:
+    def _append_to_topic(self, writes: Sequence[_PartitionWrite], may_block: bool) -> None:
         """Append to one topic, and fill in the replies."""
         client = self._client
         topic = writes[0].topic
         failure = None
         if not may_block and (topic.config.sync == "always" or topic.config.ephemeral):  # the latter is also trimmed
             raise WouldBlock
-        requests = self._requests(writes)
+        requests = self._unwritten_requests(writes)
         try:
             if may_block:
                 internals(client.state.store).append(topic, requests)
             else:
                 without_blocking(internals(client.state.store).append, topic, requests)
         except JjqError as error:
-            failure = self._failure(topic, error)
+            failure = self._translate_failure(topic, error)
         for write in writes:
-            self._answer(write, _error_of(write.request, failure))
+            self._answer_write(write, _error_of(write.request, failure))
 
-    def _failure(self, topic: Topic, error: BaseException) -> KafkaError:
+    def _translate_failure(self, topic: Topic, error: BaseException) -> KafkaError:
         if not isinstance(error, JjqError):
             raise error
         self._client.state.forget_topic(topic.name)
@@ -372,16 +392,16 @@ class ProduceGroup:
             failure.code = Code.KAFKA_STORAGE_ERROR
         return failure
 
-    def _answer(self, write: _Write, refusal: KafkaError | None) -> None:
+    def _answer_write(self, write: _PartitionWrite, refusal: KafkaError | None) -> None:
         write.is_answered = True
         request = write.request
         sequenced = write.request.sequenced
-        failed = self._client.failed_batches.get(write.key)
+        failures = self._client.failed_batches.get(write.key)
         if refusal is not None:
             for _, reply in write.replies:
-                self._refuse(write.topic.name, reply, sequenced, refusal)
+                self._refuse_batch(write.topic.name, reply, sequenced, refusal)
             return
-        if sequenced and failed and not failed.first.follows(sequenced):
+        if sequenced and failures and not failures.first.follows(sequenced):
             del self._client.failed_batches[write.key]
         append_time = request.timestamp // 1000 if request.stamps is None else NO_TIMESTAMP
         offset = request.offset
@@ -389,7 +409,7 @@ class ProduceGroup:
             reply |= {"base_offset": max(offset, -1), "log_append_time_ms": append_time}
             offset += count
 
-    def _refuse(
+    def _refuse_batch(
         self, name: str, reply: Reply, batch: Sequenced | None, error: KafkaError, *, exists: bool = True
     ) -> None:
         client = self._client
@@ -399,34 +419,34 @@ class ProduceGroup:
         client.state.refusals.batch(name, partition, client.host, error, exists=exists)
         if batch is None:
             return
-        failed = client.failed_batches
+        failures = client.failed_batches
         key = (name, partition, batch.producer)
-        continues = key in failed and batch.follows(failed[key].last)
-        failed[key] = Failed(failed[key].first if continues else batch._replace(resumes=False), batch)
-        if len(failed) > _MAX_FAILED_BATCHES:
+        continues = key in failures and batch.follows(failures[key].last)
+        failures[key] = Failed(failures[key].first if continues else batch._replace(resumes=False), batch)
+        if len(failures) > _MAX_FAILED_BATCHES:
             raise ProtocolError("too many batches have failed on this connection")
 
 
-def _joinable(batches: Sequence[_Received]) -> deque[list[_Received]]:
+def _group_small_batches(batches: Sequence[_ReceivedBatch]) -> deque[list[_ReceivedBatch]]:
     """Group a partition's consecutive small batches, keeping its order.
 
     An idempotent producer's batch stays alone, because it is stored with its sequence number. So does one for an
     ephemeral topic, which may have room for only some.
     """
-    groups: deque[list[_Received]] = deque()
-    growing: dict[tuple[str, int], tuple[list[_Received], int]] = {}  # with their sizes
-    for each in batches:
-        key = (each.topic.name, each.partition)
-        size = len(each.batch.body)
-        group, total = growing.pop(key, ([], 0))
-        is_alone = each.sequenced is not None or each.topic.config.ephemeral
-        if is_alone or not group or total + size > LARGE_WRITE_BYTES:
+    groups: deque[list[_ReceivedBatch]] = deque()
+    open_groups: dict[tuple[str, int], tuple[list[_ReceivedBatch], int]] = {}  # with their sizes
+    for received_batch in batches:
+        key = (received_batch.topic.name, received_batch.partition)
+        size = len(received_batch.batch.body)
+        group, group_bytes = open_groups.pop(key, ([], 0))
+        is_alone = received_batch.sequenced is not None or received_batch.topic.config.ephemeral
+        if is_alone or not group or group_bytes + size > LARGE_WRITE_BYTES:
             group = []
-            total = 0
+            group_bytes = 0
             groups.append(group)
-        group.append(each)
+        group.append(received_batch)
         if not is_alone:
-            growing[key] = group, total + size
+            open_groups[key] = group, group_bytes + size
     return groups
 
 
@@ -454,7 +474,7 @@ def _check_sizes(batch: Batch, limit: int) -> None:
             raise KafkaError(Code.MESSAGE_TOO_LARGE, error.message, index) from error
 
 
-def _request(topic: Topic, partition: int, batch: Batch, now: int) -> Append:
+def _build_append(topic: Topic, partition: int, batch: Batch, now: int) -> Append:
     topic.refresh_before_rounding()
     records = batch.records
     request = None
@@ -464,28 +484,28 @@ def _request(topic: Topic, partition: int, batch: Batch, now: int) -> Append:
         request = append.array_request(topic, records.values, records.keys, records.headers)
     if request is None:
         keys, values, headers, _ = batch.listed()
-        given = values if topic.schema is None else rows.to_rows(topic, keys, values)
-        request = append.request(topic, given, keys, headers, None)
+        payloads = values if topic.schema is None else rows.to_rows(topic, keys, values)
+        request = append.request(topic, payloads, keys, headers, None)
     if topic.key:
         rows.check_partition(topic, request, partition)
     if topic.config.timestamps == "producer":
         times = records.timestamps.to_pylist() if isinstance(records, Columns) else records.timestamps
-        request.stamps = _microseconds(times, now)
+        request.stamps = _to_microseconds(times, now)
     return request
 
 
 def _check_keys(keys: pa.Array | list[bytes | None]) -> None:
     if None in keys if isinstance(keys, list) else keys.null_count:
-        listed = keys if isinstance(keys, list) else keys.to_pylist()
-        missing = [index for index, key in enumerate(listed) if key is None][:_MAX_RECORD_ERRORS]
-        raise KafkaError(Code.INVALID_RECORD, "a compacted topic needs a key in every record", *missing)
+        key_list = keys if isinstance(keys, list) else keys.to_pylist()
+        null_indexes = [index for index, key in enumerate(key_list) if key is None][:_MAX_RECORD_ERRORS]
+        raise KafkaError(Code.INVALID_RECORD, "a compacted topic needs a key in every record", *null_indexes)
 
 
-def _microseconds(timestamps: list[int], now: int) -> list[int]:
+def _to_microseconds(timestamps: list[int], now: int) -> list[int]:
     """Kafka's unit is unambiguous, so times near 1970 are accepted, unlike in a push."""
-    latest = LATEST_US // 1000
-    if min(timestamps) < NO_TIMESTAMP or max(timestamps) > latest:
-        index = next(i for i, each in enumerate(timestamps) if not NO_TIMESTAMP <= each <= latest)
+    latest_ms = LATEST_US // 1000
+    if min(timestamps) < NO_TIMESTAMP or max(timestamps) > latest_ms:
+        index = next(i for i, time_ms in enumerate(timestamps) if not NO_TIMESTAMP <= time_ms <= latest_ms)
         message = f"record {index}: {timestamps[index]} ms is outside the years 1970 to 9999"
         raise KafkaError(Code.INVALID_TIMESTAMP, message, index)
-    return [now if each == NO_TIMESTAMP else each * 1000 for each in timestamps]
+    return [now if time_ms == NO_TIMESTAMP else time_ms * 1000 for time_ms in timestamps]

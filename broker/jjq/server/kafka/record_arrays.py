@@ -49,75 +49,75 @@ def encode(columns: Columns, append_time: bool, max_bytes: int, overhead: int) -
 
     With `append_time`, each change of the timestamp starts another run.
     """
-    timestamps = _numbers(columns.timestamps)
+    timestamps = _view_as_int64(columns.timestamps)
     rows = len(columns.timestamps)
     is_first = np.zeros(rows, bool)
     is_first[0] = True
     if append_time:
         is_first[1:] = timestamps[1:] != timestamps[:-1]
-    starts = np.flatnonzero(is_first)
-    runs = is_first.cumsum()
-    firsts = starts[runs - 1]
-    head = _varints(np.zeros(rows, np.int64), timestamps - timestamps[firsts], np.arange(rows) - firsts)
-    parts = [head, *_sized(columns.keys), *_sized(columns.values), _encode_headers(columns.headers)]
-    sizes = sum(1 if part is _ZERO else np.maximum(_lengths(part), 0) for part in parts)
-    records = _join(_varints(np.asarray(sizes)), *parts)
-    ends = np.frombuffer(records.buffers()[1], np.int32, rows + 1)
-    count = max(1, int(np.searchsorted(ends[1:] + overhead * runs, max_bytes, "right")))
-    starts = starts[starts < count]
+    run_starts = np.flatnonzero(is_first)
+    run_numbers = is_first.cumsum()
+    first_rows = run_starts[run_numbers - 1]
+    head = _encode_varints(np.zeros(rows, np.int64), timestamps - timestamps[first_rows], np.arange(rows) - first_rows)
+    fields = [head, *_with_lengths(columns.keys), *_with_lengths(columns.values), _encode_headers(columns.headers)]
+    sizes = sum(1 if field is _ZERO else np.maximum(_lengths(field), 0) for field in fields)
+    records = _join_per_row(_encode_varints(np.asarray(sizes)), *fields)
+    record_bounds = np.frombuffer(records.buffers()[1], np.int32, rows + 1)
+    count = max(1, int(np.searchsorted(record_bounds[1:] + overhead * run_numbers, max_bytes, "right")))
+    run_starts = run_starts[run_starts < count]
     data = memoryview(records.buffers()[2])
-    bounds = np.append(starts, count)
-    highest = np.maximum.reduceat(timestamps[:count], starts).tolist()
-    at = ends[bounds].tolist()
-    pieces = (data[start:end] for start, end in itertools.pairwise(at))
-    return map(Run, np.diff(bounds).tolist(), timestamps[starts].tolist(), highest, pieces)
+    run_bounds = np.append(run_starts, count)
+    max_timestamps = np.maximum.reduceat(timestamps[:count], run_starts).tolist()
+    byte_bounds = record_bounds[run_bounds].tolist()
+    run_bodies = (data[start:end] for start, end in itertools.pairwise(byte_bounds))
+    return map(Run, np.diff(run_bounds).tolist(), timestamps[run_starts].tolist(), max_timestamps, run_bodies)
 
 
 def milliseconds(timestamps: pa.Array) -> pa.Array:
     """Round timestamps in microseconds down."""
-    rounded = pa.py_buffer(_numbers(timestamps) // 1000)  # pa.array would import pandas
-    return pa.Array.from_buffers(pa.int64(), len(timestamps), [None, rounded])
+    buffer = pa.py_buffer(_view_as_int64(timestamps) // 1000)  # pa.array would import pandas
+    return pa.Array.from_buffers(pa.int64(), len(timestamps), [None, buffer])
 
 
-def _numbers(column: pa.Array) -> Numbers:
+def _view_as_int64(column: pa.Array) -> Numbers:
     return np.frombuffer(column.buffers()[1], np.int64, len(column), 8 * column.offset)
 
 
 def _lengths(column: pa.Array) -> Numbers:
     """The length of each binary value or list, or -1 for null."""
-    ends = np.frombuffer(column.buffers()[1], np.int32, len(column) + 1, 4 * column.offset)
-    lengths = np.diff(ends).astype(np.int64)
+    value_offsets = np.frombuffer(column.buffers()[1], np.int32, len(column) + 1, 4 * column.offset)
+    lengths = np.diff(value_offsets).astype(np.int64)
     if column.null_count:
         lengths[column.is_null().to_numpy(zero_copy_only=False)] = -1
     return lengths
 
 
-def _sized(column: pa.Array) -> tuple[pa.Array, pa.Array]:
-    return _varints(_lengths(column)), column
+def _with_lengths(column: pa.Array) -> tuple[pa.Array, pa.Array]:
+    return _encode_varints(_lengths(column)), column
 
 
-def _join(*parts: Any) -> pa.Array:
-    return pc.binary_join_element_wise(*parts, _EMPTY, null_handling="replace")
+def _join_per_row(*columns: Any) -> pa.Array:
+    return pc.binary_join_element_wise(*columns, _EMPTY, null_handling="replace")
 
 
-def _varints(*fields: Numbers) -> pa.Array:
+def _encode_varints(*fields: Numbers) -> pa.Array:
     """For each row, the zigzag varints of its fields."""
     columns = []
-    present = []
+    byte_masks = []
     for numbers in fields:
-        rest = (numbers << 1 ^ numbers >> 63).view(np.uint64)
-        has = np.ones(len(numbers), bool)
-        while has.any():
-            present.append(has)
-            has = rest >= 0x80
-            columns.append(rest.astype(np.uint8) & 0x7F | has.view(np.uint8) << 7)
-            rest = rest >> np.uint64(7)
-    ends = np.zeros(len(fields[0]) + 1, np.int32)
-    np.cumsum(np.add.reduce(present, dtype=np.int32), out=ends[1:])
+        remaining_bits = (numbers << 1 ^ numbers >> 63).view(np.uint64)
+        has_byte = np.ones(len(numbers), bool)
+        while has_byte.any():
+            byte_masks.append(has_byte)
+            has_byte = remaining_bits >= 0x80
+            columns.append(remaining_bits.astype(np.uint8) & 0x7F | has_byte.view(np.uint8) << 7)
+            remaining_bits = remaining_bits >> np.uint64(7)
+    offsets = np.zeros(len(fields[0]) + 1, np.int32)
+    np.cumsum(np.add.reduce(byte_masks, dtype=np.int32), out=offsets[1:])
     data = np.stack(columns, axis=1).ravel()
-    if ends[-1] < len(data):
-        data = data[np.stack(present, axis=1).ravel()]
-    return pa.Array.from_buffers(pa.binary(), len(ends) - 1, [None, pa.py_buffer(ends), pa.py_buffer(data)])
+    if offsets[-1] < len(data):
+        data = data[np.stack(byte_masks, axis=1).ravel()]
+    return pa.Array.from_buffers(pa.binary(), len(offsets) - 1, [None, pa.py_buffer(offsets), pa.py_buffer(data)])
 
 
 def _encode_headers(column: pa.ListArray) -> pa.Array | pa.Scalar:
@@ -125,14 +125,16 @@ def _encode_headers(column: pa.ListArray) -> pa.Array | pa.Scalar:
         return _ZERO
     counts = np.maximum(_lengths(column), 0)
     names, values = pairs.flatten()
-    encoded = _join(*_sized(names.view(pa.binary())), *_sized(values))
+    encoded_pairs = _join_per_row(*_with_lengths(names.view(pa.binary())), *_with_lengths(values))
     # A record's headers are adjacent, so other offsets into the same bytes join them.
-    ends = np.frombuffer(encoded.buffers()[1], np.int32, len(encoded) + 1)[np.append(0, counts.cumsum())]
-    joined = pa.Array.from_buffers(pa.binary(), len(column), [None, pa.py_buffer(ends), encoded.buffers()[2]])
-    return _join(_varints(counts), joined)
+    offsets = np.frombuffer(encoded_pairs.buffers()[1], np.int32, len(encoded_pairs) + 1)[np.append(0, counts.cumsum())]
+    row_headers = pa.Array.from_buffers(
+        pa.binary(), len(column), [None, pa.py_buffer(offsets), encoded_pairs.buffers()[2]]
+    )
+    return _join_per_row(_encode_varints(counts), row_headers)
 
 
-class _Span(NamedTuple):
+class _ByteRanges(NamedTuple):
     start: Numbers
     end: Numbers
     is_null: np.ndarray[Any, Any]
@@ -144,94 +146,101 @@ def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[in
     Returns None if any record is malformed or unusual.
     `take_headers` is given the number of headers before they are built.
     """
-    bodies, sizes, first_times = zip(*batches, strict=True)
+    bodies, batch_rows, first_times = zip(*batches, strict=True)
     data = b"".join(bodies)
-    count = sum(sizes)
-    stops = np.cumsum(sizes)
+    count = sum(batch_rows)
+    batch_end_rows = np.cumsum(batch_rows)
     try:
-        raw = np.frombuffer(data, np.uint8)
-        bounds = _bounds(data, count)
-        size, at = _varint(raw, bounds[:-1])
-        if bounds[stops].tolist() != list(itertools.accumulate(map(len, bodies))):
+        byte_array = np.frombuffer(data, np.uint8)
+        bounds = _find_record_bounds(data, count)
+        size, positions = _read_varints(byte_array, bounds[:-1])
+        if bounds[batch_end_rows].tolist() != list(itertools.accumulate(map(len, bodies))):
             return None
-        if len(raw) >= 1 << 31 or (at + size != bounds[1:]).any():
+        if len(byte_array) >= 1 << 31 or (positions + size != bounds[1:]).any():
             return None
-        delta, at = _varint(raw, at + 1)  # after the unused attributes
-        index, at = _varint(raw, at)
-        keys = _span(raw, at)
-        values = _span(raw, keys.end)
-        counts, at = _varint(raw, values.end)
-        index += np.repeat(stops - sizes, sizes)
-        if (index != np.arange(count)).any() or not 0 <= counts.min() <= counts.max() <= _MAX_HEADERS:
+        delta, positions = _read_varints(byte_array, positions + 1)  # after the unused attributes
+        index, positions = _read_varints(byte_array, positions)
+        keys = _read_byte_ranges(byte_array, positions)
+        values = _read_byte_ranges(byte_array, keys.end)
+        header_counts, positions = _read_varints(byte_array, values.end)
+        index += np.repeat(batch_end_rows - batch_rows, batch_rows)
+        if (index != np.arange(count)).any() or not 0 <= header_counts.min() <= header_counts.max() <= _MAX_HEADERS:
             return None
-        if max(map(abs, first_times)) >> 62 or (at + 2 * counts > bounds[1:]).any():
+        if max(map(abs, first_times)) >> 62 or (positions + 2 * header_counts > bounds[1:]).any():
             return None
-        ends = np.append(0, counts.cumsum())
-        take_headers(int(ends[-1]))
-        spans = np.empty((2, 3, ends[-1]), np.int64)  # of each header's name and value
-        for number in range(counts.max()):
-            rows = np.flatnonzero(counts > number)
-            name = _span(raw, at[rows])
-            value = _span(raw, name.end)
-            spans[:, :, ends[rows] + number], at[rows] = (name, value), value.end
-        if (at != bounds[1:]).any() or spans[0, 2].any():
+        header_offsets = np.append(0, header_counts.cumsum())
+        take_headers(int(header_offsets[-1]))
+        ranges = np.empty((2, 3, header_offsets[-1]), np.int64)  # of each header's name and value
+        for number in range(header_counts.max()):
+            rows = np.flatnonzero(header_counts > number)
+            name = _read_byte_ranges(byte_array, positions[rows])
+            value = _read_byte_ranges(byte_array, name.end)
+            ranges[:, :, header_offsets[rows] + number], positions[rows] = (name, value), value.end
+        if (positions != bounds[1:]).any() or ranges[0, 2].any():
             return None
         buffer = pa.py_buffer(data)
         headers = null_headers(count)
-        if ends[-1]:
-            names, contents = (_gather(buffer, _Span(start, end, null > 0)) for start, end, null in spans)
+        if header_offsets[-1]:
+            names, contents = (_gather_bytes(buffer, _ByteRanges(start, end, null > 0)) for start, end, null in ranges)
             pairs = pa.StructArray.from_arrays([names.cast(pa.string()), contents], fields=list(HEADERS.value_type))
-            headers = pa.ListArray.from_arrays(ends.astype(np.int32), pairs, HEADERS, mask=pa.array(counts == 0))
+            headers = pa.ListArray.from_arrays(
+                header_offsets.astype(np.int32), pairs, HEADERS, mask=pa.array(header_counts == 0)
+            )
         return Columns(
-            pa.array(np.repeat(first_times, sizes) + delta), _gather(buffer, keys), _gather(buffer, values), headers
+            pa.array(np.repeat(first_times, batch_rows) + delta),
+            _gather_bytes(buffer, keys),
+            _gather_bytes(buffer, values),
+            headers,
         )
     except (IndexError, ValueError):  # which includes a name that is not UTF-8
         return None
 
 
-def _bounds(data: bytes, count: int) -> Numbers:
+def _find_record_bounds(data: bytes, count: int) -> Numbers:
     """The start of each record, and the end of the last. The caller checks the lengths, which may be invalid."""
-    at = 0
-    found = [0] * (count + 1)
+    position = 0
+    bounds = [0] * (count + 1)
     for index in range(1, count + 1):
-        if (low := data[at]) < 0x80:
-            at += 1 + (low >> 1)
-        elif (middle := data[at + 1]) < 0x80:
-            at += 2 + (low - 0x80 >> 1) + (middle << 6)
+        if (low_byte := data[position]) < 0x80:
+            position += 1 + (low_byte >> 1)
+        elif (middle_byte := data[position + 1]) < 0x80:
+            position += 2 + (low_byte - 0x80 >> 1) + (middle_byte << 6)
         else:
-            at += 3 + (low - 0x80 >> 1) + (middle - 0x80 << 6) + (data[at + 2] << 13)
-        found[index] = at
-    return np.array(found, np.int64)
+            position += 3 + (low_byte - 0x80 >> 1) + (middle_byte - 0x80 << 6) + (data[position + 2] << 13)
+        bounds[index] = position
+    return np.array(bounds, np.int64)
 
 
-def _varint(raw: np.ndarray[Any, Any], at: Numbers) -> tuple[Numbers, Numbers]:
+def _read_varints(byte_array: np.ndarray[Any, Any], positions: Numbers) -> tuple[Numbers, Numbers]:
     """The zigzag varints at these positions, and the positions after them."""
-    byte = raw[at].astype(np.int64)
+    byte = byte_array[positions].astype(np.int64)
     value = byte & 0x7F
-    at = at + 1
+    positions = positions + 1
     shift = 7
-    while (more := byte >> 7).any():
+    while (has_more := byte >> 7).any():
         if shift > 49:
             raise ValueError("a varint is unusually long")
-        byte = raw.take(at, mode="clip") * more
+        byte = byte_array.take(positions, mode="clip") * has_more
         value = value | (byte & 0x7F) << shift
-        at = at + more
+        positions = positions + has_more
         shift = shift + 7
-    return value >> 1 ^ -(value & 1), at
+    return value >> 1 ^ -(value & 1), positions
 
 
-def _span(raw: np.ndarray[Any, Any], at: Numbers) -> _Span:
-    size, at = _varint(raw, at)
+def _read_byte_ranges(byte_array: np.ndarray[Any, Any], positions: Numbers) -> _ByteRanges:
+    size, positions = _read_varints(byte_array, positions)
     if size.min() < -1:
         raise ValueError("a length is negative")
-    return _Span(at, at + np.maximum(size, 0), size < 0)
+    return _ByteRanges(positions, positions + np.maximum(size, 0), size < 0)
 
 
-def _gather(buffer: pa.Buffer, span: _Span) -> pa.Array:
-    """Ascending spans and the gaps between them form an array without a copy, from which `take` picks the spans."""
-    rows = len(span.start)
-    if span.is_null.all():
+def _gather_bytes(buffer: pa.Buffer, ranges: _ByteRanges) -> pa.Array:
+    """Ascending ranges and the gaps between them form an array without a copy, from which `take` picks the ranges."""
+    rows = len(ranges.start)
+    if ranges.is_null.all():
         return pa.nulls(rows, pa.binary())
-    bounds = np.stack([span.start, span.end], axis=1).astype(np.int32)
-    alternating = pa.Array.from_buffers(pa.binary(), 2 * rows - 1, [None, pa.py_buffer(bounds.ravel()), buffer])
-    return alternating.take(pa.array(np.arange(0, 2 * rows, 2), mask=span.is_null if span.is_null.any() else None))
+    bounds = np.stack([ranges.start, ranges.end], axis=1).astype(np.int32)
+    values_and_gaps = pa.Array.from_buffers(pa.binary(), 2 * rows - 1, [None, pa.py_buffer(bounds.ravel()), buffer])
+    return values_and_gaps.take(
+        pa.array(np.arange(0, 2 * rows, 2), mask=ranges.is_null if ranges.is_null.any() else None)
+    )

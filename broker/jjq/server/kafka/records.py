@@ -83,30 +83,30 @@ class Batch(NamedTuple):
     size: int  # decompressed
 
     def listed(self) -> Listed:
-        return _listed(self.records) if isinstance(self.records, Columns) else self.records
+        return _columns_to_lists(self.records) if isinstance(self.records, Columns) else self.records
 
 
-def _listed(columns: Columns) -> Listed:
-    keys, values, timestamps = (each.to_pylist() for each in (columns.keys, columns.values, columns.timestamps))
-    return Listed(keys, values, _listed_headers(columns.headers), timestamps)
+def _columns_to_lists(columns: Columns) -> Listed:
+    keys, values, timestamps = (column.to_pylist() for column in (columns.keys, columns.values, columns.timestamps))
+    return Listed(keys, values, _headers_to_lists(columns.headers), timestamps)
 
 
-def _listed_headers(column: pa.ListArray) -> list[Headers | None] | None:
+def _headers_to_lists(column: pa.ListArray) -> list[Headers | None] | None:
     if column.null_count == len(column):
         return None
     bounds = column.offsets.to_pylist()
     entries = column.values[bounds[0] : bounds[-1]]
     pairs = list(zip(entries.field(0).to_pylist(), entries.field(1).to_pylist(), strict=True))
-    spans = zip(itertools.pairwise(bounds), column.is_valid().to_pylist(), strict=True)
-    return [pairs[start - bounds[0] : end - bounds[0]] if valid else None for (start, end), valid in spans]
+    ranges = zip(itertools.pairwise(bounds), column.is_valid().to_pylist(), strict=True)
+    return [pairs[start - bounds[0] : end - bounds[0]] if valid else None for (start, end), valid in ranges]
 
 
 def sequence_of(data: bytes | None) -> Sequenced | None:
     """The producer and sequence number of a batch that may be invalid, or None without idempotence."""
     if not data or len(data) < _BATCH_OVERHEAD:
         return None
-    found = Sequenced(*_HEADER.unpack_from(data, _PREFIX.size)[4:7])
-    return found if found.producer >= 0 else None
+    sequence = Sequenced(*_HEADER.unpack_from(data, _PREFIX.size)[4:7])
+    return sequence if sequence.producer >= 0 else None
 
 
 def open_batch(data: bytes, budget: Budget, in_transaction: bool = False) -> Opened:
@@ -120,13 +120,13 @@ def open_batch(data: bytes, budget: Budget, in_transaction: bool = False) -> Ope
         raise KafkaError(Code.INVALID_RECORD, "a partition must have exactly one complete record batch")
     if crc32c(memoryview(data)[_PREFIX.size :]) != crc:
         raise KafkaError(Code.CORRUPT_MESSAGE, "the checksum of the record batch does not match")
-    attributes, last, first_ts, _, producer_id, epoch, sequence, count = _HEADER.unpack_from(data, _PREFIX.size)
+    attributes, last_delta, first_ts, _, producer_id, epoch, sequence, count = _HEADER.unpack_from(data, _PREFIX.size)
     if attributes & _CONTROL:
         raise KafkaError(Code.INVALID_RECORD, "clients cannot write control batches")
     if bool(attributes & _TRANSACTIONAL) != in_transaction:
         raise KafkaError(Code.INVALID_RECORD, "a batch must be transactional exactly if its request has a transaction")
-    if count < 1 or last != count - 1:
-        raise KafkaError(Code.INVALID_RECORD, f"the batch has {count} records, but its last offset is {last}")
+    if count < 1 or last_delta != count - 1:
+        raise KafkaError(Code.INVALID_RECORD, f"the batch has {count} records, but its last offset is {last_delta}")
     if producer_id >= 0 and min(epoch, sequence) < 0:
         raise KafkaError(Code.INVALID_RECORD, "a batch with a producer ID needs an epoch and a sequence number")
     if producer_id >= 1 << ID_BITS:
@@ -149,10 +149,10 @@ def decode_batch(batch: Opened, budget: Budget) -> Batch:
 
 def decode_together(batches: Sequence[Opened], budget: Budget) -> Batch | None:
     """Decode batches as one. Returns None if they have too few records, or must be checked by `decode_batch`."""
-    if sum(each.rows for each in batches) < ARRAY_ROWS:
+    if sum(batch.rows for batch in batches) < ARRAY_ROWS:
         return None
     columns = record_arrays.decode(batches, budget.take_items)
-    return columns and Batch(columns, sum(len(each.body) for each in batches))
+    return columns and Batch(columns, sum(len(batch.body) for batch in batches))
 
 
 def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> Listed:
@@ -160,121 +160,121 @@ def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> L
     values: list[bytes | None] = []
     timestamps: list[int] = []
     headers: list[Headers | None] | None = None
-    at = index = 0
+    position = index = 0
     try:
         for index in range(count):
             # Lengths stay in zigzag form: 1 is null, and other odd numbers are invalid.
-            if (size := data[at]) < 0x80:
-                at += 1
-            elif (byte := data[at + 1]) < 0x80:
+            if (size := data[position]) < 0x80:
+                position += 1
+            elif (byte := data[position + 1]) < 0x80:
                 size = size & 0x7F | byte << 7
-                at = at + 2
+                position = position + 2
             else:
-                size, at = _unsigned(data, at)
-            end = at + (size >> 1)
-            if (delta := data[at + 1]) < 0x80:  # after the unused attributes
-                at += 2
+                size, position = _read_unsigned_varint(data, position)
+            end = position + (size >> 1)
+            if (delta := data[position + 1]) < 0x80:  # after the unused attributes
+                position += 2
             else:
-                delta, at = _unsigned(data, at + 1)
+                delta, position = _read_unsigned_varint(data, position + 1)
             timestamps.append(first_ts + (delta >> 1 ^ -(delta & 1)))
-            if (offset := data[at]) < 0x80:
-                at += 1
-            elif (byte := data[at + 1]) < 0x80:
+            if (offset := data[position]) < 0x80:
+                position += 1
+            elif (byte := data[position + 1]) < 0x80:
                 offset = offset & 0x7F | byte << 7
-                at = at + 2
+                position = position + 2
             else:
-                offset, at = _unsigned(data, at)
+                offset, position = _read_unsigned_varint(data, position)
             if offset != index << 1 or size & 1:
                 raise ValueError("its offset or length is wrong")
-            if (length := data[at]) == 1:
+            if (length := data[position]) == 1:
                 keys.append(None)
-                at += 1
+                position += 1
             elif length & 0x81:
-                key, at = _bytes(data, at)
+                key, position = _read_bytes(data, position)
                 keys.append(key)
             else:
-                start = at + 1
-                at = start + (length >> 1)
-                keys.append(data[start:at])
-            if (length := data[at]) & 1 or (length >= 0x80 and data[at + 1] >= 0x80):
-                value, at = _bytes(data, at)
+                start = position + 1
+                position = start + (length >> 1)
+                keys.append(data[start:position])
+            if (length := data[position]) & 1 or (length >= 0x80 and data[position + 1] >= 0x80):
+                value, position = _read_bytes(data, position)
                 values.append(value)
             else:
-                start = at + 1
+                start = position + 1
                 if length >= 0x80:
                     length = length & 0x7F | data[start] << 7
                     start = start + 1
-                at = start + (length >> 1)
-                values.append(data[start:at])
-            if data[at]:
+                position = start + (length >> 1)
+                values.append(data[start:position])
+            if data[position]:
                 headers = headers or [None] * count
-                headers[index], at = _decode_headers(data, at, budget)
+                headers[index], position = _decode_headers(data, position, budget)
             else:
-                at += 1
-            if at != end or end > len(data):
+                position += 1
+            if position != end or end > len(data):
                 raise ValueError("its fields do not match its length")
     except (IndexError, ValueError) as error:
         reason = "it is incomplete" if isinstance(error, IndexError) else error
         raise KafkaError(Code.INVALID_RECORD, f"record {index} is malformed: {reason}", index) from error
-    if at != len(data):
+    if position != len(data):
         raise KafkaError(Code.INVALID_RECORD, f"the batch has data after its {count} records")
     return Listed(keys, values, headers, timestamps)
 
 
-def _decode_headers(data: bytes, at: int, budget: Budget) -> tuple[Headers, int]:
-    count, at = _unsigned(data, at)
-    if count & 1 or count > len(data) - at:  # each header takes at least two bytes
+def _decode_headers(data: bytes, position: int, budget: Budget) -> tuple[Headers, int]:
+    count, position = _read_unsigned_varint(data, position)
+    if count & 1 or count > len(data) - position:  # each header takes at least two bytes
         raise ValueError("its header count is wrong")
     budget.take_items(count >> 1)
     headers = []
     for _ in range(count >> 1):
-        name, at = _bytes(data, at)
-        value, at = _bytes(data, at)
+        name, position = _read_bytes(data, position)
+        value, position = _read_bytes(data, position)
         if name is None:
             raise ValueError("a header has no name")
         headers.append((name.decode(), value))
-    return headers, at
+    return headers, position
 
 
-def _bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
-    length, at = _unsigned(data, at)
+def _read_bytes(data: bytes, position: int) -> tuple[bytes | None, int]:
+    length, position = _read_unsigned_varint(data, position)
     if length == 1:
-        return None, at
+        return None, position
     if length & 1:
         raise ValueError("a length is negative")
-    end = at + (length >> 1)
-    return data[at:end], end
+    end = position + (length >> 1)
+    return data[position:end], end
 
 
-def _unsigned(data: bytes, at: int) -> tuple[int, int]:
+def _read_unsigned_varint(data: bytes, position: int) -> tuple[int, int]:
     value = shift = 0
-    while (byte := data[at]) >= 0x80:
+    while (byte := data[position]) >= 0x80:
         value |= (byte & 0x7F) << shift
-        at = at + 1
+        position = position + 1
         shift = shift + 7
         if shift > 63:
             raise ValueError("a varint is too long")
-    return value | byte << shift, at + 1
+    return value | byte << shift, position + 1
 
 
 def _encode_varint(number: int) -> bytes:
     value = number << 1 ^ number >> 63
-    out = bytearray()
+    varint = bytearray()
     while value >= 0x80:
-        out.append(value & 0x7F | 0x80)
+        varint.append(value & 0x7F | 0x80)
         value >>= 7
-    out.append(value)
-    return bytes(out)
+    varint.append(value)
+    return bytes(varint)
 
 
 class _Varints(dict[int, bytes]):
     """Encodes numbers, and remembers the small ones."""
 
     def __missing__(self, number: int) -> bytes:
-        encoded = _encode_varint(number)
+        varint = _encode_varint(number)
         if -1024 <= number < 1 << 15:
-            self[number] = encoded
-        return encoded
+            self[number] = varint
+        return varint
 
 
 _VARINTS = _Varints()
@@ -302,16 +302,16 @@ def encode_batches(
     varints = _VARINTS
     batches = list[Buffer]()
     count = 0
-    room = max_bytes
+    free_bytes = max_bytes
     for _, run in itertools.groupby(records, lambda record: record[0]) if append_time else [(0, records)]:
-        parts: list[bytes] = []
-        first_ts = max_ts = index = last = 0
-        first = offset + count if offsets is None else offsets[count]
-        room -= _BATCH_OVERHEAD
+        chunks: list[bytes] = []
+        first_ts = max_ts = index = last_delta = 0
+        base_offset = offset + count if offsets is None else offsets[count]
+        free_bytes -= _BATCH_OVERHEAD
         for timestamp, key, value, headers in run:
             if not index:
                 first_ts = max_ts = timestamp
-            delta = index if offsets is None else offsets[count + index] - first
+            delta = index if offsets is None else offsets[count + index] - base_offset
             body = b"\0%b%b%b%b%b%b%b" % (
                 varints[timestamp - first_ts],
                 varints[delta],
@@ -322,20 +322,20 @@ def encode_batches(
                 _encode_headers(headers) if headers else b"\0",
             )
             length = varints[len(body)]
-            room -= len(body) + len(length)
-            if room < 0 and (index or count):
+            free_bytes -= len(body) + len(length)
+            if free_bytes < 0 and (index or count):
                 break
-            parts += length, body
+            chunks += length, body
             index = index + 1
-            last = delta
+            last_delta = delta
             if timestamp > max_ts:
                 max_ts = timestamp
         if index:
-            batches += _framed(
-                first, epoch, _APPEND_TIME * append_time, (index, first_ts, max_ts, b"".join(parts)), last
+            batches += _frame_batch(
+                base_offset, epoch, _APPEND_TIME * append_time, (index, first_ts, max_ts, b"".join(chunks)), last_delta
             )
             count += index
-        if room < 0:
+        if free_bytes < 0:
             break
     return Encoded(b"".join(batches), count)
 
@@ -345,24 +345,24 @@ def encode_columns(
 ) -> tuple[list[Buffer], int]:
     """Like `encode_batches`. Returns the pieces of the data, and the number of records."""
     if len(columns.timestamps) < ARRAY_ROWS:
-        keys, values, headers, timestamps = _listed(columns)
+        keys, values, headers, timestamps = _columns_to_lists(columns)
         records = zip(timestamps, keys, values, headers or itertools.repeat(None), strict=False)
         data, count = encode_batches(offset, epoch, records, append_time, max_bytes)
         return [data], count
-    pieces = list[Buffer]()
+    chunks = list[Buffer]()
     count = 0
     for run in record_arrays.encode(columns, append_time, max_bytes, _BATCH_OVERHEAD):
-        pieces += _framed(offset + count, epoch, _APPEND_TIME * append_time, run)
+        chunks += _frame_batch(offset + count, epoch, _APPEND_TIME * append_time, run)
         count += run.records
-    return pieces, count
+    return chunks, count
 
 
 def encode_sparse(offsets: Sequence[int], epoch: int, columns: Columns, append_time: bool, max_bytes: int) -> Encoded:
     """Like `encode_batches`, for records at ascending offsets with gaps, as Kafka's compaction leaves them."""
-    keys, values, headers, timestamps = _listed(columns)
+    keys, values, headers, timestamps = _columns_to_lists(columns)
     records = zip(timestamps, keys, values, headers or itertools.repeat(None), strict=False)
-    near = itertools.islice(records, bisect.bisect_left(offsets, offsets[0] + (1 << 31)))  # a delta has 32 bits
-    return encode_batches(offsets[0], epoch, near, append_time, max_bytes, offsets)
+    near_records = itertools.islice(records, bisect.bisect_left(offsets, offsets[0] + (1 << 31)))  # a delta has 32 bits
+    return encode_batches(offsets[0], epoch, near_records, append_time, max_bytes, offsets)
 
 
 def encode_gap(end: int, epoch: int, *, marked: bool) -> bytes:
@@ -372,10 +372,10 @@ def encode_gap(end: int, epoch: int, *, marked: bool) -> bytes:
     which clients hide and count.
     """
     run = (1, NO_TIMESTAMP, NO_TIMESTAMP, _COMMIT_MARKER) if marked else (0, NO_TIMESTAMP, NO_TIMESTAMP, b"")
-    return b"".join(_framed(end - 1, epoch, (_TRANSACTIONAL | _CONTROL) * marked, run, 0))
+    return b"".join(_frame_batch(end - 1, epoch, (_TRANSACTIONAL | _CONTROL) * marked, run, 0))
 
 
-def _framed(
+def _frame_batch(
     offset: int, epoch: int, attributes: int, run: tuple[int, int, int, Buffer], last_delta: int | None = None
 ) -> tuple[bytes, Buffer]:
     count, first_ts, max_ts, data = run
@@ -386,8 +386,8 @@ def _framed(
 
 
 def _encode_headers(headers: Headers) -> bytes:
-    parts = [_VARINTS[len(headers)]]
+    chunks = [_VARINTS[len(headers)]]
     for name, value in headers:
-        encoded = name.encode()
-        parts += _VARINTS[len(encoded)], encoded, _NULL if value is None else _VARINTS[len(value)], value or b""
-    return b"".join(parts)
+        name_bytes = name.encode()
+        chunks += _VARINTS[len(name_bytes)], name_bytes, _NULL if value is None else _VARINTS[len(value)], value or b""
+    return b"".join(chunks)

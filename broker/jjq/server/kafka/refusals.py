@@ -16,7 +16,7 @@ log = logging.getLogger("jjq.server.kafka")
 _INTERVAL_S = 10.0
 _MAX_LINES = 100  # in one interval
 _MAX_SERIES = 1000
-_RETRIABLE = (Code.KAFKA_STORAGE_ERROR, Code.REQUEST_TIMED_OUT, Code.UNKNOWN_TOPIC_OR_PARTITION)
+_RETRIABLE_CODES = (Code.KAFKA_STORAGE_ERROR, Code.REQUEST_TIMED_OUT, Code.UNKNOWN_TOPIC_OR_PARTITION)
 
 
 class Refusals:
@@ -25,30 +25,30 @@ class Refusals:
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
         self._mutex = threading.Lock()
-        self._logged: set[Hashable] = set()
+        self._logged_subjects: set[Hashable] = set()
         self._logged_since = float("-inf")
 
     def warn(self, subject: Hashable, message: str, **fields: object) -> None:
         """Log a warning, unless this interval already has one about the subject."""
         with self._mutex:
             if (now := time.monotonic()) - self._logged_since >= _INTERVAL_S:
-                self._logged = set()
+                self._logged_subjects = set()
                 self._logged_since = now
-            if subject in self._logged or len(self._logged) >= _MAX_LINES:
+            if subject in self._logged_subjects or len(self._logged_subjects) >= _MAX_LINES:
                 return
-            self._logged.add(subject)
+            self._logged_subjects.add(subject)
         log.warning("%s", shortened(message), extra={"fields": fields})
 
     def batch(self, topic: str, partition: int, host: str, error: KafkaError, *, exists: bool) -> None:
         """Record a refused batch. Clients choose the names of missing topics, so those may be counted without one."""
         code = error.code.name.lower()
-        retriable = str(error.code in _RETRIABLE).lower()
+        retriable = str(error.code in _RETRIABLE_CODES).lower()
         with self._requests.mutex:
-            refused = self._requests.refused
+            refusal_counts = self._requests.refused
             key = (topic, code, retriable)
-            if not exists and key not in refused and len(refused) >= _MAX_SERIES:
+            if not exists and key not in refusal_counts and len(refusal_counts) >= _MAX_SERIES:
                 key = "", code, retriable
-            refused[key] += 1
-            total = refused[key]
+            refusal_counts[key] += 1
+            total = refusal_counts[key]
         message = f"refused a batch for topic {topic!r}: {error}"
         self.warn(key, message, topic=topic, partition=partition, client=host, code=code, total=total)

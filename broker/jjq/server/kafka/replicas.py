@@ -14,9 +14,9 @@ from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.state import Nodes, State
 
 FACTOR = "replication.factor"  # in a topic's `kafka_settings`, if it is not 1
-_MAX_LISTED = 16  # replicas of one partition in a response
-_MAX_KNOWN = 100_000
-_known: dict[str, int] = {}  # by topic ID; a factor never changes
+_MAX_LISTED_REPLICAS = 16  # replicas of one partition in a response
+_MAX_CACHED_FACTORS = 100_000
+_cached_factors: dict[str, int] = {}  # by topic ID; a factor never changes
 
 
 def check_placement(state: State, topic: Any) -> tuple[int, int]:
@@ -24,7 +24,7 @@ def check_placement(state: State, topic: Any) -> tuple[int, int]:
     if topic.assignments:
         if (topic.num_partitions, topic.replication_factor) != (-1, -1):
             raise KafkaError(Code.INVALID_REQUEST, "with assignments, the partition count and the factor must be -1")
-        if sorted(each.partition_index for each in topic.assignments) != list(range(len(topic.assignments))):
+        if sorted(partition.partition_index for partition in topic.assignments) != list(range(len(topic.assignments))):
             raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "partitions must be numbered consecutively from 0")
         factor = len(topic.assignments[0].broker_ids)
         check_assignments(state, topic.assignments, factor)
@@ -42,8 +42,8 @@ def check_placement(state: State, topic: Any) -> tuple[int, int]:
 
 
 def check_assignments(state: State, assignments: Sequence[Any], factor: int) -> None:
-    brokers = {each.id for each in state.nodes().by_id.values()}
-    for ids in (each.broker_ids for each in assignments):
+    brokers = {node.id for node in state.nodes().by_id.values()}
+    for ids in (assignment.broker_ids for assignment in assignments):
         if not ids or len(ids) != factor or not brokers.issuperset(ids) or len(set(ids)) < factor:
             raise KafkaError(
                 Code.INVALID_REPLICA_ASSIGNMENT,
@@ -60,14 +60,14 @@ def factors(state: State, ids: Sequence[str]) -> dict[str, int]:
     """The factors of topics by ID. Those not seen before cost one query together."""
     if not state.settings.is_shared:
         return {}
-    found = {each: factor for each in ids if (factor := _known.get(each))}
-    if len(found) < len(ids):
-        loaded = {each.id: factor_of(dict(each.config.kafka_settings)) for each in state.store.topics()}
-        if len(_known) > _MAX_KNOWN:
-            _known.clear()
-        _known.update(loaded)
-        found |= loaded
-    return found
+    factors_by_id = {topic_id: factor for topic_id in ids if (factor := _cached_factors.get(topic_id))}
+    if len(factors_by_id) < len(ids):
+        loaded_factors = {topic.id: factor_of(dict(topic.config.kafka_settings)) for topic in state.store.topics()}
+        if len(_cached_factors) > _MAX_CACHED_FACTORS:
+            _cached_factors.clear()
+        _cached_factors.update(loaded_factors)
+        factors_by_id |= loaded_factors
+    return factors_by_id
 
 
 def leader(nodes: Nodes, name: str, partition: int) -> int:
@@ -75,9 +75,9 @@ def leader(nodes: Nodes, name: str, partition: int) -> int:
     return nodes.owner(f"{name} {partition}").id
 
 
-def listed(nodes: Nodes, first: int, factor: int) -> list[int]:
+def listed(nodes: Nodes, leader_id: int, factor: int) -> list[int]:
     """The leader, and then the other brokers. They repeat if there are fewer than the factor."""
     if factor == 1:
-        return [first]
-    brokers = [first, *(each.id for each in nodes.by_id.values() if each.id != first)]
-    return list(itertools.islice(itertools.cycle(brokers), min(factor, _MAX_LISTED)))
+        return [leader_id]
+    brokers = [leader_id, *(node.id for node in nodes.by_id.values() if node.id != leader_id)]
+    return list(itertools.islice(itertools.cycle(brokers), min(factor, _MAX_LISTED_REPLICAS)))

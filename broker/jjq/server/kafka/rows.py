@@ -23,12 +23,12 @@ from jjq.server.operations.json_rows import encode_json
 def to_rows(topic: Topic, keys: Sequence[bytes | None], values: Sequence[bytes | None]) -> list[JsonRow]:
     key_format = KeyFormat(topic.schema, topic.key) if topic.key and None in values else None
     return [
-        JsonRow(_delete(topic, key_format, keys[index], index) if value is None else value)
+        JsonRow(_encode_delete(topic, key_format, keys[index], index) if value is None else value)
         for index, value in enumerate(values)
     ]
 
 
-def _delete(topic: Topic, key_format: KeyFormat | None, key: bytes | None, index: int) -> bytes:
+def _encode_delete(topic: Topic, key_format: KeyFormat | None, key: bytes | None, index: int) -> bytes:
     if key_format is None:
         reason = f"a null value is a delete, but topic {topic.name!r} has a schema without a declared key"
     elif key is None:
@@ -46,10 +46,10 @@ def check_partition(topic: Topic, request: Append, partition: int) -> None:
     if request.is_small and all(partition_of(key or b"", topic.partitions) == partition for key in keys_of(request)):
         return
     if topic.partitions > 1:
-        wanted = partition_of_each(as_batch(request).column(0), topic.partitions, partition)
-        if (index := pc.index(pc.equal(wanted, partition), False).as_py()) >= 0:
+        owners = partition_of_each(as_batch(request).column(0), topic.partitions, partition)
+        if (index := pc.index(pc.equal(owners, partition), False).as_py()) >= 0:
             message = (
-                f"record {index}: its key belongs to partition {wanted[index]} of the keyed topic {topic.name!r}, not "
+                f"record {index}: its key belongs to partition {owners[index]} of the keyed topic {topic.name!r}, not "
                 f"{partition}; send it to CRC32C(key) modulo {topic.partitions}, or use a topic with one partition"
             )
             raise KafkaError(Code.INVALID_RECORD, message, index)
@@ -62,8 +62,8 @@ def few_to_values(topic: Topic, types: dict[str, pa.DataType], columns: Sequence
 
 
 def to_values(topic: Topic, columns: dict[str, pa.Array]) -> pa.Array:
-    deleted = columns.pop(DELETED) if topic.key else None
+    is_deleted = columns.pop(DELETED) if topic.key else None
     values = columns_to_json(list(columns), list(columns.values()))
-    if deleted is None or not deleted.true_count:
+    if is_deleted is None or not is_deleted.true_count:
         return values
-    return pc.if_else(pc.fill_null(deleted, False), pa.scalar(None, pa.binary()), values)
+    return pc.if_else(pc.fill_null(is_deleted, False), pa.scalar(None, pa.binary()), values)

@@ -55,11 +55,11 @@ class KafkaServer(TcpServer[Connection, Session]):
     def start_second_listener(self) -> int:
         """Serve `second_kafka_port` too, and return it. Raises OSError."""
         settings = self._settings
-        listening = self._listen(settings.second_kafka_port or 0)
-        port: int = listening.getsockname()[1]
+        listener = self._listen(settings.second_kafka_port or 0)
+        port: int = listener.getsockname()[1]
         host = settings.advertised_host_of("second_kafka")
         self._second_addresses[port] = Address(host, settings.advertise_second_kafka_port or port)
-        self._add_listener(listening)
+        self._add_listener(listener)
         return port
 
     def stop(self, grace: float) -> None:
@@ -81,10 +81,10 @@ class KafkaServer(TcpServer[Connection, Session]):
         return Connection(self._connected, tls, self._guard.memory.hold())
 
     def _begin(self, connection: Connection, peer: tuple[str, int]) -> tuple[Session, Coroutine[Any, Any, None]]:
-        state, table = self._shared
+        state, handlers_by_api = self._shared
         port = connection.transport.get_extra_info("sockname")[1]
         client = Client(state, peer[0], state.response_memory.hold(), self._second_addresses.get(port))
-        session = Session(client, table, self.requests, connection.memory)
+        session = Session(client, handlers_by_api, self.requests, connection.memory)
         return session, connection.serve(session, peer[0])
 
     def _refusal(self, reason: str) -> bytes:

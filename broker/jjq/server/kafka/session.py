@@ -97,9 +97,9 @@ class Session:
         self._requests = requests
         self._memory = memory
         self._sasl_version: int | None = None  # of the handshake, while its token is awaited
-        self._open = False  # the broker had no tokens when the client connected
+        self._allows_anonymous = False  # the broker had no tokens when the client connected
         self._is_patient = False  # the client retries the requests of a transaction itself
-        self._last_group = 0  # its number of produce requests
+        self._last_group_size = 0  # its number of produce requests
         self.throttle = Throttle(client)
         self.responses = client.responses
         self.is_throttled = False  # it has written nothing of the running request, which can be abandoned
@@ -107,7 +107,7 @@ class Session:
         self.failed = False  # close after sending the output
 
     async def start(self) -> None:
-        self._open = not await asyncio.to_thread(lambda: self._client.state.guard.needs_tokens)
+        self._allows_anonymous = not await asyncio.to_thread(lambda: self._client.state.guard.needs_tokens)
 
     def close(self) -> None:
         self.responses.close()
@@ -115,7 +115,7 @@ class Session:
 
     def frame_limit(self, start: bytes) -> int:
         """The largest frame that begins with these two bytes."""
-        if not (self._open or self.established):
+        if not (self._allows_anonymous or self.established):
             return _HANDSHAKE_BYTES
         limit = self._client.state.settings.max_request_bytes
         return limit if api_of(start) is PRODUCE else min(limit, _CONTROL_BYTES)
@@ -132,98 +132,98 @@ class Session:
             return [] if self.failed else [bytearray(4)]
         api = api_of(frames[0])
         name = "unknown" if api is None else api.name
-        began = time.monotonic()
-        result = "closed"
+        start_time = time.monotonic()
+        last_outcome = "closed"
         work.set(_WORK.get(name, Work.OTHER))
         self._requests.begin(name)
         try:
             replies = await (
-                self._produce(frames, source) if api is PRODUCE else self._answer(frames.popleft(), source)
+                self._produce(frames, source) if api is PRODUCE else self._answer_request(frames.popleft(), source)
             )
-            results = [_finish(*each).name.lower() for each in replies]
-            result = results.pop()
-            for each in results:
+            outcomes = [_recode_errors(*exchange).name.lower() for exchange in replies]
+            last_outcome = outcomes.pop()
+            for outcome in outcomes:
                 self._requests.begin(name)
-                self._requests.end(name, each, time.monotonic() - began)
+                self._requests.end(name, outcome, time.monotonic() - start_time)
         finally:
-            self._requests.end(name, result, time.monotonic() - began)
-        return [encode(*each) for each in replies if api is not PRODUCE or self._is_acknowledged(*each)]
+            self._requests.end(name, last_outcome, time.monotonic() - start_time)
+        return [encode(*exchange) for exchange in replies if api is not PRODUCE or self._is_acknowledged(*exchange)]
 
-    async def _answer(self, frame: bytes, source: Input) -> list[tuple[Request, Reply]]:
+    async def _answer_request(self, frame: bytes, source: Input) -> list[tuple[Request, Reply]]:
         request = decode(frame) if len(frame) <= _INLINE_BYTES else await asyncio.to_thread(decode, frame)
         name = request.api.name
         if name == "ApiVersions":
-            self.established |= self._open
+            self.established |= self._allows_anonymous
             self._client.needs_idle_epochs = idle_epochs.is_needed(request)
             self._is_patient = retries.is_patient(request)
-            return [(request, _api_versions(request))]
+            return [(request, _answer_api_versions(request))]
         if name == "SaslHandshake":
-            return [(request, self._handshake(request))]
+            return [(request, self._answer_sasl_handshake(request))]
         if name == "SaslAuthenticate":
             return [(request, await asyncio.to_thread(self._authenticate, request.body.auth_bytes))]
         self._check_established()
         self._client.asked_at = time.monotonic()
         deadline = self._client.asked_at + retries.WAIT_S
-        reply = await self._handle(request)
-        while name in retries.REQUESTS and not self._is_patient and _finish(request, reply) in retries.TEMPORARY:
+        reply = await self._dispatch_request(request)
+        while name in retries.REQUESTS and not self._is_patient and _recode_errors(request, reply) in retries.TEMPORARY:
             if time.monotonic() + retries.PAUSE_S > deadline:
                 break
             await asyncio.sleep(retries.PAUSE_S)
             if not source.is_open:
                 break
-            reply = await self._handle(request)
+            reply = await self._dispatch_request(request)
         return [(request, reply)]
 
-    async def _handle(self, request: Request) -> Reply:
+    async def _dispatch_request(self, request: Request) -> Reply:
         handler = self._handlers[request.api.name]
         if not inspect.iscoroutinefunction(handler):
-            return await asyncio.to_thread(self._run, handler, request)
+            return await asyncio.to_thread(self._run_handler, handler, request)
         reply: Reply = await handler(self._client, request)
         return reply
 
-    def _run(self, handler: Handler, request: Request) -> Reply:
+    def _run_handler(self, handler: Handler, request: Request) -> Reply:
         self._client.check_token()
         reply: Reply = handler(self._client, request)
         return reply
 
     def _check_established(self) -> None:
-        if not (self._open or self.established):
+        if not (self._allows_anonymous or self.established):
             raise ProtocolError("this broker needs a token; use SASL PLAIN with the token as the password")
         self.established = True
 
     async def _produce(self, frames: deque[bytes], source: Input) -> list[tuple[Request, Reply]]:
         self._check_established()
-        batch = produce.ProduceGroup(self._client, self._memory)
+        group = produce.ProduceGroup(self._client, self._memory)
         state = self._client.state
-        began = time.monotonic()
-        is_small = state.is_local and _read_small(batch, frames)
+        start_time = time.monotonic()
+        is_small = state.is_local and _try_read_on_loop(group, frames)
         if is_small:
-            await state.writer.await_turn(batch.topics)
+            await state.writer.await_turn(group.topics)
             if source.has_input and not frames:
                 with contextlib.suppress(ProtocolError):
                     source.take_frames(self, frames)
-                is_small = _read_small(batch, frames)
-        limit = await (self._write_small(batch) if is_small else self._read_and_write(batch, frames, source))
-        self._last_group = len(batch.replies)
-        state.small_batches.count(batch.small_batches, time.monotonic() - began)
-        while limit is not None:
+                is_small = _try_read_on_loop(group, frames)
+        rate_error = await (self._write_small_group(group) if is_small else self._read_and_write(group, frames, source))
+        self._last_group_size = len(group.replies)
+        state.small_batches.count(group.small_batches, time.monotonic() - start_time)
+        while rate_error is not None:
             self.is_throttled = True
-            await self.throttle.wait(batch, limit)
+            await self.throttle.wait(group, rate_error)
             self.is_throttled = False
-            limit = await asyncio.to_thread(self.throttle.write, batch)
-        return batch.replies
+            rate_error = await asyncio.to_thread(self.throttle.write, group)
+        return group.replies
 
-    async def _write_small(self, batch: produce.ProduceGroup) -> TooManyRequests | None:
+    async def _write_small_group(self, group: produce.ProduceGroup) -> TooManyRequests | None:
         """A change of thread costs more than a small append that needs no sync, so the event loop tries first."""
         with contextlib.suppress(WouldBlock):
-            return self.throttle.write(batch, may_block=False)
-        if not await batch.write_shared():
-            return await asyncio.to_thread(self.throttle.write, batch)
-        self.throttle.announce(batch)
+            return self.throttle.write(group, may_block=False)
+        if not await group.write_shared():
+            return await asyncio.to_thread(self.throttle.write, group)
+        self.throttle.announce(group)
         return None
 
     async def _read_and_write(
-        self, batch: produce.ProduceGroup, frames: deque[bytes], source: Input
+        self, group: produce.ProduceGroup, frames: deque[bytes], source: Input
     ) -> TooManyRequests | None:
         """Decode and write in the connection's own threads. Requests that arrive while a group is decoded join it.
 
@@ -232,18 +232,18 @@ class Session:
         """
 
         def may_grow() -> bool:
-            return batch.wants_more and not frames and (source.has_input or len(batch.replies) < self._last_group)
+            return group.wants_more and not frames and (source.has_input or len(group.replies) < self._last_group_size)
 
         def read() -> tuple[bool, TooManyRequests | None]:
             """Also writes a small group that is complete, which saves a change of thread."""
-            batch.read(frames)
-            if batch.largest > LARGE_WRITE_BYTES or may_grow():
+            group.read(frames)
+            if group.largest > LARGE_WRITE_BYTES or may_grow():
                 return False, None
-            return True, self.throttle.write(batch)
+            return True, self.throttle.write(group)
 
         while True:
             try:
-                is_submitted, limit = await asyncio.to_thread(read)
+                is_submitted, rate_error = await asyncio.to_thread(read)
             except produce.NoMemory:
                 await self._memory.admit_async()
                 continue
@@ -253,17 +253,17 @@ class Session:
             if not frames:
                 break
         if is_submitted:
-            return limit
-        work.set(Work.LARGE_WRITE if batch.largest > LARGE_WRITE_BYTES else Work.WRITE)
-        return await asyncio.to_thread(self.throttle.write, batch)
+            return rate_error
+        work.set(Work.LARGE_WRITE if group.largest > LARGE_WRITE_BYTES else Work.WRITE)
+        return await asyncio.to_thread(self.throttle.write, group)
 
     def _is_acknowledged(self, request: Request, reply: Reply) -> bool:
         """With acks=0, closing the connection is the only way to report a failure."""
-        if request.body == 0 and any(_failures(reply)):
+        if request.body == 0 and any(_find_failures(reply)):
             self.failed = True
         return bool(request.body)
 
-    def _handshake(self, request: Request) -> Reply:
+    def _answer_sasl_handshake(self, request: Request) -> Reply:
         code = Code.NONE
         if self._client.authenticated or self._sasl_version is not None:
             code = Code.ILLEGAL_SASL_STATE
@@ -275,16 +275,16 @@ class Session:
 
     def _authenticate(self, message: bytes) -> Reply:
         """The message has an authorisation ID, a user name and a password (RFC 4616). Only the password counts."""
-        expected = self._sasl_version is not None
+        had_handshake = self._sasl_version is not None
         self._sasl_version = None
         self.failed = True
-        if not expected:
+        if not had_handshake:
             return {"error_code": Code.ILLEGAL_SASL_STATE, "error_message": "send SaslHandshake first"}
-        parts = message.decode(errors="replace").split("\0")
+        sasl_fields = message.decode(errors="replace").split("\0")
         try:
-            if len(parts) != 3:
+            if len(sasl_fields) != 3:
                 raise Unauthorized("the SASL PLAIN message is malformed")
-            self._client.authenticate(parts[2])
+            self._client.authenticate(sasl_fields[2])
         except Unauthorized as error:
             reason = f"{error.message}; the SASL password must be a jjq token"
             return {"error_code": Code.SASL_AUTHENTICATION_FAILED, "error_message": reason}
@@ -293,39 +293,39 @@ class Session:
         return {"error_message": None}
 
 
-def _read_small(batch: produce.ProduceGroup, frames: deque[bytes]) -> bool:
+def _try_read_on_loop(group: produce.ProduceGroup, frames: deque[bytes]) -> bool:
     """Decode on the event loop. Returns False if the group must be read and written in a thread."""
     if sum(map(len, frames)) > _LOOP_BYTES:
         return False
     try:
-        without_blocking(batch.read, frames)
+        without_blocking(group.read, frames)
     except (WouldBlock, produce.NoMemory):
         return False
-    return batch.is_small
+    return group.is_small
 
 
-def _api_versions(request: Request) -> Reply:
+def _answer_api_versions(request: Request) -> Reply:
     """A client that is too new gets the versions with an error, and asks again."""
-    listed = [
+    api_keys = [
         {"api_key": api.key, "min_version": api.min_version, "max_version": api.max_version} for api in APIS.values()
     ]
-    return {"error_code": Code.UNSUPPORTED_VERSION if request.body is None else Code.NONE, "api_keys": listed}
+    return {"error_code": Code.UNSUPPORTED_VERSION if request.body is None else Code.NONE, "api_keys": api_keys}
 
 
-def _finish(request: Request, reply: Reply) -> Code:
+def _recode_errors(request: Request, reply: Reply) -> Code:
     """Give the store's failures a code that clients retry in this request. Returns the reply's first error."""
-    failures = list(_failures(reply))
-    for each in failures:
-        if each["error_code"] == Code.KAFKA_STORAGE_ERROR:
-            each["error_code"] = storage_error_in(request.api.name, request.version)
+    failures = list(_find_failures(reply))
+    for failure in failures:
+        if failure["error_code"] == Code.KAFKA_STORAGE_ERROR:
+            failure["error_code"] = storage_error_in(request.api.name, request.version)
     return Code(failures[0]["error_code"]) if failures else Code.NONE
 
 
-def _failures(reply: Reply) -> Iterator[Reply]:
+def _find_failures(reply: Reply) -> Iterator[Reply]:
     """The parts of a reply that have an error code."""
     if reply.get("error_code"):
         yield reply
     for value in reply.values():
         if type(value) is list and value and type(value[0]) is dict:
-            for each in value:
-                yield from _failures(each)
+            for nested_reply in value:
+                yield from _find_failures(nested_reply)

@@ -29,19 +29,19 @@ class SmallBatches:
         self._begin_window()
 
     def _begin_window(self) -> None:
-        self._counts, self._since, self._waited_s = Counter[str](), time.monotonic(), 0.0
+        self._counts, self._window_start, self._waited_s = Counter[str](), time.monotonic(), 0.0
 
     def count(self, topics: Collection[str], waited_s: float) -> None:
         """`topics` has a name for each small batch of a group, whose write took `waited_s`."""
         self._waited_s += waited_s * len(topics)
         self._counts.update(topics)
-        if (seconds := time.monotonic() - self._since) < _WINDOW_S:
+        if (seconds := time.monotonic() - self._window_start) < _WINDOW_S:
             return
         if self._counts.total() > _MIN_PER_S * seconds and self._waited_s >= _MIN_WAITING * seconds:
             rates = {name: math.ceil(count / seconds) for name, count in self._counts.most_common(_MAX_TOPICS)}
             asyncio.get_running_loop().run_in_executor(None, report_small_batches, self._store, rates)
-            if self._since - self._logged_at >= _LOG_EVERY_S:
-                self._logged_at = self._since
+            if self._window_start - self._logged_at >= _LOG_EVERY_S:
+                self._logged_at = self._window_start
                 message = "small batches keep the broker busy; raise linger.ms in the Kafka producers of these topics"
                 logging.getLogger("jjq.server.kafka").warning(message, extra={"fields": {"small_batches_per_s": rates}})
         self._begin_window()

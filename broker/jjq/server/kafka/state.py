@@ -45,7 +45,7 @@ log = logging.getLogger("jjq.server.kafka")
 
 CONVERSIONS = 4
 _NODES_FRESH_S = 1.0
-_LOGGED = (Code.KAFKA_STORAGE_ERROR, Code.CORRUPT_MESSAGE)
+_LOGGED_CODES = (Code.KAFKA_STORAGE_ERROR, Code.CORRUPT_MESSAGE)
 
 
 class Address(NamedTuple):
@@ -106,7 +106,7 @@ class State:
         self.conversions = threading.Semaphore(CONVERSIONS)
         self.refusals = Refusals(requests)
         self._nodes = Nodes(node, {str(node.id): node}, {})
-        self._nodes_at = float("-inf")
+        self._nodes_read_at = float("-inf")
         self._mutex = threading.Lock()
         self._address_lock: Lock | None = None
         self._topics = TopicHandles(store.topic_on_first_use)
@@ -119,8 +119,8 @@ class State:
 
     def nodes(self) -> Nodes:
         """The brokers that serve Kafka's protocol. Any of them can serve any partition, so they need not agree."""
-        if time.monotonic() - self._nodes_at > _NODES_FRESH_S:
-            own = self._nodes.own
+        if time.monotonic() - self._nodes_read_at > _NODES_FRESH_S:
+            own_node = self._nodes.own
             cluster = cluster_of(self.store)
             broker_ids = {}
             second_addresses = {}
@@ -130,13 +130,13 @@ class State:
                 broker_ids[node] = broker.id
                 if "second_kafka" in broker.urls:
                     second_addresses[node.id] = Address.of_url(broker.urls["second_kafka"])
-            replaced = own_id is not None and broker_ids.get(own, own_id) != own_id
+            is_replaced = own_id is not None and broker_ids.get(own_node, own_id) != own_id
             if cluster is None:
-                replaced = not self._holds_address()
+                is_replaced = not self._holds_address()
             # Clients on other machines could not reach the partitions and groups of a broker on a loopback address.
-            listed = {each for each in (own, *broker_ids) if not is_loopback(each.host)} or {own, *broker_ids}
-            self._nodes = Nodes(own, {str(each.id): each for each in sorted(listed)}, second_addresses, replaced)
-            self._nodes_at = time.monotonic()
+            nodes = {node for node in (own_node, *broker_ids) if not is_loopback(node.host)} or {own_node, *broker_ids}
+            self._nodes = Nodes(own_node, {str(node.id): node for node in sorted(nodes)}, second_addresses, is_replaced)
+            self._nodes_read_at = time.monotonic()
         return self._nodes
 
     def _holds_address(self) -> bool:
@@ -157,16 +157,16 @@ class State:
 
     def kept_offsets(self, names: list[str]) -> dict[str, TopicOffsets]:
         """Offsets that a client may hold on to. Their topics are marked first, so that no correction renumbers them."""
-        marked = set[str]()
+        stable_ids = set[str]()
         while True:
             keep_offsets(self.store, topics := self.topics(names).values())
-            marked.update(topic.id for topic in topics)
-            found = self.store.offsets(names)
-            if not (replaced := [offsets for offsets in found.values() if offsets.id not in marked]):
-                return found
-            for offsets in replaced:
+            stable_ids.update(topic.id for topic in topics)
+            offsets_by_topic = self.store.offsets(names)
+            if not (replacements := [offsets for offsets in offsets_by_topic.values() if offsets.id not in stable_ids]):
+                return offsets_by_topic
+            for offsets in replacements:
                 self.forget_topic(offsets.name)
-                marked.add(offsets.id)  # by the next pass
+                stable_ids.add(offsets.id)  # by the next pass
 
     def note_topic(self, name: str, topic_id: str, created_at: int) -> None:
         """Drop the handle of an earlier topic with this name, which can still be read if it was replaced."""
@@ -278,7 +278,7 @@ class Client:
 
     def translate(self, error: JjqError, invalid: Code) -> KafkaError:
         code = code_of(error, invalid, read_only=self.state.store.read_only)
-        if code in _LOGGED:  # most responses have no room for the message
+        if code in _LOGGED_CODES:  # most responses have no room for the message
             self.state.refusals.warn(error.code, f"a request from {self.host} failed: {error}")
         message = without_paths(self.caller.redact(error).message_for("cli"), self.state.store.location)
         return KafkaError(code, shortened(message), error.details.get("record"))

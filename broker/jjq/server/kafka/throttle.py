@@ -22,45 +22,45 @@ class Throttle:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._since: float | None = None
+        self._delayed_since: float | None = None
         self._refusal: KafkaError | None = None  # also for the waiting requests, which must not overtake a refused one
-        self._ended = asyncio.Event()
+        self._connection_closing = asyncio.Event()
 
     def reset(self) -> None:
         """The connection has no request left to answer."""
-        self._since = self._refusal = None
+        self._delayed_since = self._refusal = None
 
     def end(self) -> None:
         """The connection is closing, so the client will resend what is unanswered."""
-        self._ended.set()
+        self._connection_closing.set()
 
-    def write(self, batch: ProduceGroup, *, may_block: bool = True) -> TooManyRequests | None:
+    def write(self, group: ProduceGroup, *, may_block: bool = True) -> TooManyRequests | None:
         """Write or refuse a group. Returns the limit if it has to `wait` and try again."""
-        if self._refusal is not None and batch.hold_s < math.inf:
-            batch.refuse(self._refusal)
+        if self._refusal is not None and group.hold_s < math.inf:
+            group.refuse(self._refusal)
         else:
             try:
-                batch.write(may_block=may_block)
+                group.write(may_block=may_block)
             except TooManyRequests as error:
                 return error
-        self.announce(batch)
+        self.announce(group)
         return None
 
-    def announce(self, batch: ProduceGroup) -> None:
+    def announce(self, group: ProduceGroup) -> None:
         """Tell the client if its token is over its rate."""
         try:
             self._client.caller.spend(0, 0)
         except TooManyRequests as error:  # most clients then pause by themselves
-            for _, reply in batch.replies:
-                reply["throttle_time_ms"] = math.ceil(min(error.retry_after, batch.hold_s) * 1000)
+            for _, reply in group.replies:
+                reply["throttle_time_ms"] = math.ceil(min(error.retry_after, group.hold_s) * 1000)
 
-    async def wait(self, batch: ProduceGroup, limit: TooManyRequests) -> None:
-        if batch.hold_s == math.inf:  # with acks=0, nothing is resent
-            await asyncio.sleep(limit.retry_after)
+    async def wait(self, group: ProduceGroup, rate_error: TooManyRequests) -> None:
+        if group.hold_s == math.inf:  # with acks=0, nothing is resent
+            await asyncio.sleep(rate_error.retry_after)
             return
-        self._since = self._since or time.monotonic()
-        left = self._since + batch.hold_s - time.monotonic()
+        self._delayed_since = self._delayed_since or time.monotonic()
+        remaining_s = self._delayed_since + group.hold_s - time.monotonic()
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._ended.wait(), min(left, limit.retry_after))
-        if left <= limit.retry_after or self._ended.is_set():
-            self._refusal = KafkaError(Code.REQUEST_TIMED_OUT, limit.message)
+            await asyncio.wait_for(self._connection_closing.wait(), min(remaining_s, rate_error.retry_after))
+        if remaining_s <= rate_error.retry_after or self._connection_closing.is_set():
+            self._refusal = KafkaError(Code.REQUEST_TIMED_OUT, rate_error.message)

@@ -19,12 +19,11 @@ from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client, Nodes, log
 from jjq.server.operations.internals import internals
 
-# resource types
-_TOPIC = 2
-_BROKER = 4
-# sources of a configuration value
-_FROM_TOPIC = 1
-_FROM_DEFAULT = 5
+_TOPIC_RESOURCE = 2
+_BROKER_RESOURCE = 4
+# DescribeConfigs reports one of these as the source of each value.
+_SOURCE_TOPIC = 1
+_SOURCE_DEFAULT = 5
 _BY_ID_FROM = 12  # the first Metadata version that accepts topic IDs
 
 
@@ -41,29 +40,32 @@ def metadata(client: Client, request: Request) -> Reply:
     store = client.state.store
     nodes = client.state.nodes()
     addresses = broker_addresses(client, nodes)
-    asked = request.body.topics
+    queries = request.body.topics
     caller = client.caller
-    everything = asked is None or (not asked and request.version == 0)
-    wanted = dict.fromkeys(
-        each.topic_id if request.version >= _BY_ID_FROM and any(each.topic_id) else each.name for each in asked or ()
+    wants_all = queries is None or (not queries and request.version == 0)
+    identifiers = dict.fromkeys(
+        query.topic_id if request.version >= _BY_ID_FROM and any(query.topic_id) else query.name
+        for query in queries or ()
     )
-    if None in wanted:
+    if None in identifiers:
         raise ProtocolError("a metadata request must identify its topics")
-    names = [each for each in wanted if type(each) is str]
-    ids = [each for each in wanted if type(each) is bytes]
-    found = internals(store).lineages(None if everything or ids else names) if everything or wanted else {}
-    if everything:
-        names = [name for name in found if caller.can(ANY, name)]
+    names = [identifier for identifier in identifiers if type(identifier) is str]
+    ids = [identifier for identifier in identifiers if type(identifier) is bytes]
+    stored_topics = internals(store).lineages(None if wants_all or ids else names) if wants_all or identifiers else {}
+    if wants_all:
+        names = [name for name in stored_topics if caller.can(ANY, name)]
     topics: list[Reply] = []
-    by_id = {kafka_id(each.numbered_by, each.created_at): name for name, each in found.items()} if ids else {}
-    for each in ids:
-        if each not in by_id or not caller.can(ANY, by_id[each]):
-            code = Code.TOPIC_AUTHORIZATION_FAILED if each in by_id else Code.UNKNOWN_TOPIC_ID
+    names_by_id = (
+        {kafka_id(topic.numbered_by, topic.created_at): name for name, topic in stored_topics.items()} if ids else {}
+    )
+    for requested_id in ids:
+        if requested_id not in names_by_id or not caller.can(ANY, names_by_id[requested_id]):
+            code = Code.TOPIC_AUTHORIZATION_FAILED if requested_id in names_by_id else Code.UNKNOWN_TOPIC_ID
             # Kafka sends a null name. Java's consumer fails on that, and never asks for metadata again.
-            topics.append({"name": "", "topic_id": each, "error_code": code})
-        elif by_id[each] not in wanted:
-            names.append(by_id[each])
-    factors = replicas.factors(client.state, [found[name][0] for name in names if name in found])
+            topics.append({"name": "", "topic_id": requested_id, "error_code": code})
+        elif names_by_id[requested_id] not in identifiers:
+            names.append(names_by_id[requested_id])
+    factors = replicas.factors(client.state, [stored_topics[name][0] for name in names if name in stored_topics])
     for name in names:
         reply: Reply = {"name": name, "partitions": []}
         try:
@@ -71,17 +73,17 @@ def metadata(client: Client, request: Request) -> Reply:
                 caller.authorize("topic.describe", check_name(name, "topic"))
                 if request.body.include_topic_authorized_operations:
                     reply["authorized_operations"] = permissions.on_topic(caller, name)
-                if name not in found and request.body.allow_auto_topic_creation:
+                if name not in stored_topics and request.body.allow_auto_topic_creation:
                     _create_on_first_use(client, name)
-                    found |= internals(store).lineages([name])
-            if name not in found:
+                    stored_topics |= internals(store).lineages([name])
+            if name not in stored_topics:
                 raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
-            topic_id, created_at, lineages, numbered_by = found[name]
+            topic_id, created_at, lineages, numbered_by = stored_topics[name]
             client.state.note_topic(name, topic_id, created_at)
             reply["topic_id"] = kafka_id(numbered_by, created_at)
             reply["partitions"] = [
-                _partition(nodes, addresses, name, created_at, factors.get(topic_id, 1), *each)
-                for each in enumerate(lineages)
+                _describe_partition(nodes, addresses, name, created_at, factors.get(topic_id, 1), *partition_lineage)
+                for partition_lineage in enumerate(lineages)
             ]
         except KafkaError as error:
             reply["error_code"] = error.code
@@ -97,19 +99,19 @@ def metadata(client: Client, request: Request) -> Reply:
     return reply
 
 
-def _partition(
+def _describe_partition(
     nodes: Nodes, reachable_ids: Container[int], name: str, created_at: int, factor: int, partition: int, lineage: int
 ) -> Reply:
     leader = replicas.leader(nodes, name, partition)
-    listed = replicas.listed(nodes, leader, factor)
+    replica_ids = replicas.listed(nodes, leader, factor)
     is_reachable = leader in reachable_ids
     return {
         "error_code": Code.NONE if is_reachable else Code.LEADER_NOT_AVAILABLE,
         "partition_index": partition,
         "leader_id": leader if is_reachable else -1,
         "leader_epoch": epoch_of(created_at, lineage),
-        "replica_nodes": listed,
-        "isr_nodes": listed,
+        "replica_nodes": replica_ids,
+        "isr_nodes": replica_ids,
     }
 
 
@@ -149,28 +151,28 @@ def _authorize(client: Client, operation: str, name: str, validate_only: bool = 
 def create_topics(client: Client, request: Request) -> Reply:
     store = client.state.store
     replies = []
-    for each in request.body.topics:
-        replies.append({"name": each.name})
+    for new_topic in request.body.topics:
+        replies.append({"name": new_topic.name})
         with outcome(client, replies[-1], Code.INVALID_CONFIG):
-            _authorize(client, "topic.create", check_name(each.name, "topic"), request.body.validate_only)
-            partitions, factor = replicas.check_placement(client.state, each)
-            _check_count(partitions)
-            wanted = _configs(client)
-            wanted.replace({entry.name: entry.value for entry in each.configs})
-            settings = configs.DEFAULTS | wanted.changes()
+            _authorize(client, "topic.create", check_name(new_topic.name, "topic"), request.body.validate_only)
+            partitions, factor = replicas.check_placement(client.state, new_topic)
+            _check_partition_count(partitions)
+            new_configs = _kafka_configs(client)
+            new_configs.replace({setting.name: setting.value for setting in new_topic.configs})
+            settings = configs.DEFAULTS | new_configs.changes()
             if factor > 1:
                 settings.setdefault("kafka_settings", {})[replicas.FACTOR] = str(factor)
             if settings.get("cleanup_policy") == "compact" and (history := client.state.settings.compact_history):
-                settings["history"] = wanted.history(history)
+                settings["history"] = new_configs.history(history)
             TopicConfig().changed(settings)
-            if internals(store).lineages([each.name]):
-                raise TopicExists(f"topic {each.name!r} already exists")
+            if internals(store).lineages([new_topic.name]):
+                raise TopicExists(f"topic {new_topic.name!r} already exists")
             if not request.body.validate_only:
-                store.create_topic(each.name, partitions=partitions, **settings)
+                store.create_topic(new_topic.name, partitions=partitions, **settings)
     return {"topics": replies}
 
 
-def _check_count(partitions: int, at_least: int = 1) -> int:
+def _check_partition_count(partitions: int, at_least: int = 1) -> int:
     if not at_least <= partitions <= MAX_PARTITIONS:
         raise KafkaError(
             Code.INVALID_PARTITIONS, f"the partition count must be {at_least} to {MAX_PARTITIONS}, not {partitions}"
@@ -191,46 +193,47 @@ def delete_topics(client: Client, request: Request) -> Reply:
 def create_partitions(client: Client, request: Request) -> Reply:
     store = client.state.store
     replies = []
-    for each in request.body.topics:
-        replies.append({"name": each.name})
+    for change in request.body.topics:
+        replies.append({"name": change.name})
         with outcome(client, replies[-1], Code.INVALID_PARTITIONS):
-            _authorize(client, "topic.alter", each.name, request.body.validate_only)
-            topic = store.topic(each.name)
-            _check_count(each.count, topic.partitions + 1)
-            if each.assignments:
-                if len(each.assignments) != each.count - topic.partitions:
+            _authorize(client, "topic.alter", change.name, request.body.validate_only)
+            topic = store.topic(change.name)
+            _check_partition_count(change.count, topic.partitions + 1)
+            if change.assignments:
+                if len(change.assignments) != change.count - topic.partitions:
                     raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "each new partition needs one assignment")
                 factor = replicas.factor_of(dict(topic.config.kafka_settings))
-                replicas.check_assignments(client.state, each.assignments, factor)
+                replicas.check_assignments(client.state, change.assignments, factor)
             if not request.body.validate_only:
-                store.alter_topic(each.name, partitions=each.count)
+                store.alter_topic(change.name, partitions=change.count)
     return {"results": replies}
 
 
 def describe_configs(client: Client, request: Request) -> Reply:
     replies = []
-    for each in request.body.resources:
-        replies.append({"resource_type": each.resource_type, "resource_name": each.resource_name})
+    for resource in request.body.resources:
+        replies.append({"resource_type": resource.resource_type, "resource_name": resource.resource_name})
         with outcome(client, replies[-1], Code.INVALID_REQUEST):
             replies[-1]["configs"] = [
-                _setting(name, value, default, request) | {"read_only": each.resource_type == _BROKER}
-                for name, value, default in _configs_of(client, each)
-                if not each.configuration_keys or name in each.configuration_keys
+                _describe_setting(name, value, default, request)
+                | {"read_only": resource.resource_type == _BROKER_RESOURCE}
+                for name, value, default in _list_settings(client, resource)
+                if not resource.configuration_keys or name in resource.configuration_keys
             ]
     return {"results": replies}
 
 
-def _setting(name: str, value: str, default: bool, request: Request) -> Reply:
+def _describe_setting(name: str, value: str, default: bool, request: Request) -> Reply:
     """Describe a setting. No setting inherits from another, so its only synonym is itself."""
-    own = {"name": name, "value": value}
-    source = _FROM_DEFAULT if default else _FROM_TOPIC
-    synonyms = [{**own, "source": source}] if request.body.include_synonyms else []
-    return {**own, "config_source": source, "is_default": default, "synonyms": synonyms}
+    setting = {"name": name, "value": value}
+    source = _SOURCE_DEFAULT if default else _SOURCE_TOPIC
+    synonyms = [{**setting, "source": source}] if request.body.include_synonyms else []
+    return {**setting, "config_source": source, "is_default": default, "synonyms": synonyms}
 
 
-def _configs_of(client: Client, resource: Any) -> list[tuple[str, str, bool]]:
+def _list_settings(client: Client, resource: Any) -> list[tuple[str, str, bool]]:
     settings = client.state.settings
-    if resource.resource_type == _BROKER:
+    if resource.resource_type == _BROKER_RESOURCE:
         return [
             ("auto.create.topics.enable", str(settings.auto_create).lower(), True),
             ("default.replication.factor", "1", True),
@@ -243,17 +246,17 @@ def _configs_of(client: Client, resource: Any) -> list[tuple[str, str, bool]]:
         ]
     _check_is_topic(resource)
     client.caller.authorize("topic.describe", resource.resource_name)
-    return _configs(client, client.state.store.topic(resource.resource_name).config).describe()
+    return _kafka_configs(client, client.state.store.topic(resource.resource_name).config).describe()
 
 
-def _configs(client: Client, config: TopicConfig | None = None) -> configs.Configs:
-    """That of a topic, or of a new one."""
+def _kafka_configs(client: Client, config: TopicConfig | None = None) -> configs.Configs:
+    """Return a topic's configuration in Kafka's terms. Without `config`, return that of a new topic."""
     default = TopicConfig(compression=DEFAULT_COMPRESSION, **configs.DEFAULTS)
     return configs.Configs(config or default, default)
 
 
 def _check_is_topic(resource: Any) -> None:
-    if resource.resource_type != _TOPIC:
+    if resource.resource_type != _TOPIC_RESOURCE:
         raise KafkaError(Code.INVALID_REQUEST, "only topics can be configured over Kafka's protocol")
 
 
@@ -261,27 +264,27 @@ def alter_configs(client: Client, request: Request) -> Reply:
     """Unless the request is incremental, the settings that it leaves out return to their defaults."""
     store = client.state.store
     replies = []
-    for each in request.body.resources:
-        replies.append({"resource_type": each.resource_type, "resource_name": each.resource_name})
+    for resource in request.body.resources:
+        replies.append({"resource_type": resource.resource_type, "resource_name": resource.resource_name})
         with outcome(client, replies[-1], Code.INVALID_CONFIG):
-            _check_is_topic(each)
-            _authorize(client, "topic.alter", each.resource_name, request.body.validate_only)
-            if len({entry.name for entry in each.configs}) < len(each.configs):
+            _check_is_topic(resource)
+            _authorize(client, "topic.alter", resource.resource_name, request.body.validate_only)
+            if len({setting.name for setting in resource.configs}) < len(resource.configs):
                 raise KafkaError(Code.INVALID_REQUEST, "the request names a setting twice")
-            config = store.topic(each.resource_name).config
-            wanted = _configs(client, config)
+            config = store.topic(resource.resource_name).config
+            new_configs = _kafka_configs(client, config)
             if request.api.name == "AlterConfigs":
-                wanted.replace({entry.name: entry.value for entry in each.configs})
+                new_configs.replace({setting.name: setting.value for setting in resource.configs})
             else:
-                for entry in each.configs:
-                    wanted.alter(entry.name, entry.config_operation, entry.value)
-            config.changed(settings := wanted.changes())
+                for setting in resource.configs:
+                    new_configs.alter(setting.name, setting.config_operation, setting.value)
+            config.changed(settings := new_configs.changes())
             if settings and not request.body.validate_only:
-                store.alter_topic(each.resource_name, **settings)
+                store.alter_topic(resource.resource_name, **settings)
                 if config.history_us and settings.get("history", True) is None:
                     log.warning(
                         "the history of topic %r is suspended until its cleanup.policy is 'compact' again; only "
                         "retention now removes its replaced and deleted values",
-                        each.resource_name,
+                        resource.resource_name,
                     )
     return {"responses": replies}

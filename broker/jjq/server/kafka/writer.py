@@ -18,13 +18,13 @@ from jjq.server.workers import Work, work
 from jjq.store import Store
 
 Requests = list[tuple[int, Append]]  # with their partitions
-_Key = tuple[str, str]  # a topic's ID and name; an append under an outdated name fails
+_TopicKey = tuple[str, str]  # a topic's ID and name; an append under an outdated name fails
 _PAUSE_SHARE = 1 / 3
 _MAX_PAUSE_S = 0.01
 
 
 @dataclass
-class _Round:
+class _WriteRound:
     requests: Requests = field(default_factory=list)
     replies: int = 0  # the number of produce requests that it answers
     written: asyncio.Future[None] = field(default_factory=asyncio.Future)
@@ -35,40 +35,40 @@ class SharedWriter:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._waiting: dict[_Key, _Round] = {}
-        self._latest: dict[_Key, asyncio.Task[None]] = {}  # the round that is waiting, or else the running one
+        self._waiting_rounds: dict[_TopicKey, _WriteRound] = {}
+        self._latest_tasks: dict[_TopicKey, asyncio.Task[None]] = {}  # the waiting round, or else the running one
 
     async def await_turn(self, topics: Iterable[Topic]) -> None:
         """Wait until one of the topics can begin a round. Requests that arrive meanwhile can still join it."""
         keys = {(topic.id, topic.name) for topic in topics}
-        if keys and all(key in self._latest and key not in self._waiting for key in keys):
-            await asyncio.wait([self._latest[key] for key in keys], return_when=asyncio.FIRST_COMPLETED)
+        if keys and all(key in self._latest_tasks and key not in self._waiting_rounds for key in keys):
+            await asyncio.wait([self._latest_tasks[key] for key in keys], return_when=asyncio.FIRST_COMPLETED)
 
     def submit(self, topic: Topic, requests: Requests, replies: int) -> asyncio.Future[None]:
         """The result is done when each request has its offset, refusal or error."""
         note_batches(len(requests))
-        if (waiting := self._waiting.get(key := (topic.id, topic.name))) is None:
-            waiting = self._waiting[key] = _Round()
-            self._latest[key] = asyncio.create_task(self._run_round(topic, key, self._latest.get(key)))
-        waiting.requests += requests
-        waiting.replies += replies
-        return asyncio.shield(waiting.written)
+        if (next_round := self._waiting_rounds.get(key := (topic.id, topic.name))) is None:
+            next_round = self._waiting_rounds[key] = _WriteRound()
+            self._latest_tasks[key] = asyncio.create_task(self._run_round(topic, key, self._latest_tasks.get(key)))
+        next_round.requests += requests
+        next_round.replies += replies
+        return asyncio.shield(next_round.written)
 
-    async def _run_round(self, topic: Topic, key: _Key, previous: asyncio.Task[None] | None) -> None:
-        if previous is not None:
-            await previous
+    async def _run_round(self, topic: Topic, key: _TopicKey, previous_task: asyncio.Task[None] | None) -> None:
+        if previous_task is not None:
+            await previous_task
         work.set(Work.SHARED_WRITE)
-        current = self._waiting.pop(key)
-        began = time.monotonic()
+        write_round = self._waiting_rounds.pop(key)
+        start_time = time.monotonic()
         try:
-            await asyncio.to_thread(self._append, topic, current.requests)
-            current.written.set_result(None)
+            await asyncio.to_thread(self._append, topic, write_round.requests)
+            write_round.written.set_result(None)
         except Exception as error:  # noqa: BLE001 - each connection reports it
-            current.written.set_exception(error)
-        if current.replies > 1:  # without a pause, the answered producers would miss every other round
-            await asyncio.sleep(min((time.monotonic() - began) * _PAUSE_SHARE, _MAX_PAUSE_S))
-        if key not in self._waiting:
-            del self._latest[key]
+            write_round.written.set_exception(error)
+        if write_round.replies > 1:  # without a pause, the answered producers would miss every other round
+            await asyncio.sleep(min((time.monotonic() - start_time) * _PAUSE_SHARE, _MAX_PAUSE_S))
+        if key not in self._waiting_rounds:
+            del self._latest_tasks[key]
 
     def _append(self, topic: Topic, requests: Requests) -> None:
         """An append ends at the first partition that fails, so it is repeated for the others."""
@@ -80,7 +80,7 @@ class SharedWriter:
             if write.error is None:
                 return
             errors = {partition: request.error for partition, request in requests if request.error}
-            unwritten = [(p, request) for p, request in requests if request.offset < 0 and request.refusal is None]
-            for partition, request in unwritten:
+            retries = [(p, request) for p, request in requests if request.offset < 0 and request.refusal is None]
+            for partition, request in retries:
                 request.error = errors.get(partition)
-            requests = [(partition, request) for partition, request in unwritten if partition not in errors]
+            requests = [(partition, request) for partition, request in retries if partition not in errors]

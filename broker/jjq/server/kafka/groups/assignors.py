@@ -23,9 +23,11 @@ Subscriptions = Mapping[str, frozenset[str]]  # topic names by member
 Assignment = Mapping[str, frozenset[Partition]]  # by member
 
 
-def _subscribers(topics: Topics, subscriptions: Subscriptions) -> dict[str, list[str]]:
-    found = {name: [member for member, names in subscriptions.items() if name in names] for name in sorted(topics)}
-    return {name: members for name, members in found.items() if members}
+def _subscribers_by_topic(topics: Topics, subscriptions: Subscriptions) -> dict[str, list[str]]:
+    subscribers = {
+        name: [member for member, names in subscriptions.items() if name in names] for name in sorted(topics)
+    }
+    return {name: members for name, members in subscribers.items() if members}
 
 
 def ranges(topics: Topics, subscriptions: Subscriptions, previous: Assignment) -> Assignment:
@@ -33,21 +35,21 @@ def ranges(topics: Topics, subscriptions: Subscriptions, previous: Assignment) -
 
     Topics with the same size and subscribers are divided alike, so that a member can join them by key.
     """
-    assigned: dict[str, list[Partition]] = {member: [] for member in subscriptions}
-    for name, members in _subscribers(topics, subscriptions).items():
+    assignment: dict[str, list[Partition]] = {member: [] for member in subscriptions}
+    for name, members in _subscribers_by_topic(topics, subscriptions).items():
         size, extra = divmod(topics[name].partitions, len(members))
         owners = (member for index, member in enumerate(members) for _ in range(size + (index < extra)))
         for number, member in enumerate(owners):
-            assigned[member].append(Partition(name, topics[name].id, number))
-    return {member: frozenset(partitions) for member, partitions in assigned.items()}
+            assignment[member].append(Partition(name, topics[name].id, number))
+    return {member: frozenset(partitions) for member, partitions in assignment.items()}
 
 
 def uniform(topics: Topics, subscriptions: Subscriptions, previous: Assignment) -> Assignment:
     """Balance the members' partition counts. A partition moves only if that improves the balance."""
-    shares = {member: _Share(names) for member, names in subscriptions.items()}
+    shares = {member: _MemberShare(names) for member, names in subscriptions.items()}
     owners = {(name, number): member for member, partitions in previous.items() for name, _, number in partitions}
-    subscribers = _subscribers(topics, subscriptions)
-    free: dict[str, list[Partition]] = {}
+    subscribers = _subscribers_by_topic(topics, subscriptions)
+    unowned_partitions: dict[str, list[Partition]] = {}
     for name in subscribers:
         for number in range(topics[name].partitions):
             partition = Partition(name, topics[name].id, number)
@@ -55,19 +57,19 @@ def uniform(topics: Topics, subscriptions: Subscriptions, previous: Assignment) 
             if share is not None and name in share.subscribed:
                 share.add(partition)
             else:
-                free.setdefault(name, []).append(partition)
-    for name in sorted(free, key=lambda name: len(subscribers[name])):
-        lightest = sorted((shares[member].size, member) for member in subscribers[name])
-        for partition in free[name]:
-            size, member = lightest[0]
+                unowned_partitions.setdefault(name, []).append(partition)
+    for name in sorted(unowned_partitions, key=lambda name: len(subscribers[name])):
+        size_heap = sorted((shares[member].size, member) for member in subscribers[name])
+        for partition in unowned_partitions[name]:
+            size, member = size_heap[0]
             shares[member].add(partition)
-            heapq.heapreplace(lightest, (size + 1, member))
-    while _level(list(shares.values())):
+            heapq.heapreplace(size_heap, (size + 1, member))
+    while _balance_shares(list(shares.values())):
         pass
     return {member: frozenset().union(*share.by_topic.values()) for member, share in shares.items()}
 
 
-class _Share:
+class _MemberShare:
     """One member's partitions while they are being balanced."""
 
     def __init__(self, subscribed: frozenset[str]) -> None:
@@ -79,32 +81,32 @@ class _Share:
         self.by_topic.setdefault(partition.topic, []).append(partition)
         self.size += 1
 
-    def give_one(self, other: _Share) -> bool:
+    def give_one(self, recipient: _MemberShare) -> bool:
         """Move one partition to the other member, and return whether it subscribes to any of them.
 
         Successive calls take from different topics, so that each topic is spread over the members.
         """
-        if (name := next(filter(other.subscribed.__contains__, self.by_topic), None)) is None:
+        if (name := next(filter(recipient.subscribed.__contains__, self.by_topic), None)) is None:
             return False
         partitions = self.by_topic.pop(name)
-        other.add(partitions.pop())
+        recipient.add(partitions.pop())
         self.size -= 1
         if partitions:
             self.by_topic[name] = partitions
         return True
 
 
-def _level(shares: list[_Share]) -> bool:
+def _balance_shares(shares: list[_MemberShare]) -> bool:
     """Move partitions from the largest shares to the smallest that can take them. Returns whether any moved."""
-    moved = False
+    has_moved = False
     while shares:
         shares.sort(key=lambda share: share.size)
-        largest = shares[-1]
-        if any(largest.give_one(share) for share in shares if share.size < largest.size - 1):
-            moved = True
+        largest_share = shares[-1]
+        if any(largest_share.give_one(share) for share in shares if share.size < largest_share.size - 1):
+            has_moved = True
         else:
             shares.pop()
-    return moved
+    return has_moved
 
 
 DEFAULT = "uniform"

@@ -29,21 +29,21 @@ _MAX_AUDITED_GROUPS = 1000  # the most groups whose audit counts one connection 
 def check_topics(client: Client, group: str, topics: Collection[str]) -> None:
     """Require read permission on all of these topics. Tokens have no permissions on groups themselves."""
     if not (client.can_somewhere(USE) and all(client.caller.can(USE, name) for name in topics)):
-        _refuse(client, group, "all of the topics that the request concerns", topics)
+        _refuse_group_access(client, group, "all of the topics that the request concerns", topics)
 
 
-def check_newcomer(client: Client, group: str, subscribed: Collection[str]) -> None:
+def check_newcomer(client: Client, group: str, subscribed_topics: Collection[str]) -> None:
     """A new member must be allowed to read one of the group's topics, so that strangers cannot disturb the group.
 
     It need not read them all, because the releases of a service can have different topics and tokens.
     """
-    topics = committed_topics(client, group).union(subscribed)
+    topics = committed_topics(client, group).union(subscribed_topics)
     if topics and not any(client.caller.can(USE, name) for name in topics):
-        _refuse(client, group, "any of the group's topics", topics)
+        _refuse_group_access(client, group, "any of the group's topics", topics)
 
 
-def _refuse(client: Client, group: str, which: str, topics: Collection[str]) -> NoReturn:
-    message = f"token {client.caller.name!r} may not use the group {group!r}, because it may not read {which}"
+def _refuse_group_access(client: Client, group: str, topics_phrase: str, topics: Collection[str]) -> NoReturn:
+    message = f"token {client.caller.name!r} may not use the group {group!r}, because it may not read {topics_phrase}"
     client.state.refusals.warn((client.caller.name, group), message, topics=sorted(topics)[:20])
     raise KafkaError(Code.GROUP_AUTHORIZATION_FAILED)
 
@@ -52,11 +52,11 @@ def committed_topics(client: Client, group: str) -> set[str]:
     """Return the topics in which a group has offsets. A token that may read every topic needs no check, and gets none."""
     if client.caller.can(USE, None):
         return set()
-    return {each.topic for each in internals(client.state.store).groups.offsets(group)}
+    return {offset.topic for offset in internals(client.state.store).groups.offsets(group)}
 
 
 def has_epochs(body: Any) -> bool:
-    return any(is_own(each.committed_leader_epoch) for topic in body.topics for each in topic.partitions)
+    return any(is_own(partition.committed_leader_epoch) for topic in body.topics for partition in topic.partitions)
 
 
 def is_transactional(body: Any) -> bool:
@@ -70,18 +70,18 @@ def generation_of(body: Any) -> int:
 def commit(client: Client, body: Any, generation: int | None) -> Codes | None:
     """Store or hold offsets, and return the errors of single partitions. Returns None if the generation is stale."""
     if generation is None:  # otherwise a stranger could add a topic of its own to the group, and then join it
-        known = committed_topics(client, body.group_id)
-        if any(each.name not in known for each in body.topics):
-            check_topics(client, body.group_id, known)
-    partitions = Partitions(client, (each.name for each in body.topics), "subscriber.use")
+        group_topics = committed_topics(client, body.group_id)
+        if any(topic.name not in group_topics for topic in body.topics):
+            check_topics(client, body.group_id, group_topics)
+    partitions = Partitions(client, (topic.name for topic in body.topics), "subscriber.use")
     codes: Codes = {}
     offsets = []
-    for name, each in [(topic.name, each) for topic in body.topics for each in topic.partitions]:
+    for name, partition in [(topic.name, partition) for topic in body.topics for partition in topic.partitions]:
         try:
             with client.translated():
-                topic, current = partitions.find(name, each.partition_index)
-                lineage = partitions.lineage_of(topic, current, each.committed_leader_epoch)
-            metadata = (each.committed_metadata or "").encode()
+                topic, log_offsets = partitions.find(name, partition.partition_index)
+                lineage = partitions.lineage_of(topic, log_offsets, partition.committed_leader_epoch)
+            metadata = (partition.committed_metadata or "").encode()
             if len(metadata) > _MAX_METADATA:
                 raise KafkaError(Code.OFFSET_METADATA_TOO_LARGE)
             # A non-member may have copied this offset from another jjq store, so storing 0 instead could be wrong.
@@ -90,18 +90,18 @@ def commit(client: Client, body: Any, generation: int | None) -> Codes | None:
                 client.state.refusals.warn((body.group_id, name), f"{message}; commit without an epoch")
                 raise KafkaError(Code.FENCED_LEADER_EPOCH)
         except KafkaError as error:
-            codes[name, each.partition_index] = error.code
+            codes[name, partition.partition_index] = error.code
             continue
         # Without a lineage, the member has read an earlier topic with this name. It must read this one from the start.
-        offset, lineage = (0, current.lineage) if lineage is None else (each.committed_offset, lineage)
-        offsets.append(GroupOffset(topic.id, name, current.partition, offset, lineage, metadata))
+        offset, lineage = (0, log_offsets.lineage) if lineage is None else (partition.committed_offset, lineage)
+        offsets.append(GroupOffset(topic.id, name, log_offsets.partition, offset, lineage, metadata))
     if is_transactional(body):
         return codes if not offsets or hold_offsets(client, body, generation, offsets, has_epochs(body)) else None
     catalog = internals(client.state.store).groups
     resets: dict[str | None, dict[str, Any]] = {}
-    for each in offsets if offsets and generation is None and _is_audited(client, body.group_id) else ():
-        resets.setdefault(each.topic, {"offsets": {}})["offsets"][str(each.partition)] = each.offset
-    with _audited(client, "group.reset", body.group_id, resets):
+    for reset in offsets if offsets and generation is None and _is_audited(client, body.group_id) else ():
+        resets.setdefault(reset.topic, {"offsets": {}})["offsets"][str(reset.partition)] = reset.offset
+    with _audit_action(client, "group.reset", body.group_id, resets):
         return codes if not offsets or catalog.commit(body.group_id, generation, offsets, has_epochs(body)) else None
 
 
@@ -111,17 +111,19 @@ def _is_audited(client: Client, group: str) -> bool:
     Tools reset a group with such a commit. Consumers that assign their own partitions send the same request every few
     seconds, and would flood the log.
     """
-    known = client.audited_commits
+    commit_counts = client.audited_commits
     now = time.monotonic()
-    since, count = known.pop(group, (now, 0))
-    if len(known) >= _MAX_AUDITED_GROUPS:
-        del known[next(iter(known))]
-    known[group] = (since, count + 1) if now - since < 3600 else (now, 1)
-    return known[group][1] <= _AUDITED_PER_HOUR
+    window_start, count = commit_counts.pop(group, (now, 0))
+    if len(commit_counts) >= _MAX_AUDITED_GROUPS:
+        del commit_counts[next(iter(commit_counts))]
+    commit_counts[group] = (window_start, count + 1) if now - window_start < 3600 else (now, 1)
+    return commit_counts[group][1] <= _AUDITED_PER_HOUR
 
 
 @contextlib.contextmanager
-def _audited(client: Client, action: str, group: str, topics: Mapping[str | None, dict[str, Any]]) -> Iterator[None]:
+def _audit_action(
+    client: Client, action: str, group: str, topics: Mapping[str | None, dict[str, Any]]
+) -> Iterator[None]:
     """Write an audit line with the details for each topic, and another if the block fails."""
     caller = client.caller
     for topic, details in topics.items():
@@ -142,80 +144,89 @@ def committed(client: Client, body: Any, with_epochs: bool, only_stable: bool) -
     """
     caller = client.caller
     # Read first, so that a transaction that commits meanwhile is in one of the two results.
-    unstable = client.state.transactions.unstable_offsets(body.group_id) if only_stable else ()
-    found = {(each.topic, each.partition): each for each in internals(client.state.store).groups.offsets(body.group_id)}
-    asked: dict[str, list[int]] = {each.name: each.partition_indexes for each in body.topics or ()}
-    for name, partition in sorted(found) if body.topics is None else ():
+    unstable_partitions = client.state.transactions.unstable_offsets(body.group_id) if only_stable else ()
+    group_offsets = {
+        (offset.topic, offset.partition): offset
+        for offset in internals(client.state.store).groups.offsets(body.group_id)
+    }
+    requested_partitions: dict[str, list[int]] = {topic.name: topic.partition_indexes for topic in body.topics or ()}
+    for name, partition in sorted(group_offsets) if body.topics is None else ():
         if caller.can(USE, name):
-            asked.setdefault(name, []).append(partition)
-    partitions = Partitions(client, asked.keys() & {name for name, _ in found}, "subscriber.use")
+            requested_partitions.setdefault(name, []).append(partition)
+    partitions = Partitions(client, requested_partitions.keys() & {name for name, _ in group_offsets}, "subscriber.use")
 
     def answer(name: str, partition: int) -> Reply:
         reply: Reply = {"partition_index": partition, "committed_offset": -1}
         try:
             with client.translated():
                 caller.may(USE, name)
-                if (name, partition) in unstable:
+                if (name, partition) in unstable_partitions:
                     raise KafkaError(Code.UNSTABLE_OFFSET_COMMIT)
-                if (stored := found.get((name, partition))) is None:
+                if (group_offset := group_offsets.get((name, partition))) is None:
                     return reply
-                topic, current = partitions.find(name, partition)
-                reused = None
-                if stored.lineage != current.lineage:  # the group continues where the log was rewritten
-                    reused = topic.reader.check_lineage(partition, stored.offset, stored.lineage)
+                topic, log_offsets = partitions.find(name, partition)
+                reused_from = None
+                if group_offset.lineage != log_offsets.lineage:  # the group continues where the log was rewritten
+                    reused_from = topic.reader.check_lineage(partition, group_offset.offset, group_offset.lineage)
         except KafkaError as error:
             if error.code == Code.KAFKA_STORAGE_ERROR:
                 raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE) from error
             return reply | {"error_code": error.code}
-        if not topic.row.stands_for(stored.topic_id):
+        if not topic.row.stands_for(group_offset.topic_id):
             return reply
         return reply | {
-            "committed_offset": stored.offset if reused is None else reused,
-            "committed_leader_epoch": epoch_of(topic.created_at, current.lineage) if with_epochs else NO_EPOCH,
-            "metadata": stored.metadata.decode(),
+            "committed_offset": group_offset.offset if reused_from is None else reused_from,
+            "committed_leader_epoch": epoch_of(topic.created_at, log_offsets.lineage) if with_epochs else NO_EPOCH,
+            "metadata": group_offset.metadata.decode(),
         }
 
-    return [{"name": name, "partitions": [answer(name, p) for p in listed]} for name, listed in asked.items()]
+    return [
+        {"name": name, "partitions": [answer(name, p) for p in numbers]}
+        for name, numbers in requested_partitions.items()
+    ]
 
 
-def delete(client: Client, body: Any, subscribed: Collection[str]) -> Codes:
+def delete(client: Client, body: Any, subscribed_topics: Collection[str]) -> Codes:
     catalog = internals(client.state.store).groups
     if catalog.protocol_type(body.group_id) is None:
         raise KafkaError(Code.GROUP_ID_NOT_FOUND)
     codes = {}
-    allowed = []
-    for key in [(topic.name, each.partition_index) for topic in body.topics for each in topic.partitions]:
+    deletable_partitions = []
+    for key in [(topic.name, partition.partition_index) for topic in body.topics for partition in topic.partitions]:
         if not client.caller.can(USE, key[0]):
             codes[key] = Code.TOPIC_AUTHORIZATION_FAILED
-        elif key[0] in subscribed:
+        elif key[0] in subscribed_topics:
             codes[key] = Code.GROUP_SUBSCRIBED_TO_TOPIC
         else:
-            allowed.append(key)
-    deleted: dict[str | None, dict[str, Any]] = {}
-    for name, partition in allowed:
-        deleted.setdefault(name, {"partitions": []})["partitions"].append(partition)
-    with _audited(client, "group.delete", body.group_id, deleted):
-        catalog.drop_offsets(body.group_id, allowed)
+            deletable_partitions.append(key)
+    audit_details: dict[str | None, dict[str, Any]] = {}
+    for name, partition in deletable_partitions:
+        audit_details.setdefault(name, {"partitions": []})["partitions"].append(partition)
+    with _audit_action(client, "group.delete", body.group_id, audit_details):
+        catalog.drop_offsets(body.group_id, deletable_partitions)
     return codes
 
 
 def delete_group(client: Client, group: str) -> None:
     catalog = internals(client.state.store).groups
-    topics = sorted({each.topic for each in catalog.offsets(group)})
+    topics = sorted({offset.topic for offset in catalog.offsets(group)})
     check_topics(client, group, topics)
     if catalog.protocol_type(group) is None:
         raise KafkaError(Code.GROUP_ID_NOT_FOUND)
-    with _audited(client, "group.delete", group, {each: {} for each in topics or (None,)}):
+    with _audit_action(client, "group.delete", group, {topic: {} for topic in topics or (None,)}):
         catalog.drop(group)
 
 
 def reply_with(topics: list[Any], codes: Codes, default: Code = Code.NONE) -> Reply:
-    def partition(name: str, number: int) -> Reply:
+    def partition_reply(name: str, number: int) -> Reply:
         return {"partition_index": number, "error_code": codes.get((name, number), default)}
 
     return {
         "topics": [
-            {"name": topic.name, "partitions": [partition(topic.name, p.partition_index) for p in topic.partitions]}
+            {
+                "name": topic.name,
+                "partitions": [partition_reply(topic.name, p.partition_index) for p in topic.partitions],
+            }
             for topic in topics
         ]
     }

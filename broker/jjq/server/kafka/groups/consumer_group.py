@@ -108,12 +108,12 @@ class ConsumerGroup:
 
     def member(self, member_id: str, instance_id: str | None = None) -> Member:
         """Return a member. With an empty `member_id`, as from an administrator, the instance ID is enough."""
-        found = self.find(member_id, instance_id)
-        if found is None:
+        member = self.find(member_id, instance_id)
+        if member is None:
             raise KafkaError(Code.UNKNOWN_MEMBER_ID)
-        if member_id not in ("", found.id):
+        if member_id not in ("", member.id):
             raise KafkaError(Code.FENCED_INSTANCE_ID, f"another member now has the instance ID {instance_id!r}")
-        return found
+        return member
 
     def check_epoch(self, member_id: str, epoch: int, partitions: Iterable[tuple[str, int]] = ()) -> None:
         """Check the member epoch of a request about offsets.
@@ -122,35 +122,35 @@ class ConsumerGroup:
         partitions that the member has held ever since.
         """
         member = self.member(member_id)
-        granted = {(name, number): since for (name, _, number), since in member.held.items()}
-        if not JOIN < epoch <= member.epoch or any(epoch < granted.get(key, member.epoch) for key in partitions):
+        grant_epochs = {(name, number): grant_epoch for (name, _, number), grant_epoch in member.held.items()}
+        if not JOIN < epoch <= member.epoch or any(epoch < grant_epochs.get(key, member.epoch) for key in partitions):
             raise KafkaError(Code.STALE_MEMBER_EPOCH)
 
     def heartbeat(self, beat: Heartbeat, topics: Topics, now: float) -> ConsumerGroup:
         """Apply a heartbeat. `topics` lists all topics in the store."""
         if beat.epoch < JOIN:
-            return _leave(self, beat, now)
-        group = _join(self, beat) if beat.epoch == JOIN else self
-        known = group.member(beat.member_id, beat.profile.instance_id)
-        if beat.epoch not in (JOIN, known.epoch, known.previous_epoch):
-            raise KafkaError(Code.FENCED_MEMBER_EPOCH, f"the member's epoch is {known.epoch}, not {beat.epoch}")
-        if JOIN < beat.epoch < known.seen_epoch:  # a later heartbeat has overtaken it
+            return _apply_leave(self, beat, now)
+        group = _apply_join(self, beat) if beat.epoch == JOIN else self
+        member = group.member(beat.member_id, beat.profile.instance_id)
+        if beat.epoch not in (JOIN, member.epoch, member.previous_epoch):
+            raise KafkaError(Code.FENCED_MEMBER_EPOCH, f"the member's epoch is {member.epoch}, not {beat.epoch}")
+        if JOIN < beat.epoch < member.seen_epoch:  # a later heartbeat has overtaken it
             return self
-        seen = max(known.seen_epoch, beat.epoch)
-        ends = now + beat.profile.session_s
-        group = _with_member(group, replace(known, profile=beat.profile, seen_epoch=seen, session_ends=ends))
-        outdated = any(topics.get(name) != self.topics.get(name) for name in beat.profile.topics)
-        if outdated or known.epoch == JOIN or known.profile != beat.profile:
-            group = _assign(group, topics)
-        if beat.epoch == known.epoch:  # otherwise the member missed the last reply, and gets it again
-            group = _with_member(group, _step(group, group.members[known.id], beat, now))
-        return _successor(self, group)
+        seen_epoch = max(member.seen_epoch, beat.epoch)
+        deadline = now + beat.profile.session_s
+        group = _with_member(group, replace(member, profile=beat.profile, seen_epoch=seen_epoch, session_ends=deadline))
+        topics_changed = any(topics.get(name) != self.topics.get(name) for name in beat.profile.topics)
+        if topics_changed or member.epoch == JOIN or member.profile != beat.profile:
+            group = _assign_targets(group, topics)
+        if beat.epoch == member.epoch:  # otherwise the member missed the last reply, and gets it again
+            group = _with_member(group, _reconcile_member(group, group.members[member.id], beat, now))
+        return _bump_epoch_if_changed(self, group)
 
     def remove(self, member_ids: Collection[str]) -> ConsumerGroup:
         if not member_ids:
             return self
         members = {key: member for key, member in self.members.items() if key not in member_ids}
-        return _successor(self, _assign(replace(self, members=members), self.topics))
+        return _bump_epoch_if_changed(self, _assign_targets(replace(self, members=members), self.topics))
 
     def remove_away(self, instance_id: str) -> ConsumerGroup:
         """Remove a static member if it has stopped, because it has restarted with the classic protocol."""
@@ -165,67 +165,77 @@ def _with_member(group: ConsumerGroup, member: Member) -> ConsumerGroup:
     return replace(group, members={**group.members, member.id: member})
 
 
-def _successor(group: ConsumerGroup, changed: ConsumerGroup) -> ConsumerGroup:
-    return changed if changed == group else replace(changed, epoch=group.epoch + 1)
+def _bump_epoch_if_changed(group: ConsumerGroup, new_group: ConsumerGroup) -> ConsumerGroup:
+    return new_group if new_group == group else replace(new_group, epoch=group.epoch + 1)
 
 
-def _join(group: ConsumerGroup, beat: Heartbeat) -> ConsumerGroup:
+def _apply_join(group: ConsumerGroup, beat: Heartbeat) -> ConsumerGroup:
     instance_id = beat.profile.instance_id
-    known = group.find(beat.member_id, instance_id) or group.members.get(beat.member_id)
-    if known is None:
+    old_member = group.find(beat.member_id, instance_id) or group.members.get(beat.member_id)
+    if old_member is None:
         return _with_member(group, Member(beat.member_id, beat.profile))
-    if known.id != beat.member_id and (known.epoch != AWAY or beat.member_id in group.members):
+    if old_member.id != beat.member_id and (old_member.epoch != AWAY or beat.member_id in group.members):
         raise KafkaError(Code.UNRELEASED_INSTANCE_ID, f"another member still has the instance ID {instance_id!r}")
-    if known.epoch != AWAY:
+    if old_member.epoch != AWAY:
         return group
-    others = {key: member for key, member in group.members.items() if member is not known}
-    return _with_member(replace(group, members=others), Member(beat.member_id, beat.profile, target=known.target))
+    other_members = {key: member for key, member in group.members.items() if member is not old_member}
+    return _with_member(
+        replace(group, members=other_members), Member(beat.member_id, beat.profile, target=old_member.target)
+    )
 
 
-def _leave(group: ConsumerGroup, beat: Heartbeat, now: float) -> ConsumerGroup:
+def _apply_leave(group: ConsumerGroup, beat: Heartbeat, now: float) -> ConsumerGroup:
     member = group.member(beat.member_id, beat.profile.instance_id)
     if beat.epoch == LEAVE or member.profile.instance_id is None:
         return group.remove({member.id})
-    away = Member(member.id, member.profile, AWAY, AWAY, member.target, session_ends=now + member.profile.session_s)
-    return _successor(group, _with_member(group, away))
+    absent_member = Member(
+        member.id, member.profile, AWAY, AWAY, member.target, session_ends=now + member.profile.session_s
+    )
+    return _bump_epoch_if_changed(group, _with_member(group, absent_member))
 
 
-def _assign(group: ConsumerGroup, topics: Topics) -> ConsumerGroup:
+def _assign_targets(group: ConsumerGroup, topics: Topics) -> ConsumerGroup:
     """Compute the targets. Members are sorted by instance ID, so that a static one keeps its range after a restart."""
     members = sorted(group.members.values(), key=lambda member: (member.profile.instance_id or "", member.id))
     topics = {name: topics[name] for name in group.subscribed if name in topics}
     subscriptions = {member.id: member.profile.topics for member in members}
     targets = ASSIGNORS[group.assignor](topics, subscriptions, {member.id: member.target for member in members})
-    assigned = {member.id: replace(member, target=targets[member.id]) for member in members}
-    return replace(group, members=assigned, topics=topics)
+    updated_members = {member.id: replace(member, target=targets[member.id]) for member in members}
+    return replace(group, members=updated_members, topics=topics)
 
 
-def _step(group: ConsumerGroup, member: Member, beat: Heartbeat, now: float) -> Member:
+def _reconcile_member(group: ConsumerGroup, member: Member, beat: Heartbeat, now: float) -> Member:
     """Move a member that knows its latest assignment towards its target."""
     if member.revoking:
         if beat.owned is None or any((topic_id, number) in beat.owned for _, topic_id, number in member.revoking):
             return member
-        held = {partition: member.held[partition] for partition in member.assigned}
-        member = replace(member, held=held, revoking=frozenset())
-    stepped = replace(member, epoch=group.epoch + 1, previous_epoch=member.epoch)
+        grant_epochs = {partition: member.held[partition] for partition in member.assigned}
+        member = replace(member, held=grant_epochs, revoking=frozenset())
+    next_state = replace(member, epoch=group.epoch + 1, previous_epoch=member.epoch)
     surplus = frozenset(member.held.keys() - member.target)
     if surplus:
-        return replace(stepped, revoking=surplus, revocation_ends=now + member.profile.rebalance_s)
-    free = _free(group, member.target.difference(member.held))
-    unstable = beat.unstable({(partition.topic, partition.number) for partition in free}) if free else ()
-    granted = {partition: stepped.epoch for partition in free if (partition.topic, partition.number) not in unstable}
-    if granted or member.epoch == JOIN:
-        return replace(stepped, held={**member.held, **granted})
+        return replace(next_state, revoking=surplus, revocation_ends=now + member.profile.rebalance_s)
+    free_partitions = _find_unowned_partitions(group, member.target.difference(member.held))
+    unstable_keys = (
+        beat.unstable({(partition.topic, partition.number) for partition in free_partitions}) if free_partitions else ()
+    )
+    grants = {
+        partition: next_state.epoch
+        for partition in free_partitions
+        if (partition.topic, partition.number) not in unstable_keys
+    }
+    if grants or member.epoch == JOIN:
+        return replace(next_state, held={**member.held, **grants})
     return member
 
 
-def _free(group: ConsumerGroup, wanted: frozenset[Partition]) -> list[Partition]:
-    """Return the wanted partitions that no member holds.
+def _find_unowned_partitions(group: ConsumerGroup, partitions: frozenset[Partition]) -> list[Partition]:
+    """Return those of the partitions that no member holds.
 
     Topics are compared by name and not by ID. Clients fetch by name, so a member that holds a partition of a replaced
     topic is already reading the new topic.
     """
-    if not wanted:
+    if not partitions:
         return []
-    taken = {(name, number) for member in group.members.values() for name, _, number in member.held}
-    return [partition for partition in wanted if (partition.topic, partition.number) not in taken]
+    owned_keys = {(name, number) for member in group.members.values() for name, _, number in member.held}
+    return [partition for partition in partitions if (partition.topic, partition.number) not in owned_keys]

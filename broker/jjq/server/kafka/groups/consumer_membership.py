@@ -12,71 +12,75 @@ from jjq.server.kafka.groups.assignors import ListedTopic, Partition
 from jjq.server.kafka.groups.consumer_group import ConsumerGroup, Member, Profile
 from jjq.server.operations.internals import GroupState, Membership, SavedMember
 
-_COMMON = ("instance_id", "client_id", "host", "session_s", "rebalance_s")  # fields of `Profile` and `SavedMember`
-_FURTHER = ("rack_id", "assignor", "pattern")
+# `Profile` and `SavedMember` both have these fields.
+_COMMON_FIELDS = ("instance_id", "client_id", "host", "session_s", "rebalance_s")
+_PROGRESS_FIELDS = ("rack_id", "assignor", "pattern")
 
 
 def to_membership(group: ConsumerGroup) -> Membership:
     topics = {name: (topic.id.hex(), topic.partitions) for name, topic in group.topics.items()}
-    return Membership(group.state, "consumer", group.assignor, "", list(map(_saved, group.members.values())), topics)
+    return Membership(
+        group.state, "consumer", group.assignor, "", list(map(_to_saved_member, group.members.values())), topics
+    )
 
 
-def from_state(saved: GroupState, now: float) -> ConsumerGroup:
+def from_state(state: GroupState, now: float) -> ConsumerGroup:
     """Load a saved group. Each member's session and revocation timeouts restart at `now`."""
-    listed = (saved.membership.assigned_topics if saved.membership else None) or {}
-    topics = {name: ListedTopic(bytes.fromhex(key), size) for name, (key, size) in listed.items()}
-    return ConsumerGroup(saved.generation, {member.id: _loaded(member, now) for member in saved.members}, topics)
+    saved_topics = (state.membership.assigned_topics if state.membership else None) or {}
+    topics = {name: ListedTopic(bytes.fromhex(key), size) for name, (key, size) in saved_topics.items()}
+    return ConsumerGroup(state.generation, {member.id: _load_member(member, now) for member in state.members}, topics)
 
 
-def _saved(member: Member) -> SavedMember:
+def _to_saved_member(member: Member) -> SavedMember:
     profile = member.profile
-    held = _packed(member.held)
-    progress = {name: getattr(profile, name) for name in _FURTHER} | {
+    owned_partitions = _pack_partitions(member.held)
+    progress = {name: getattr(profile, name) for name in _PROGRESS_FIELDS} | {
         "names": sorted(profile.names),
         "epoch": member.epoch,
         "previous_epoch": member.previous_epoch,
-        "target": _packed(member.target),
-        "held": held,
+        "target": _pack_partitions(member.target),
+        "held": owned_partitions,
         "granted_in": [epoch for _, epoch in sorted(member.held.items())],
-        "revoking": _packed(member.revoking),
+        "revoking": _pack_partitions(member.revoking),
     }
     return SavedMember(
         id=member.id,
         topics=sorted(profile.topics),
-        partitions={key.split()[0]: numbers for key, numbers in held.items()},
+        partitions={key.split()[0]: numbers for key, numbers in owned_partitions.items()},
         protocols=None,
         assignment="",
         progress=progress,
-        **{name: getattr(profile, name) for name in _COMMON},
+        **{name: getattr(profile, name) for name in _COMMON_FIELDS},
     )
 
 
-def _loaded(saved: SavedMember, now: float) -> Member:
-    progress = saved.progress or {}
-    settings = {name: getattr(saved, name) for name in _COMMON} | {name: progress[name] for name in _FURTHER}
+def _load_member(saved_member: SavedMember, now: float) -> Member:
+    progress = saved_member.progress or {}
+    settings = {name: getattr(saved_member, name) for name in _COMMON_FIELDS}
+    settings |= {name: progress[name] for name in _PROGRESS_FIELDS}
     return Member(
-        saved.id,
-        Profile(names=frozenset(progress["names"]), topics=frozenset(saved.topics), **settings),
+        saved_member.id,
+        Profile(names=frozenset(progress["names"]), topics=frozenset(saved_member.topics), **settings),
         progress["epoch"],
         progress["previous_epoch"],
-        _unpacked(progress["target"]),
-        dict(zip(sorted(_unpacked(progress["held"])), progress["granted_in"], strict=True)),
-        _unpacked(progress["revoking"]),
-        session_ends=now + saved.session_s,
-        revocation_ends=now + saved.rebalance_s,
+        _unpack_partitions(progress["target"]),
+        dict(zip(sorted(_unpack_partitions(progress["held"])), progress["granted_in"], strict=True)),
+        _unpack_partitions(progress["revoking"]),
+        session_ends=now + saved_member.session_s,
+        revocation_ends=now + saved_member.rebalance_s,
     )
 
 
-def _packed(partitions: Iterable[Partition]) -> dict[str, list[int]]:
-    packed: dict[str, list[int]] = {}
+def _pack_partitions(partitions: Iterable[Partition]) -> dict[str, list[int]]:
+    numbers_by_topic: dict[str, list[int]] = {}
     for name, topic_id, number in sorted(partitions):
-        packed.setdefault(f"{name} {topic_id.hex()}", []).append(number)
-    return packed
+        numbers_by_topic.setdefault(f"{name} {topic_id.hex()}", []).append(number)
+    return numbers_by_topic
 
 
-def _unpacked(packed: Mapping[str, list[int]]) -> frozenset[Partition]:
-    found: list[Partition] = []
-    for key, numbers in packed.items():
+def _unpack_partitions(numbers_by_topic: Mapping[str, list[int]]) -> frozenset[Partition]:
+    partitions: list[Partition] = []
+    for key, numbers in numbers_by_topic.items():
         name, topic_id = key.split()
-        found += (Partition(name, bytes.fromhex(topic_id), number) for number in numbers)
-    return frozenset(found)
+        partitions += (Partition(name, bytes.fromhex(topic_id), number) for number in numbers)
+    return frozenset(partitions)

@@ -45,8 +45,8 @@ def read_heartbeat(client: Client, request: Request, group: ConsumerGroup, topic
     """Decode a heartbeat and resolve its subscription. Omitted fields keep their earlier values. It may block."""
     body = request.body
     names = request.body.subscribed_topic_names
-    known = None if body.member_epoch == JOIN else group.member(body.member_id, body.instance_id)
-    sent: dict[str, Any] = {
+    member = None if body.member_epoch == JOIN else group.member(body.member_id, body.instance_id)
+    sent_settings: dict[str, Any] = {
         "instance_id": body.instance_id,
         "rack_id": body.rack_id,
         "client_id": request.client_id[:MAX_NAME],
@@ -57,18 +57,20 @@ def read_heartbeat(client: Client, request: Request, group: ConsumerGroup, topic
         "pattern": body.subscribed_topic_regex,
         "names": None if names is None else frozenset(names),
     }
-    profile = Profile() if known is None else known.profile
-    profile = profile._replace(**{name: value for name, value in sent.items() if value is not None})
+    profile = Profile() if member is None else member.profile
+    profile = profile._replace(**{name: value for name, value in sent_settings.items() if value is not None})
     if body.member_epoch >= JOIN:
         texts = (*profile.names, profile.pattern, profile.rack_id or "")
         check_size(client, body.group_id, sum(len(text.encode()) + 1 for text in texts))
         with client.translated():
             for name in names or ():
                 client.caller.may(USE, name)
-        matched = (name for name in matching(profile.pattern, topics) if client.caller.can(USE, name))
-        profile = profile._replace(topics=profile.names.union(matched))
-    owned = frozenset((topic.topic_id, number) for topic in body.topic_partitions or () for number in topic.partitions)
-    return Heartbeat(body.member_id, body.member_epoch, profile, None if body.topic_partitions is None else owned)
+        matching_topics = (name for name in matching(profile.pattern, topics) if client.caller.can(USE, name))
+        profile = profile._replace(topics=profile.names.union(matching_topics))
+    owned_keys = frozenset(
+        (topic.topic_id, number) for topic in body.topic_partitions or () for number in topic.partitions
+    )
+    return Heartbeat(body.member_id, body.member_epoch, profile, None if body.topic_partitions is None else owned_keys)
 
 
 def heartbeat_reply(body: Any, group: ConsumerGroup) -> Reply:
@@ -81,7 +83,7 @@ def heartbeat_reply(body: Any, group: ConsumerGroup) -> Reply:
         "member_id": member.id,
         "member_epoch": member.epoch,
         "heartbeat_interval_ms": int(1000 * min(_INTERVAL_S, member.profile.session_s / _MIN_BEATS_PER_SESSION)),
-        "assignment": _assignment(member.assigned) if is_full or member.epoch != body.member_epoch else None,
+        "assignment": _encode_assignment(member.assigned) if is_full or member.epoch != body.member_epoch else None,
     }
 
 
@@ -96,8 +98,8 @@ def description(group: ConsumerGroup) -> Reply:
             "client_host": f"/{member.profile.host}",
             "subscribed_topic_names": sorted(member.profile.names),
             "subscribed_topic_regex": member.profile.pattern,
-            "assignment": _assignment(member.target if member.epoch == AWAY else member.assigned),
-            "target_assignment": _assignment(member.target),
+            "assignment": _encode_assignment(member.target if member.epoch == AWAY else member.assigned),
+            "target_assignment": _encode_assignment(member.target),
             "member_type": _CONSUMER,
         }
         for member in group.members.values()
@@ -106,7 +108,7 @@ def description(group: ConsumerGroup) -> Reply:
     return {"group_state": group.state, "assignor_name": group.assignor, "members": members, **epochs}
 
 
-def _assignment(partitions: Iterable[Partition]) -> Reply:
+def _encode_assignment(partitions: Iterable[Partition]) -> Reply:
     topics: dict[bytes, Reply] = {}
     for name, key, number in sorted(partitions):
         topics.setdefault(key, {"topic_id": key, "topic_name": name, "partitions": []})["partitions"].append(number)

@@ -32,7 +32,7 @@ _KEY_TYPES = (0, 1)  # of FindCoordinator: a group and a transactional ID
 _SESSION_MS = range(1000, 30 * 60_000 + 1)
 _MAX_NAME = 255
 _MAX_OFFERED_IDS = 10_000
-# the first JoinGroup versions with these features
+# These two are the first JoinGroup versions with each feature.
 _ID_REQUIRED_FROM = 4
 _SKIP_ASSIGNMENT_FROM = 9
 _MANY_GROUPS_FROM = 8  # the first OffsetFetch version with a list of groups
@@ -60,106 +60,113 @@ class Coordinator:
         self._call = self._groups.call
         self._topics = TopicList(state.store)
         # The group and ID of each client that was given an ID but has not yet joined with it, oldest first.
-        self._offered: dict[tuple[str, str], bool] = {}
+        self._offered_ids: dict[tuple[str, str], bool] = {}
 
     async def join(self, client: Client, request: Request) -> Reply:
         body = request.body
         try:
-            application = _application(client, request)
-            group = await self._admit(client, body.group_id, [body.member_id], application.topics)
+            application = _parse_join_request(client, request)
+            group = await self._access_group(client, body.group_id, [body.member_id], application.topics)
             instance_id = application.instance_id if application.protocol_type == "consumer" else None
             if isinstance(group, SavedConsumerGroup) and instance_id is not None:
-                await group.change(lambda value: value.remove_away(instance_id))
-                group = await self._admit(client, body.group_id, [body.member_id], application.topics)
+                await group.change(lambda state: state.remove_away(instance_id))
+                group = await self._access_group(client, body.group_id, [body.member_id], application.topics)
             if isinstance(group, SavedConsumerGroup):
                 if application.protocol_type != "consumer":
                     raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL)
                 raise _wait_for_other_protocol(client, group)
             if not body.member_id and application.instance_id is None and request.version >= _ID_REQUIRED_FROM:
                 # A client that abandons its first request would otherwise come back as a second member.
-                return {"error_code": Code.MEMBER_ID_REQUIRED, "member_id": self._offer(body.group_id, application)}
+                return {
+                    "error_code": Code.MEMBER_ID_REQUIRED,
+                    "member_id": self._offer_member_id(body.group_id, application),
+                }
             member_id = body.member_id
             new_id = ""
             leader = group.leader
-            if self._offered.pop((body.group_id, member_id), False):
+            if self._offered_ids.pop((body.group_id, member_id), False):
                 member_id, new_id = "", member_id
             if not member_id:
-                self._check_room()
+                self._check_member_limit()
                 self._groups.keep(group)
-            joined = await group.join(member_id, application, new_id)
+            join_result = await group.join(member_id, application, new_id)
             # Save a static member's new ID. A coordinator that had the old one would fence the member.
             if application.instance_id is not None:
                 await group.save()
         except KafkaError as error:
             return {"error_code": error.code, "member_id": body.member_id}
-        if joined.members and len(joined.members) < len(group.members):
+        if join_result.members and len(join_result.members) < len(group.members):
             message = (
                 f"some members of the group {group.name!r} get no partitions, because no member's token may read all "
                 "of the group's topics; complete the deployment, or give one member such a token"
             )
             self._state.refusals.warn(("leader", group.name), message)
         # An older client cannot be told to skip the assignment, so tell it that it is not the leader.
-        if joined.skip_assignment and request.version < _SKIP_ASSIGNMENT_FROM:
-            joined = joined._replace(leader=leader, members=[])
+        if join_result.skip_assignment and request.version < _SKIP_ASSIGNMENT_FROM:
+            join_result = join_result._replace(leader=leader, members=[])
         return {
-            "generation_id": joined.generation,
+            "generation_id": join_result.generation,
             "protocol_type": application.protocol_type,
-            "protocol_name": joined.protocol,
-            "leader": joined.leader,
-            "skip_assignment": joined.skip_assignment,
-            "member_id": joined.member_id,
+            "protocol_name": join_result.protocol,
+            "leader": join_result.leader,
+            "skip_assignment": join_result.skip_assignment,
+            "member_id": join_result.member_id,
             "members": [
                 {
-                    "member_id": each.id,
-                    "group_instance_id": each.application.instance_id,
-                    "metadata": each.application.protocols.get(joined.protocol, b""),
+                    "member_id": member.id,
+                    "group_instance_id": member.application.instance_id,
+                    "metadata": member.application.protocols.get(join_result.protocol, b""),
                 }
-                for each in joined.members
+                for member in join_result.members
             ],
         }
 
-    def _check_room(self) -> None:
+    def _check_member_limit(self) -> None:
         if sum(len(group.members) for group in self._groups.active.values()) >= self._state.settings.max_subscriptions:
             raise KafkaError(Code.GROUP_MAX_SIZE_REACHED)
 
-    def _offer(self, group: str, application: Application) -> str:
-        if len(self._offered) >= _MAX_OFFERED_IDS:
-            del self._offered[next(iter(self._offered))]
+    def _offer_member_id(self, group: str, application: Application) -> str:
+        if len(self._offered_ids) >= _MAX_OFFERED_IDS:
+            del self._offered_ids[next(iter(self._offered_ids))]
         member_id = application.new_member_id()
-        self._offered[group, member_id] = True
+        self._offered_ids[group, member_id] = True
         return member_id
 
     async def sync(self, client: Client, request: Request) -> Reply:
         body = request.body
-        assignments = {each.member_id: each.assignment for each in body.assignments}
+        assignments = {member.member_id: member.assignment for member in body.assignments}
         try:
-            group = _classic(await self._admit(client, body.group_id, [body.member_id]))
+            group = _require_classic(await self._access_group(client, body.group_id, [body.member_id]))
             assignment = await group.sync(body.member_id, body.group_instance_id, body.generation_id, assignments)
             await group.save()  # before the member gets partitions, so that the next coordinator knows their owner
             if group.protocol_type == "consumer":
-                await self._hand_over(group, body, assignment)
+                await self._hand_over_partitions(group, body, assignment)
         except KafkaError as error:
             return {"error_code": error.code}
         return {"assignment": assignment, "protocol_type": group.protocol_type, "protocol_name": group.protocol}
 
-    async def _hand_over(self, group: SavedGroup, body: Any, assignment: bytes) -> None:
+    async def _hand_over_partitions(self, group: SavedGroup, body: Any, assignment: bytes) -> None:
         """See `handover`. The generation is saved, so the former owners can add no further offsets."""
-        assigned = ((topic, number) for topic, numbers in assigned_partitions(assignment).items() for number in numbers)
-        gained = {partition: body.member_id for partition in assigned if group.owners.get(partition) != body.member_id}
-        began = time.monotonic()
+        partitions = (
+            (topic, number) for topic, numbers in assigned_partitions(assignment).items() for number in numbers
+        )
+        grants = {
+            partition: body.member_id for partition in partitions if group.owners.get(partition) != body.member_id
+        }
+        start_time = time.monotonic()
         is_overdue = False
-        while len(gained) > 0 and await self._call(handover.is_held, self._state, group.name, gained, is_overdue):
+        while len(grants) > 0 and await self._call(handover.is_held, self._state, group.name, grants, is_overdue):
             await asyncio.sleep(handover.POLL_S)
             group.heartbeat(body.member_id, body.group_instance_id, body.generation_id)
             session_s = group.members[body.member_id].application.session_s
-            is_overdue = time.monotonic() - began > min(handover.WAIT_S, session_s / 2)
-        if gained and group.generation == body.generation_id:
-            await group.set_owners(gained)
+            is_overdue = time.monotonic() - start_time > min(handover.WAIT_S, session_s / 2)
+        if grants and group.generation == body.generation_id:
+            await group.set_owners(grants)
 
     async def heartbeat(self, client: Client, request: Request) -> Reply:
         body = request.body
         try:
-            group = _classic(await self._admit(client, body.group_id, [body.member_id]))
+            group = _require_classic(await self._access_group(client, body.group_id, [body.member_id]))
             group.heartbeat(body.member_id, body.group_instance_id, body.generation_id)
         except KafkaError as error:
             return {"error_code": error.code}
@@ -171,17 +178,19 @@ class Coordinator:
         if joins and not body.member_id and request.version == 0:  # from version 1, the client chooses its ID
             body.member_id = str(uuid.uuid4())
 
-        def transition(saved: SavedConsumerGroup, value: ConsumerGroup) -> ConsumerGroup:
+        def transition(saved_group: SavedConsumerGroup, state: ConsumerGroup) -> ConsumerGroup:
             topics = self._topics.get(fresh=joins)
-            beat = consumer_messages.read_heartbeat(client, request, value, topics)
-            unstable = functools.partial(handover.withheld, self._state, saved.name, saved.withheld_since)
-            return value.heartbeat(beat._replace(unstable=unstable), topics, time.monotonic())
+            beat = consumer_messages.read_heartbeat(client, request, state, topics)
+            find_unstable = functools.partial(
+                handover.withheld, self._state, saved_group.name, saved_group.withheld_since
+            )
+            return state.heartbeat(beat._replace(unstable=find_unstable), topics, time.monotonic())
 
         try:
             consumer_messages.check_heartbeat(body)
-            group = await self._admit(client, body.group_id, [body.member_id], frozenset() if joins else None)
+            group = await self._access_group(client, body.group_id, [body.member_id], frozenset() if joins else None)
             if joins and (isinstance(group, SavedGroup) or not group.value.find(body.member_id, body.instance_id)):
-                self._check_room()
+                self._check_member_limit()
             if isinstance(group, SavedGroup):
                 if not joins:
                     raise KafkaError(Code.UNKNOWN_MEMBER_ID)
@@ -200,12 +209,12 @@ class Coordinator:
     async def leave(self, client: Client, request: Request) -> Reply:
         body = request.body
 
-        async def leave(member_id: str, instance_id: str | None) -> Reply:
+        async def remove_member(member_id: str, instance_id: str | None) -> Reply:
             reply: Reply = {"member_id": member_id, "group_instance_id": instance_id}
             try:
                 if isinstance(group, SavedConsumerGroup):  # an administrator removes the member
-                    await group.change(lambda value: value.remove({value.member(member_id, instance_id).id}))
-                elif not self._offered.pop((body.group_id, member_id), False):
+                    await group.change(lambda state: state.remove({state.member(member_id, instance_id).id}))
+                elif not self._offered_ids.pop((body.group_id, member_id), False):
                     group.leave(member_id, instance_id)
             except KafkaError as error:
                 reply["error_code"] = error.code
@@ -213,9 +222,10 @@ class Coordinator:
 
         ids = [body.member_id] if request.version < 3 else [member.member_id for member in body.members]
         try:
-            group = await self._admit(client, body.group_id, ids if all(ids) else None)  # administrators may omit IDs
-            members = [await leave(each.member_id, each.group_instance_id) for each in body.members]
-            reply = await leave(body.member_id, None) if request.version < 3 else {"members": members}
+            # Administrators may omit the member IDs.
+            group = await self._access_group(client, body.group_id, ids if all(ids) else None)
+            members = [await remove_member(member.member_id, member.group_instance_id) for member in body.members]
+            reply = await remove_member(body.member_id, None) if request.version < 3 else {"members": members}
             if isinstance(group, SavedGroup):
                 await group.save()
         except KafkaError as error:
@@ -224,22 +234,25 @@ class Coordinator:
 
     async def commit(self, client: Client, request: Request) -> Reply:
         body = request.body
-        is_held = commits.is_transactional(request.body)
+        is_transactional = commits.is_transactional(request.body)
 
-        def check(value: ConsumerGroup) -> None:
-            partitions = ((topic.name, each.partition_index) for topic in body.topics for each in topic.partitions)
-            value.check_epoch(body.member_id, commits.generation_of(body), partitions)
+        def check_epoch(state: ConsumerGroup) -> None:
+            partitions = (
+                (topic.name, partition.partition_index) for topic in body.topics for partition in topic.partitions
+            )
+            state.check_epoch(body.member_id, commits.generation_of(body), partitions)
 
         try:
-            group = await self._admit(client, body.group_id, [body.member_id])
-            if is_held and not body.member_id and body.generation_id < 0:  # older producers know only the group's name
+            group = await self._access_group(client, body.group_id, [body.member_id])
+            # Older producers know only the group's name.
+            if is_transactional and not body.member_id and body.generation_id < 0:
                 codes = await self._call(commits.commit, client, body, None) or {}
             elif isinstance(group, SavedConsumerGroup):
-                codes = await group.commit(check, functools.partial(commits.commit, client, body))
+                codes = await group.commit(check_epoch, functools.partial(commits.commit, client, body))
             else:
                 codes = await self._commit_classic(client, body, group)
         except KafkaError as error:
-            if is_held and error.code in (Code.STALE_MEMBER_EPOCH, Code.REBALANCE_IN_PROGRESS):
+            if is_transactional and error.code in (Code.STALE_MEMBER_EPOCH, Code.REBALANCE_IN_PROGRESS):
                 error.code = Code.ILLEGAL_GENERATION  # producers abort after this one, and fail after the others
             return commits.reply_with(body.topics, {}, error.code)
         group.has_epochs = commits.has_epochs(body)
@@ -259,31 +272,34 @@ class Coordinator:
         return codes
 
     async def fetch_offsets(self, client: Client, request: Request) -> Reply:
-        async def answer(asked: Any, member_id: str | None = None, epoch: int = -1) -> Reply:
+        async def answer(query: Any, member_id: str | None = None, epoch: int = -1) -> Reply:
             try:
-                group = await self._admit(client, asked.group_id, [])  # each topic is authorised below
+                group = await self._access_group(client, query.group_id, [])  # each topic is authorised below
                 if isinstance(group, SavedConsumerGroup) and member_id and epoch > JOIN:
                     group.value.check_epoch(member_id, epoch)
                 topics = await self._call(
-                    commits.committed, client, asked, group.has_epochs, request.body.require_stable
+                    commits.committed, client, query, group.has_epochs, request.body.require_stable
                 )
             except KafkaError as error:
-                failed = {"committed_offset": -1, "error_code": error.code}
+                failure = {"committed_offset": -1, "error_code": error.code}
                 topics = [
-                    {"name": each.name, "partitions": [{"partition_index": p} | failed for p in each.partition_indexes]}
-                    for each in (asked.topics if request.version < 2 else ())
+                    {
+                        "name": topic.name,
+                        "partitions": [{"partition_index": p} | failure for p in topic.partition_indexes],
+                    }
+                    for topic in (query.topics if request.version < 2 else ())
                 ]
-                return {"group_id": asked.group_id, "error_code": error.code, "topics": topics}
-            return {"group_id": asked.group_id, "topics": topics}
+                return {"group_id": query.group_id, "error_code": error.code, "topics": topics}
+            return {"group_id": query.group_id, "topics": topics}
 
         if request.version < _MANY_GROUPS_FROM:
             return await answer(request.body)
-        return {"groups": [await answer(asked, asked.member_id, asked.member_epoch) for asked in request.body.groups]}
+        return {"groups": [await answer(query, query.member_id, query.member_epoch) for query in request.body.groups]}
 
     async def delete_offsets(self, client: Client, request: Request) -> Reply:
         body = request.body
         try:
-            group = await self._admit(client, body.group_id)
+            group = await self._access_group(client, body.group_id)
             return commits.reply_with(body.topics, await self._call(commits.delete, client, body, group.topics))
         except KafkaError as error:
             return {"error_code": error.code}
@@ -292,9 +308,9 @@ class Coordinator:
         replies = []
         for name in request.body.groups:
             try:
-                group = await self._admit(client, name)
-                stored = None if group.members else await self._call(self._catalog.protocol_type, name)
-                replies.append({"group_id": name} | _description(group, stored))
+                group = await self._access_group(client, name)
+                stored_type = None if group.members else await self._call(self._catalog.protocol_type, name)
+                replies.append({"group_id": name} | _describe_classic_group(group, stored_type))
                 if request.body.include_authorized_operations:
                     replies[-1]["authorized_operations"] = permissions.ON_GROUP
             except KafkaError as error:
@@ -306,13 +322,13 @@ class Coordinator:
         replies = []
         for name in request.body.group_ids:
             try:
-                if isinstance(group := await self._admit(client, name), SavedConsumerGroup):
-                    value = group.value
+                if isinstance(group := await self._access_group(client, name), SavedConsumerGroup):
+                    state = group.value
                 elif not group.members and group.loaded_kind == SavedConsumerGroup.kind:
-                    value = ConsumerGroup(group.saved_generation)
+                    state = ConsumerGroup(group.saved_generation)
                 else:
                     raise KafkaError(Code.GROUP_ID_NOT_FOUND, "the group does not use group.protocol=consumer")
-                replies.append({"group_id": name} | consumer_messages.description(value))
+                replies.append({"group_id": name} | consumer_messages.description(state))
                 if request.body.include_authorized_operations:
                     replies[-1]["authorized_operations"] = permissions.ON_GROUP
             except KafkaError as error:
@@ -321,31 +337,35 @@ class Coordinator:
 
     async def list_groups(self, client: Client, request: Request) -> Reply:
         """List only the groups that this broker coordinates, because clients ask every broker."""
-        active = {name: (group.state, group.kind, set(group.topics)) for name, group in self._groups.active.items()}
+        active_groups = {
+            name: (group.state, group.kind, set(group.topics)) for name, group in self._groups.active.items()
+        }
         states = set(map(str.lower, request.body.states_filter))
         kinds = set(map(str.lower, request.body.types_filter))
 
-        def visible() -> list[Reply]:
+        def list_visible_groups() -> list[Reply]:
             nodes = self._state.nodes()
             offsets = self._catalog.all_offsets()
-            found = []
-            saved = {
+            replies = []
+            saved_groups = {
                 name: (group.membership.state if group.membership else EMPTY, group.kind, group.topics)
                 for name, group in self._catalog.states().items()
             }
             for name, protocol_type in self._catalog.protocol_types().items():
-                state, kind, topics = active.get(name) or saved.get(name) or (EMPTY, SavedGroup.kind, set())
-                topics |= {each.topic for each in offsets.get(name, ())}
-                wanted = (not states or state.lower() in states) and (not kinds or kind in kinds)
-                listed = wanted and nodes.coordinator(name) == nodes.own
-                if listed and client.can_somewhere(USE) and all(client.caller.can(USE, each) for each in topics):
-                    found.append(
+                state, kind, topics = (
+                    active_groups.get(name) or saved_groups.get(name) or (EMPTY, SavedGroup.kind, set())
+                )
+                topics |= {offset.topic for offset in offsets.get(name, ())}
+                matches_filters = (not states or state.lower() in states) and (not kinds or kind in kinds)
+                is_listed = matches_filters and nodes.coordinator(name) == nodes.own
+                if is_listed and client.can_somewhere(USE) and all(client.caller.can(USE, topic) for topic in topics):
+                    replies.append(
                         {"group_id": name, "protocol_type": protocol_type, "group_state": state, "group_type": kind}
                     )
-            return found
+            return replies
 
         try:
-            return {"groups": await self._call(visible)}
+            return {"groups": await self._call(list_visible_groups)}
         except KafkaError as error:
             return {"error_code": error.code}
 
@@ -354,48 +374,52 @@ class Coordinator:
         for name in request.body.groups_names:
             replies.append({"group_id": name})
             try:
-                if (await self._admit(client, name)).members:
+                if (await self._access_group(client, name)).members:
                     raise KafkaError(Code.NON_EMPTY_GROUP)
                 await self._call(commits.delete_group, client, name)
             except KafkaError as error:
                 replies[-1]["error_code"] = error.code
         return {"results": replies}
 
-    async def _admit(
+    async def _access_group(
         self,
         client: Client,
         name: str,
         member_ids: Collection[str] | None = None,
-        joining: frozenset[str] | None = None,
+        join_topics: frozenset[str] | None = None,
     ) -> AnyGroup:
         """Return the group, or a new empty one, if this broker coordinates it and the client may use it.
 
         The client must be allowed to read the topics of the members for which it acts: those with `member_ids`, or by
-        default all members. A join passes the topics that it asks for as `joining`.
+        default all members. A join passes the topics that it asks for as `join_topics`.
         """
         if not 0 < len(name) <= _MAX_NAME or "\0" in name:
             raise KafkaError(Code.INVALID_GROUP_ID)
 
-        def check(in_memory: Subscriptions | None) -> tuple[Nodes, GroupState]:
+        def check_access(live_members: Subscriptions | None) -> tuple[Nodes, GroupState]:
             nodes = self._state.nodes()
-            saved = self._catalog.state(name) if in_memory is None and nodes.coordinates(name) else GroupState()
-            members = in_memory or {member.id: frozenset(member.topics) for member in saved.members}
-            named = [members[key] for key in (members if member_ids is None else member_ids) if key in members]
-            commits.check_topics(client, name, (joining or frozenset()).union(*named))
-            if joining is not None and not named and nodes.coordinates(name):
+            saved_state = (
+                self._catalog.state(name) if live_members is None and nodes.coordinates(name) else GroupState()
+            )
+            members = live_members or {member.id: frozenset(member.topics) for member in saved_state.members}
+            subscriptions = [members[key] for key in (members if member_ids is None else member_ids) if key in members]
+            commits.check_topics(client, name, (join_topics or frozenset()).union(*subscriptions))
+            if join_topics is not None and not subscriptions and nodes.coordinates(name):
                 commits.check_newcomer(client, name, frozenset[str]().union(*members.values()))
-            return nodes, saved
+            return nodes, saved_state
 
-        active = self._groups.active.get(name)
-        nodes, saved = await self._call(check, None if active is None else active.subscriptions)
+        active_group = self._groups.active.get(name)
+        nodes, saved_state = await self._call(
+            check_access, None if active_group is None else active_group.subscriptions
+        )
         if nodes.coordinates(name):
-            if active is not None and active.is_stale:
-                active.close(Code.NOT_COORDINATOR)
-            if active is not None and name not in self._groups.active:  # it has just been emptied or closed
-                return await self._admit(client, name, member_ids, joining)
-            return self._groups.get(name, saved)
-        if (active := self._groups.active.get(name)) is not None:
-            active.close(Code.NOT_COORDINATOR)
+            if active_group is not None and active_group.is_stale:
+                active_group.close(Code.NOT_COORDINATOR)
+            if active_group is not None and name not in self._groups.active:  # it has just been emptied or closed
+                return await self._access_group(client, name, member_ids, join_topics)
+            return self._groups.get(name, saved_state)
+        if (active_group := self._groups.active.get(name)) is not None:
+            active_group.close(Code.NOT_COORDINATOR)
         # NOT_COORDINATOR would send the client back to this address, on the same connection. Close that instead.
         if nodes.replaced:
             message = (
@@ -407,7 +431,7 @@ class Coordinator:
         raise KafkaError(Code.NOT_COORDINATOR)
 
 
-def _classic(group: AnyGroup) -> SavedGroup:
+def _require_classic(group: AnyGroup) -> SavedGroup:
     if isinstance(group, SavedConsumerGroup):
         raise KafkaError(Code.UNKNOWN_MEMBER_ID)
     return group
@@ -430,11 +454,11 @@ def _is_granted(client: Client, topic: str) -> bool:
         return False
 
 
-def _application(client: Client, request: Request) -> Application:
+def _parse_join_request(client: Client, request: Request) -> Application:
     body = request.body
     if body.session_timeout_ms not in _SESSION_MS:
         raise KafkaError(Code.INVALID_SESSION_TIMEOUT)
-    protocols = {each.name: each.metadata for each in body.protocols}
+    protocols = {protocol.name: protocol.metadata for protocol in body.protocols}
     check_size(client, body.group_id, sum(len(name) + len(metadata) for name, metadata in protocols.items()))
     try:
         if len(body.protocol_type) > _MAX_NAME or "\0" in body.protocol_type:
@@ -458,24 +482,24 @@ def _application(client: Client, request: Request) -> Application:
     )
 
 
-def _description(group: AnyGroup, stored_type: str | None) -> Reply:
+def _describe_classic_group(group: AnyGroup, stored_type: str | None) -> Reply:
     """Describe a classic group. As in Kafka, the members of the consumer protocol are not shown here."""
     if isinstance(group, SavedConsumerGroup) or not group.members:
         return {"group_state": "Dead" if stored_type is None else EMPTY, "protocol_type": stored_type or ""}
-    stable = group.state == STABLE
+    is_stable = group.state == STABLE
     return {
         "group_state": group.state,
         "protocol_type": group.protocol_type,
-        "protocol_data": group.protocol if stable else "",
+        "protocol_data": group.protocol if is_stable else "",
         "members": [
             {
-                "member_id": each.id,
-                "group_instance_id": each.application.instance_id,
-                "client_id": each.application.client_id,
-                "client_host": f"/{each.application.host}",
-                "member_metadata": each.application.protocols[group.protocol] if stable else b"",
-                "member_assignment": each.assignment if stable else b"",
+                "member_id": member.id,
+                "group_instance_id": member.application.instance_id,
+                "client_id": member.application.client_id,
+                "client_host": f"/{member.application.host}",
+                "member_metadata": member.application.protocols[group.protocol] if is_stable else b"",
+                "member_assignment": member.assignment if is_stable else b"",
             }
-            for each in group.members.values()
+            for member in group.members.values()
         ],
     }

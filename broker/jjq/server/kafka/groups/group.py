@@ -78,79 +78,85 @@ class Group:
 
     def __init__(self, next_generation: Callable[[], Awaitable[int]], changed: Callable[[], object]) -> None:
         self._next_generation = next_generation
-        self._changed = changed
+        self._on_change = changed
         self.members: dict[str, Member] = {}
         self.state = EMPTY
         self.generation = -1
         self.protocol_type = self.protocol = self.leader = ""
         self._deadline: asyncio.TimerHandle | None = None  # ends the current step of a rebalance
-        self._completing: asyncio.Task[None] | None = None
-        self._revoking: set[str] = set()  # see `_hidden_owners`
+        self._completion_task: asyncio.Task[None] | None = None
+        self._revoking_ids: set[str] = set()  # see `_find_hidden_owners`
         self._successors: set[str] = set()  # see `remove_predecessor`
 
     @property
     def topics(self) -> frozenset[str]:
-        return frozenset().union(*(each.application.topics for each in self.members.values()))
+        return frozenset().union(*(member.application.topics for member in self.members.values()))
 
     def resume(self, generation: int, members: Iterable[Member], *, stable: bool) -> None:
         """Take over the members of an earlier coordinator."""
-        self.generation, self.members = generation, {each.id: each for each in members}
+        self.generation, self.members = generation, {member.id: member for member in members}
         for member in self.members.values():
             self._keep_alive(member)
-        self._enter(STABLE if stable else JOINING)
+        self._enter_state(STABLE if stable else JOINING)
 
     async def join(self, member_id: str, application: Application, new_id: str = "") -> Joined:
         """Wait for the next generation. A client without a `member_id` gets `new_id`, or a random one."""
-        known = self._member(member_id, application.instance_id) if member_id else self._static(application.instance_id)
-        self._check_protocols(application, known)
+        old_member = (
+            self._require_member(member_id, application.instance_id)
+            if member_id
+            else self._find_static_member(application.instance_id)
+        )
+        self._check_protocols(application, old_member)
         self.protocol_type = application.protocol_type
-        if known is not None and member_id:
-            member = known
+        if old_member is not None and member_id:
+            member = old_member
             # A member that rejoins unchanged has only missed a reply, so it needs no rebalance. The leader of a stable
             # group is the exception: it rejoins in order to change the assignments.
-            settled = self.state == SYNCING or (self.state == STABLE and member.id != self.leader)
-            unchanged = settled and application.protocols == member.application.protocols
+            is_settled = self.state == SYNCING or (self.state == STABLE and member.id != self.leader)
+            is_unchanged = is_settled and application.protocols == member.application.protocols
             member.application = application
         else:
             member = Member(new_id or application.new_member_id(), application)
-            unchanged = known is not None and self._replace(known, member)
+            is_unchanged = old_member is not None and self._replace_static_member(old_member, member)
             self.members[member.id] = member
-        if unchanged:
+        if is_unchanged:
             self._keep_alive(member)
-            return self._joined(member)._replace(skip_assignment=self.state == STABLE and member.id == self.leader)
-        _fail(member.joining, Code.REBALANCE_IN_PROGRESS)
-        joining = member.joining = asyncio.Future[Joined]()
+            return self._build_join_result(member)._replace(
+                skip_assignment=self.state == STABLE and member.id == self.leader
+            )
+        _fail_waiter(member.joining, Code.REBALANCE_IN_PROGRESS)
+        join_future = member.joining = asyncio.Future[Joined]()
         self.rebalance()
         try:
-            return await joining
+            return await join_future
         except asyncio.CancelledError:  # the client has disconnected
-            if member.joining is joining:
+            if member.joining is join_future:
                 member.joining = None
                 self._keep_alive(member)
             if not member_id:  # a new member has no partitions, so the group need not wait for it
-                self._remove(member)
+                self._remove_and_rebalance(member)
             raise
 
     async def sync(
         self, member_id: str, instance_id: str | None, generation: int, assignments: Mapping[str, bytes]
     ) -> bytes:
         """Wait for the member's assignment. Only the leader's `assignments` count."""
-        member = self._current(member_id, instance_id, generation)
+        member = self._validate_member(member_id, instance_id, generation)
         if self.state == JOINING:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
-        if self.state == SYNCING and member.id in self._revoking:
+        if self.state == SYNCING and member.id in self._revoking_ids:
             return _NO_PARTITIONS
-        if self.state == SYNCING and member.id == self.leader and not self._revoking:
-            self._enter(STABLE)
-            for each in self.members.values():
-                is_listed = member.application.can_read(each.application.topics)
-                each.assignment = assignments.get(each.id, b"") if is_listed else _NO_PARTITIONS
-                if each.syncing is not None and not each.syncing.done():
-                    each.syncing.set_result(each.assignment)
-            self._changed()
+        if self.state == SYNCING and member.id == self.leader and not self._revoking_ids:
+            self._enter_state(STABLE)
+            for assignee in self.members.values():
+                is_listed = member.application.can_read(assignee.application.topics)
+                assignee.assignment = assignments.get(assignee.id, b"") if is_listed else _NO_PARTITIONS
+                if assignee.syncing is not None and not assignee.syncing.done():
+                    assignee.syncing.set_result(assignee.assignment)
+            self._on_change()
         if self.state == STABLE:
             return member.assignment
-        _fail(member.syncing, Code.REBALANCE_IN_PROGRESS)
+        _fail_waiter(member.syncing, Code.REBALANCE_IN_PROGRESS)
         member.syncing = asyncio.get_running_loop().create_future()
         try:
             return await member.syncing
@@ -158,53 +164,53 @@ class Group:
             self._keep_alive(member)
 
     def heartbeat(self, member_id: str, instance_id: str | None, generation: int) -> None:
-        self._current(member_id, instance_id, generation)
+        self._validate_member(member_id, instance_id, generation)
         if self.state == JOINING:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
 
     def check_commit(self, member_id: str, instance_id: str | None, generation: int) -> None:
         """Members may commit until they have all rejoined, and again once they have their assignments."""
-        self._current(member_id, instance_id, generation)
-        if self.state == SYNCING and member_id not in self._revoking:
+        self._validate_member(member_id, instance_id, generation)
+        if self.state == SYNCING and member_id not in self._revoking_ids:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
 
     def leave(self, member_id: str, instance_id: str | None) -> None:
         """An administrator may name a static member by its instance ID alone."""
-        static = None if member_id else self._static(instance_id)
-        self._remove(static or self._member(member_id, instance_id))
+        static_member = None if member_id else self._find_static_member(instance_id)
+        self._remove_and_rebalance(static_member or self._require_member(member_id, instance_id))
 
     def remove_predecessor(self, instance_id: str | None, successor_id: str) -> None:
         """Remove a static member that has restarted with the consumer protocol.
 
         A successor does so only once. Otherwise its retries would keep removing a duplicate that is still running.
         """
-        if (member := self._static(instance_id)) is not None and successor_id not in self._successors:
+        if (member := self._find_static_member(instance_id)) is not None and successor_id not in self._successors:
             self._successors.add(successor_id)
-            self._remove(member)
+            self._remove_and_rebalance(member)
 
     def close(self, code: Code) -> None:
         """Stop coordinating the group, and answer the waiting members with `code`. It does not call `changed`."""
         for member in list(self.members.values()):
-            self._drop(member, code)
-        self._enter(EMPTY)
+            self._drop_member(member, code)
+        self._enter_state(EMPTY)
 
     def rebalance(self) -> None:
         """Start a rebalance unless one is running, and complete it if every member has joined."""
         if not self.members:
-            self._enter(EMPTY)
+            self._enter_state(EMPTY)
             return
         delay = INITIAL_DELAY_S if self.state == EMPTY else 0
         if self.state != JOINING:
-            self._enter(JOINING)
+            self._enter_state(JOINING)
             for member in self.members.values():
-                _fail(member.syncing, Code.REBALANCE_IN_PROGRESS)
-        if self._completing is None and self._all_joined():
-            self._completing = asyncio.create_task(self._complete(delay))
+                _fail_waiter(member.syncing, Code.REBALANCE_IN_PROGRESS)
+        if self._completion_task is None and self._all_joined():
+            self._completion_task = asyncio.create_task(self._complete_join(delay))
 
     def _all_joined(self) -> bool:
-        return self.state == JOINING and all(_is_waiting(each.joining) for each in self.members.values())
+        return self.state == JOINING and all(_is_waiting(member.joining) for member in self.members.values())
 
-    async def _complete(self, delay: float) -> None:
+    async def _complete_join(self, delay: float) -> None:
         try:
             await asyncio.sleep(delay)
             if not self._all_joined():
@@ -214,16 +220,16 @@ class Group:
             self.close(error.code)
             return
         finally:
-            self._completing = None
+            self._completion_task = None
         if not self._all_joined():  # a member disconnected meanwhile
             return
-        self.generation, self.protocol = generation, self._vote()
+        self.generation, self.protocol = generation, self._choose_protocol()
         self.leader = self._choose_leader()
-        self._revoking = self._hidden_owners()
-        self._enter(SYNCING)
+        self._revoking_ids = self._find_hidden_owners()
+        self._enter_state(SYNCING)
         for member in self.members.values():
             assert member.joining is not None
-            member.joining.set_result(self._joined(member))
+            member.joining.set_result(self._build_join_result(member))
             member.joining = None
             member.assignment = b""
             self._keep_alive(member)
@@ -235,16 +241,16 @@ class Group:
         """
         subscriptions = {member.application.topics for member in self.members.values()}
         leader = ""
-        covered = set[frozenset[str]]()
+        leader_coverage = set[frozenset[str]]()
         for member in sorted(self.members.values(), key=lambda member: member.id != self.leader):
-            if (readable := set(filter(member.application.can_read, subscriptions))) > covered:
+            if (member_coverage := set(filter(member.application.can_read, subscriptions))) > leader_coverage:
                 leader = member.id
-                covered = readable
-            if covered == subscriptions:
+                leader_coverage = member_coverage
+            if leader_coverage == subscriptions:
                 break
         return leader
 
-    def _hidden_owners(self) -> set[str]:
+    def _find_hidden_owners(self) -> set[str]:
         """Return the members that still hold partitions, but of which the leader is not told.
 
         The leader would give their partitions to others too early, so its assignments are not used. These members
@@ -252,66 +258,71 @@ class Group:
         """
         leader = self.members[self.leader].application
         members = self.members.values() if self.protocol == _COOPERATIVE else ()
-        hidden = (member for member in members if not leader.can_read(member.application.topics))
-        return {member.id for member in hidden if owns_partitions(member.application.protocols[_COOPERATIVE])}
+        hidden_members = (member for member in members if not leader.can_read(member.application.topics))
+        return {member.id for member in hidden_members if owns_partitions(member.application.protocols[_COOPERATIVE])}
 
-    def _joined(self, member: Member) -> Joined:
+    def _build_join_result(self, member: Member) -> Joined:
         """The leader is told only of the members whose topics it may read. Any others get no partitions."""
-        listed = self.members.values() if member.id == self.leader else ()
-        members = [other for other in listed if member.application.can_read(other.application.topics)]
+        candidates = self.members.values() if member.id == self.leader else ()
+        members = [other for other in candidates if member.application.can_read(other.application.topics)]
         return Joined(self.generation, self.protocol, self.leader, member.id, members)
 
-    def _vote(self) -> str:
+    def _choose_protocol(self) -> str:
         """Choose the protocol that most members prefer, among those that all support."""
-        offers = [each.application.protocols for each in self.members.values()]
-        common = set(offers[0]).intersection(*offers)
-        return Counter(next(name for name in offer if name in common) for offer in offers).most_common(1)[0][0]
+        offers = [member.application.protocols for member in self.members.values()]
+        candidates = set(offers[0]).intersection(*offers)
+        return Counter(next(name for name in offer if name in candidates) for offer in offers).most_common(1)[0][0]
 
-    def _check_protocols(self, application: Application, known: Member | None) -> None:
-        others = [each.application.protocols for each in self.members.values() if each is not known]
-        same_type = application.protocol_type == self.protocol_type or not others
-        if not (application.protocol_type and same_type and set(application.protocols).intersection(*others)):
+    def _check_protocols(self, application: Application, old_member: Member | None) -> None:
+        other_offers = [member.application.protocols for member in self.members.values() if member is not old_member]
+        same_type = application.protocol_type == self.protocol_type or not other_offers
+        if not (application.protocol_type and same_type and set(application.protocols).intersection(*other_offers)):
             raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL)
 
-    def _replace(self, old: Member, new: Member) -> bool:
+    def _replace_static_member(self, old_member: Member, new_member: Member) -> bool:
         """Replace a restarted static member. Returns whether it can keep its assignment without a rebalance."""
-        self._drop(old, Code.FENCED_INSTANCE_ID)
-        new.assignment = old.assignment
+        self._drop_member(old_member, Code.FENCED_INSTANCE_ID)
+        new_member.assignment = old_member.assignment
         # Keep a live leader, because it is the one that starts a rebalance when a topic gains partitions.
-        if self.leader == old.id:
-            self.leader = new.id
-        self._changed()
-        same = new.application.topics == old.application.topics and self.protocol in new.application.protocols
-        return same and self.state == STABLE and self.protocol_type == "consumer"
+        if self.leader == old_member.id:
+            self.leader = new_member.id
+        self._on_change()
+        is_compatible = (
+            new_member.application.topics == old_member.application.topics
+            and self.protocol in new_member.application.protocols
+        )
+        return is_compatible and self.state == STABLE and self.protocol_type == "consumer"
 
-    def _enter(self, state: str) -> None:
+    def _enter_state(self, state: str) -> None:
         self.state = state
         if self._deadline is not None:
             self._deadline.cancel()
         if state in (JOINING, SYNCING):
-            seconds = max(each.application.rebalance_s for each in self.members.values())
-            self._deadline = asyncio.get_running_loop().call_later(seconds, self._drop_late)
+            seconds = max(member.application.rebalance_s for member in self.members.values())
+            self._deadline = asyncio.get_running_loop().call_later(seconds, self._drop_late_members)
 
-    def _drop_late(self) -> None:
+    def _drop_late_members(self) -> None:
         for member in list(self.members.values()):
             if not _is_waiting(member.joining if self.state == JOINING else member.syncing):
-                self._drop(member, Code.UNKNOWN_MEMBER_ID)
+                self._drop_member(member, Code.UNKNOWN_MEMBER_ID)
         self.rebalance()
-        self._changed()
+        self._on_change()
 
-    def _static(self, instance_id: str | None) -> Member | None:
+    def _find_static_member(self, instance_id: str | None) -> Member | None:
         if instance_id is None:
             return None
-        return next((each for each in self.members.values() if each.application.instance_id == instance_id), None)
+        return next((member for member in self.members.values() if member.application.instance_id == instance_id), None)
 
-    def _member(self, member_id: str, instance_id: str | None) -> Member:
+    def _require_member(self, member_id: str, instance_id: str | None) -> Member:
         member = self.members.get(member_id)
         if member is None:
-            raise KafkaError(Code.FENCED_INSTANCE_ID if self._static(instance_id) else Code.UNKNOWN_MEMBER_ID)
+            raise KafkaError(
+                Code.FENCED_INSTANCE_ID if self._find_static_member(instance_id) else Code.UNKNOWN_MEMBER_ID
+            )
         return member
 
-    def _current(self, member_id: str, instance_id: str | None, generation: int) -> Member:
-        member = self._member(member_id, instance_id)
+    def _validate_member(self, member_id: str, instance_id: str | None, generation: int) -> Member:
+        member = self._require_member(member_id, instance_id)
         if generation != self.generation:
             raise KafkaError(Code.ILLEGAL_GENERATION)
         self._keep_alive(member)
@@ -321,30 +332,32 @@ class Group:
         if member.expiry is not None:
             member.expiry.cancel()
         if member.id in self.members:
-            member.expiry = asyncio.get_running_loop().call_later(member.application.session_s, self._expire, member)
+            member.expiry = asyncio.get_running_loop().call_later(
+                member.application.session_s, self._expire_member, member
+            )
 
-    def _expire(self, member: Member) -> None:
+    def _expire_member(self, member: Member) -> None:
         if not (_is_waiting(member.joining) or _is_waiting(member.syncing)):  # a waiting client sends no heartbeats
-            self._remove(member)
+            self._remove_and_rebalance(member)
 
-    def _remove(self, member: Member) -> None:
+    def _remove_and_rebalance(self, member: Member) -> None:
         if member.id in self.members:
-            self._drop(member, Code.UNKNOWN_MEMBER_ID)
+            self._drop_member(member, Code.UNKNOWN_MEMBER_ID)
             self.rebalance()
-            self._changed()
+            self._on_change()
 
-    def _drop(self, member: Member, code: Code) -> None:
+    def _drop_member(self, member: Member, code: Code) -> None:
         del self.members[member.id]
         if member.expiry is not None:
             member.expiry.cancel()
-        _fail(member.joining, code)
-        _fail(member.syncing, code)
+        _fail_waiter(member.joining, code)
+        _fail_waiter(member.syncing, code)
 
 
 def _is_waiting(future: asyncio.Future[Any] | None) -> bool:
     return future is not None and not future.done()
 
 
-def _fail(future: asyncio.Future[Any] | None, code: Code) -> None:
+def _fail_waiter(future: asyncio.Future[Any] | None, code: Code) -> None:
     if future is not None and not future.done():
         future.set_exception(KafkaError(code))

@@ -19,32 +19,35 @@ POLL_S = 0.1
 
 def is_held(state: State, group: str, partitions: Collection[tuple[str, int]], is_overdue: bool) -> bool:
     """Whether transactions hold offsets of the partitions. If overdue, it also ends them for the next call. It blocks."""
-    held = state.transactions
+    transactions = state.transactions
 
-    def holders() -> set[str]:
-        return {name for partition, name in held.unstable_offsets(group).items() if partition in partitions}
+    def find_pending_ids() -> set[str]:
+        return {name for partition, name in transactions.unstable_offsets(group).items() if partition in partitions}
 
-    names = holders()
-    for row in map(held.find, names if is_overdue else ()):
+    pending_ids = find_pending_ids()
+    for row in map(transactions.find, pending_ids if is_overdue else ()):
         with contextlib.suppress(Overtaken):
             if row.phase == Phase.COMMITTING:
-                held.commit(row)
-            elif row.is_open and row.id in holders():  # the row may be that of the producer's next transaction
-                held.save(row._replace(phase=Phase.CANCELLED))
+                transactions.commit(row)
+            elif row.is_open and row.id in find_pending_ids():  # the row may be that of the producer's next transaction
+                transactions.save(row._replace(phase=Phase.CANCELLED))
                 log.warning(
                     "aborted the Kafka transaction %r, because the group %r has reassigned its input", row.id, group
                 )
-    return bool(names)
+    return bool(pending_ids)
 
 
 def withheld(
-    state: State, group: str, since: dict[tuple[str, int], float], free: set[tuple[str, int]]
+    state: State, group: str, withheld_since: dict[tuple[str, int], float], free_partitions: set[tuple[str, int]]
 ) -> set[tuple[str, int]]:
-    """The free partitions that the consumer protocol must grant later. It notes in `since` when each began to wait."""
-    held = free.intersection(state.transactions.unstable_offsets(group))
+    """Return the partitions that the consumer protocol must grant later, and record when each began to wait."""
+    unstable_partitions = free_partitions.intersection(state.transactions.unstable_offsets(group))
     now = time.monotonic()
-    for partition in free - held:
-        since.pop(partition, None)
-    if overdue := {partition for partition in held if now - since.setdefault(partition, now) > WAIT_S}:
-        is_held(state, group, overdue, True)
-    return held
+    for partition in free_partitions - unstable_partitions:
+        withheld_since.pop(partition, None)
+    overdue_partitions = {
+        partition for partition in unstable_partitions if now - withheld_since.setdefault(partition, now) > WAIT_S
+    }
+    if overdue_partitions:
+        is_held(state, group, overdue_partitions, True)
+    return unstable_partitions

@@ -28,17 +28,17 @@ Result = TypeVar("Result")
 RENEW_S = 10.0
 
 
-class _Saved:
+class _PersistentGroup:
     """Saves a group in the catalog. If another coordinator has saved it meanwhile, this broker closes the group."""
 
-    def __init__(self, owner: SavedGroups, name: str, saved: GroupState) -> None:
+    def __init__(self, owner: SavedGroups, name: str, saved_state: GroupState) -> None:
         self._owner = owner
         self.name = name
-        self.revision = saved.revision
-        self.has_epochs = saved.has_epochs
-        self.saved_generation = saved.generation
+        self.revision = saved_state.revision
+        self.has_epochs = saved_state.has_epochs
+        self.saved_generation = saved_state.generation
         self._closed = False
-        self._saving = asyncio.Lock()
+        self._save_lock = asyncio.Lock()
         self._loaded_at = time.monotonic()
 
     @property
@@ -50,7 +50,7 @@ class _Saved:
         cluster = cluster_of(self._owner.state.store)
         return cluster is not None and cluster.was_absent_since(self._loaded_at)
 
-    def _store(self, generation: int | None, membership: Membership) -> tuple[str, int] | None:
+    def _save_membership(self, generation: int | None, membership: Membership) -> tuple[str, int] | None:
         """Call `GroupCatalog.save` if this broker is still the coordinator. It blocks."""
         if self._closed or not self._owner.state.nodes().coordinates(self.name) or self.is_stale:
             return None
@@ -63,7 +63,7 @@ def _lifetime_s(sessions_s: Iterable[float]) -> float:
     return max(sessions_s, default=0) + 2 * RENEW_S
 
 
-class SavedGroup(Group, _Saved):
+class SavedGroup(Group, _PersistentGroup):
     """A classic or empty group.
 
     A new generation is saved first, as `saved_generation`. It becomes `generation` when the members' joins are answered.
@@ -71,19 +71,19 @@ class SavedGroup(Group, _Saved):
 
     kind = "classic"
 
-    def __init__(self, owner: SavedGroups, name: str, saved: GroupState) -> None:
+    def __init__(self, owner: SavedGroups, name: str, saved_state: GroupState) -> None:
         Group.__init__(self, self._start_generation, self._save_soon)
-        _Saved.__init__(self, owner, name, saved)
-        self._unsaved = False
-        self.loaded_kind = saved.kind
+        _PersistentGroup.__init__(self, owner, name, saved_state)
+        self._has_unsaved_changes = False
+        self.loaded_kind = saved_state.kind
         self.owners: dict[tuple[str, int], str] = {}  # the member to which each partition was last handed over
-        if (found := saved.membership) is not None:
-            self.protocol_type = found.protocol_type
-            self.protocol = found.protocol
-            self.leader = found.leader
-            members = [_loaded(each, found.protocol_type) for each in found.members]
-            self.resume(saved.generation, members, stable=found.state == STABLE)
-            for member in found.members:
+        if (membership := saved_state.membership) is not None:
+            self.protocol_type = membership.protocol_type
+            self.protocol = membership.protocol
+            self.leader = membership.leader
+            members = [_load_member(member, membership.protocol_type) for member in membership.members]
+            self.resume(saved_state.generation, members, stable=membership.state == STABLE)
+            for member in membership.members:
                 for topic, numbers in (member.handed_over or {}).items():
                     self.owners.update({(topic, number): member.id for number in numbers})
 
@@ -95,65 +95,67 @@ class SavedGroup(Group, _Saved):
     def lifetime_s(self) -> float:
         return _lifetime_s(member.application.session_s for member in self.members.values())
 
-    async def set_owners(self, gained: Mapping[tuple[str, int], str]) -> None:
+    async def set_owners(self, new_owners: Mapping[tuple[str, int], str]) -> None:
         """Save who has received these partitions, so that the next coordinator knows too. Raises KafkaError."""
         self.owners = {partition: owner for partition, owner in self.owners.items() if owner in self.members}
-        self.owners.update(gained)
-        self._unsaved = True
+        self.owners.update(new_owners)
+        self._has_unsaved_changes = True
         await self.save()
 
     async def save(self) -> None:
         """Wait until the catalog has every change. Raises KafkaError."""
-        async with self._saving:
-            if self._unsaved and self.revision:
-                await self._write(new_generation=False)
+        async with self._save_lock:
+            if self._has_unsaved_changes and self.revision:
+                await self._write_state(new_generation=False)
             if self._closed:
                 raise KafkaError(Code.NOT_COORDINATOR)
-            if not self.members and not (self._unsaved and self.revision):
+            if not self.members and not (self._has_unsaved_changes and self.revision):
                 self._owner.forget(self)
 
     def close(self, code: Code) -> None:
         self._closed = True
-        self._unsaved = False
+        self._has_unsaved_changes = False
         super().close(code)
         self._owner.forget(self)
 
     def _save_soon(self) -> None:
-        self._unsaved = True
+        self._has_unsaved_changes = True
         self._owner.start(self.save())
 
     async def _start_generation(self) -> int:
-        async with self._saving:
-            return await self._write(new_generation=True)
+        async with self._save_lock:
+            return await self._write_state(new_generation=True)
 
-    async def _write(self, *, new_generation: bool) -> int:
-        owned: dict[str, dict[str, list[int]]] = {}
+    async def _write_state(self, *, new_generation: bool) -> int:
+        by_owner: dict[str, dict[str, list[int]]] = {}
         for (topic, number), owner in self.owners.items():
-            owned.setdefault(owner, {}).setdefault(topic, []).append(number)
-        members = [_saved(member)._replace(handed_over=owned.get(member.id)) for member in self.members.values()]
+            by_owner.setdefault(owner, {}).setdefault(topic, []).append(number)
+        members = [
+            _to_saved_member(member)._replace(handed_over=by_owner.get(member.id)) for member in self.members.values()
+        ]
         membership = Membership(self.state, self.protocol_type, self.protocol, self.leader, members)
         generation = None if new_generation else self.saved_generation
-        self._unsaved = False
+        self._has_unsaved_changes = False
         try:
-            written = await self._owner.call(self._store, generation, membership)
+            new_version = await self._owner.call(self._save_membership, generation, membership)
         except KafkaError:
-            self._unsaved = not self._closed
+            self._has_unsaved_changes = not self._closed
             raise
-        if written is None:
+        if new_version is None:
             self.close(Code.NOT_COORDINATOR)
             raise KafkaError(Code.NOT_COORDINATOR)
-        self.revision, self.saved_generation = written
+        self.revision, self.saved_generation = new_version
         return self.saved_generation
 
 
-class SavedConsumerGroup(_Saved):
+class SavedConsumerGroup(_PersistentGroup):
     """A group with `group.protocol=consumer`. A change is saved, as a new generation, before `value` shows it."""
 
     kind = "consumer"
 
-    def __init__(self, owner: SavedGroups, name: str, saved: GroupState) -> None:
-        super().__init__(owner, name, saved)
-        self.value = from_state(saved, time.monotonic())
+    def __init__(self, owner: SavedGroups, name: str, saved_state: GroupState) -> None:
+        super().__init__(owner, name, saved_state)
+        self.value = from_state(saved_state, time.monotonic())
         self.topics = self.value.subscribed
         self.state = self.value.state
         self.withheld_since: dict[tuple[str, int], float] = {}  # see `handover.withheld`
@@ -174,18 +176,18 @@ class SavedConsumerGroup(_Saved):
 
     async def change(self, transition: Callable[[ConsumerGroup], ConsumerGroup]) -> ConsumerGroup:
         """Run a transition in a thread, and save the result if the group's epoch has risen. Raises KafkaError."""
-        async with self._saving:
+        async with self._save_lock:
             self._check_open()
             try:
-                value = await self._owner.call(transition, self.value)
-                if value.epoch != self.value.epoch:
-                    await self._write(value)
-                self.value = value
+                new_state = await self._owner.call(transition, self.value)
+                if new_state.epoch != self.value.epoch:
+                    await self._write_state(new_state)
+                self.value = new_state
                 self._set_timer()
             finally:
                 if not self.members:
                     self.close(Code.NOT_COORDINATOR)
-        return value
+        return new_state
 
     async def commit(self, check: Callable[[ConsumerGroup], None], write: Callable[[int], Result | None]) -> Result:
         """Validate a commit with `check`, and then `write` it with the current generation.
@@ -193,12 +195,12 @@ class SavedConsumerGroup(_Saved):
         `write` returns None if the generation has changed in between. The second attempt holds the lock on changes,
         so it fails only if another broker has taken the group over.
         """
-        for guard in (contextlib.nullcontext(), self._saving):
+        for guard in (contextlib.nullcontext(), self._save_lock):
             async with guard:
                 self._check_open()
                 check(self.value)
-                if (written := await self._owner.call(write, self.saved_generation)) is not None:
-                    return written
+                if (commit_result := await self._owner.call(write, self.saved_generation)) is not None:
+                    return commit_result
         self.close(Code.NOT_COORDINATOR)
         raise KafkaError(Code.NOT_COORDINATOR)
 
@@ -211,24 +213,25 @@ class SavedConsumerGroup(_Saved):
         if self._closed:
             raise KafkaError(Code.NOT_COORDINATOR)
 
-    async def _write(self, value: ConsumerGroup) -> None:
+    async def _write_state(self, group: ConsumerGroup) -> None:
         try:
-            if (written := await self._owner.call(lambda: self._store(None, to_membership(value)))) is None:
+            new_version = await self._owner.call(lambda: self._save_membership(None, to_membership(group)))
+            if new_version is None:
                 raise KafkaError(Code.NOT_COORDINATOR)
         except KafkaError as error:  # the next request loads whatever the catalog has
             self.close(error.code)
             raise
-        self.revision, self.saved_generation = written
-        self.topics, self.state = value.subscribed, value.state
+        self.revision, self.saved_generation = new_version
+        self.topics, self.state = group.subscribed, group.state
 
     def _set_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         if self.members and not self._closed:
             delay_s = min(member.deadline for member in self.value.members.values()) - time.monotonic()
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self._expire)
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._expire_members)
 
-    def _expire(self) -> None:
+    def _expire_members(self) -> None:
         now = time.monotonic()  # heartbeats that have arrived by now are applied first
         self._owner.start(self.change(lambda value: value.expire(now)))
 
@@ -244,28 +247,28 @@ class SavedGroups:
         self.catalog = internals(state.store).groups
         self.active: dict[str, AnyGroup] = {}
         self._tasks: set[asyncio.Task[object]] = set()
-        self._renewing = False
+        self._is_renewing = False
 
-    def get(self, name: str, saved: GroupState) -> AnyGroup:
+    def get(self, name: str, saved_state: GroupState) -> AnyGroup:
         """Return the group from memory, or else create it from its saved state."""
-        is_classic = saved.membership is None or saved.membership.kind == SavedGroup.kind
-        group = self.active.get(name) or (SavedGroup if is_classic else SavedConsumerGroup)(self, name, saved)
+        is_classic = saved_state.membership is None or saved_state.membership.kind == SavedGroup.kind
+        group = self.active.get(name) or (SavedGroup if is_classic else SavedConsumerGroup)(self, name, saved_state)
         if group.members:
             self.keep(group)
         return group
 
-    def convert(self, empty: SavedGroup) -> SavedConsumerGroup:
+    def convert(self, empty_group: SavedGroup) -> SavedConsumerGroup:
         """Change the protocol of a group without members. Raises KafkaError."""
-        if empty.name in self.active:  # the departure of its last member is still being saved
+        if empty_group.name in self.active:  # the departure of its last member is still being saved
             raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE)
-        saved = GroupState(empty.revision, empty.saved_generation, has_epochs=empty.has_epochs)
-        self.keep(group := SavedConsumerGroup(self, empty.name, saved))
+        saved_state = GroupState(empty_group.revision, empty_group.saved_generation, has_epochs=empty_group.has_epochs)
+        self.keep(group := SavedConsumerGroup(self, empty_group.name, saved_state))
         return group
 
     def keep(self, group: AnyGroup) -> None:
         self.active[group.name] = group
-        if not self._renewing:
-            self._renewing = True
+        if not self._is_renewing:
+            self._is_renewing = True
             self.start(self._renew_while_active())
 
     def forget(self, group: AnyGroup) -> None:
@@ -276,9 +279,9 @@ class SavedGroups:
         """Run in the background. The next renewal repeats a save that fails."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._finished)
+        task.add_done_callback(self._on_task_done)
 
-    def _finished(self, task: asyncio.Task[object]) -> None:
+    def _on_task_done(self, task: asyncio.Task[object]) -> None:
         self._tasks.discard(task)
         with contextlib.suppress(KafkaError, asyncio.CancelledError):
             task.result()
@@ -288,23 +291,23 @@ class SavedGroups:
             while self.active:
                 await asyncio.sleep(RENEW_S)
                 with contextlib.suppress(KafkaError):
-                    await self._renew()
+                    await self._renew_groups()
         except asyncio.CancelledError:
             # The server is stopping. Cancel the members' timers, because an expiry could no longer be saved.
             for group in list(self.active.values()):
                 group.close(Code.NOT_COORDINATOR)
             raise
         finally:
-            self._renewing = False
+            self._is_renewing = False
 
-    async def _renew(self) -> None:
+    async def _renew_groups(self) -> None:
         nodes = await self.call(self.state.nodes)
         for group in list(self.active.values()):
             if not nodes.coordinates(group.name):
                 group.close(Code.NOT_COORDINATOR)
             elif isinstance(group, SavedGroup):
                 self.start(group.save())
-        if renewals := [(each.name, each.revision, each.lifetime_s) for each in self.active.values()]:
+        if renewals := [(group.name, group.revision, group.lifetime_s) for group in self.active.values()]:
             await self.call(self.catalog.renew, renewals)
 
     async def call(self, function: Callable[..., Result], *arguments: Any) -> Result:
@@ -315,35 +318,35 @@ class SavedGroups:
             raise
         except JjqError as error:
             self.state.refusals.warn(("group", error.code), f"a request of a consumer group failed: {error}")
-            refused = isinstance(error, StoreReadOnly) and self.state.store.read_only
-            raise KafkaError(Code.GROUP_AUTHORIZATION_FAILED if refused else Code.COORDINATOR_NOT_AVAILABLE) from error
+            is_final = isinstance(error, StoreReadOnly) and self.state.store.read_only
+            raise KafkaError(Code.GROUP_AUTHORIZATION_FAILED if is_final else Code.COORDINATOR_NOT_AVAILABLE) from error
 
 
-def _saved(member: Member) -> SavedMember:
-    sent = member.application
+def _to_saved_member(member: Member) -> SavedMember:
+    application = member.application
     return SavedMember(
         member.id,
-        sent.instance_id,
-        sent.client_id,
-        sent.host,
-        sent.session_s,
-        sent.rebalance_s,
-        sorted(sent.topics),
-        assigned_partitions(member.assignment) if sent.protocol_type == "consumer" else {},
-        {name: base64.b64encode(metadata).decode() for name, metadata in sent.protocols.items()},
+        application.instance_id,
+        application.client_id,
+        application.host,
+        application.session_s,
+        application.rebalance_s,
+        sorted(application.topics),
+        assigned_partitions(member.assignment) if application.protocol_type == "consumer" else {},
+        {name: base64.b64encode(metadata).decode() for name, metadata in application.protocols.items()},
         base64.b64encode(member.assignment).decode(),
     )
 
 
-def _loaded(saved: SavedMember, protocol_type: str) -> Member:
+def _load_member(saved_member: SavedMember, protocol_type: str) -> Member:
     application = Application(
-        saved.instance_id,
-        saved.client_id,
-        saved.host,
-        saved.session_s,
-        saved.rebalance_s,
+        saved_member.instance_id,
+        saved_member.client_id,
+        saved_member.host,
+        saved_member.session_s,
+        saved_member.rebalance_s,
         protocol_type,
-        {name: base64.b64decode(metadata) for name, metadata in (saved.protocols or {}).items()},
-        frozenset(saved.topics),
+        {name: base64.b64decode(metadata) for name, metadata in (saved_member.protocols or {}).items()},
+        frozenset(saved_member.topics),
     )
-    return Member(saved.id, application, base64.b64decode(saved.assignment))
+    return Member(saved_member.id, application, base64.b64decode(saved_member.assignment))

@@ -34,13 +34,13 @@ class TopicList:
         self._topics: Topics = {}
 
     def get(self, *, fresh: bool) -> Topics:
-        oldest = time.monotonic() - (0 if fresh else _FRESH_S)
+        stale_before = time.monotonic() - (0 if fresh else _FRESH_S)
         with self._mutex:
-            if self._read_at <= oldest:
-                began = time.monotonic()
+            if self._read_at <= stale_before:
+                start_time = time.monotonic()
                 rows = self._catalog.topic_sizes()
                 self._topics = {name: ListedTopic(kafka_id(key, created), size) for name, key, created, size in rows}
-                self._read_at = began
+                self._read_at = start_time
             return self._topics
 
 
@@ -57,27 +57,29 @@ def check_size(client: Client, group: str, size: int) -> None:
 
 def matching(pattern: str, topics: Topics) -> frozenset[str]:
     """Return the topics whose whole name matches. Raises KafkaError."""
-    found = _match(pattern, " ".join(topics)) if pattern else frozenset[str]()
-    if isinstance(found, str):
-        raise KafkaError(Code.INVALID_REGULAR_EXPRESSION, f"cannot use the pattern {short_repr(pattern)}: {found}")
-    return found
+    matches = _match_names(pattern, " ".join(topics)) if pattern else frozenset[str]()
+    if isinstance(matches, str):
+        raise KafkaError(Code.INVALID_REGULAR_EXPRESSION, f"cannot use the pattern {short_repr(pattern)}: {matches}")
+    return matches
 
 
 @functools.lru_cache(maxsize=256)
-def _match(pattern: str, names: str) -> frozenset[str] | str:
+def _match_names(pattern: str, names: str) -> frozenset[str] | str:
     """Return the matches, or the reason for a refusal. Arrow uses RE2, which has Kafka's syntax and never backtracks."""
-    rest = pa.array(names.split(), pa.binary())
-    size = 1
+    remaining_names = pa.array(names.split(), pa.binary())
+    batch_size = 1
     deadline = time.thread_time() + _MATCH_S
-    found: list[bytes] = []
+    matches: list[bytes] = []
     try:
         # Check the pattern alone first: the parentheses below would make `a)|(b` valid.
         pc.match_substring_regex(pa.array([b""], pa.binary()), pattern)
-        while len(rest):
+        while len(remaining_names):
             if time.thread_time() > deadline:
                 return "it takes too long to match; use fewer repetitions"
-            some, rest, size = rest[:size], rest[size:], min(2 * size, _NAMES_AT_ONCE)
-            found += some.filter(pc.match_substring_regex(some, f"^(?:{pattern})$")).to_pylist()
+            name_batch = remaining_names[:batch_size]
+            remaining_names = remaining_names[batch_size:]
+            batch_size = min(2 * batch_size, _NAMES_AT_ONCE)
+            matches += name_batch.filter(pc.match_substring_regex(name_batch, f"^(?:{pattern})$")).to_pylist()
     except pa.ArrowInvalid as error:
         return f"{str(error)[:200]}; use RE2's syntax"
-    return frozenset(name.decode() for name in found)
+    return frozenset(name.decode() for name in matches)

@@ -27,7 +27,7 @@ from jjq.server.operations.internals import Overtaken, Phase, StaleGeneration, T
 
 Result = TypeVar("Result")
 _MAX_ID_BYTES = 1024
-_MAX_SEEN = 1000  # IDs that one connection remembers
+_MAX_REMEMBERED_IDS = 1000  # IDs that one connection remembers
 _log = logging.getLogger("jjq.transactions")
 
 
@@ -52,28 +52,28 @@ def load(client: Client, name: str) -> tuple[TransactionRow, Transaction]:
     transaction = Transaction.from_row(row, store_time_us(client.state.store))
     if not may_use(client, transaction):
         reason = f"token {client.caller.name!r} lacks permissions on the topics of its last producer"
-        raise _logged(client, name, Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, reason)
+        raise _log_refusal(client, name, Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, reason)
     return row, transaction
 
 
 def change(client: Client, name: str, step: Callable[[TransactionRow, Transaction], Result]) -> Result:
     """Run `step` on the current state, after dealing with a timeout, a failover or an interrupted commit."""
-    held = client.state.transactions
+    transactions = client.state.transactions
     while True:
         row, transaction = load(client, name)
         try:
             if row.phase == Phase.OPEN != transaction.phase:
-                held.end_if_due(row)
+                transactions.end_if_due(row)
             elif transaction.is_in_doubt(row.server):
                 fence_after_failover(client, row, transaction)
-            elif row.phase != Phase.COMMITTING or not held.commit(row):
+            elif row.phase != Phase.COMMITTING or not transactions.commit(row):
                 return step(row, transaction)
         except Overtaken:
             continue
         except Unconfirmed as refusal:
             age_s = (store_time_us(client.state.store) - transaction.began_at) / 1e6
             if time.monotonic() - client.asked_at <= age_s + retries.CLOCK_ERROR_S:  # or the request is the older one
-                _note_seen(client, name, refusal.serial)
+                _remember_transaction(client, name, refusal.serial)
             raise
 
 
@@ -90,54 +90,56 @@ def init_producer_id(client: Client, request: Request) -> Reply:
     name = request.body.transactional_id
     reply = {"producer_epoch": -1}
 
-    def step(row: TransactionRow, old: Transaction) -> Transaction:
+    def start_epoch(row: TransactionRow, old_state: Transaction) -> Transaction:
         limit = client.state.settings.max_transaction_timeout_s
         if not 0 < body.transaction_timeout_ms <= 1000 * limit:
             reason = (
                 f"transaction.timeout.ms is {body.transaction_timeout_ms}, and max_transaction_timeout_s is {limit}"
             )
-            raise _logged(client, name, Code.INVALID_TRANSACTION_TIMEOUT, reason)
+            raise _log_refusal(client, name, Code.INVALID_TRANSACTION_TIMEOUT, reason)
         _check_brokers(client, name, Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
         server = row.server or client.state.transactions.server()
-        new = old.initialised(_sender(body), body.transaction_timeout_ms * 1000, secrets.randbits(ID_BITS), server)
-        if not new.topics:
-            new = replace(new, writable=client.caller.patterns(NEEDS["push"]))
-        if new != old:
-            client.state.transactions.save(new.to_row(row))
-        return new
+        new_state = old_state.initialised(
+            _sender_of(body), body.transaction_timeout_ms * 1000, secrets.randbits(ID_BITS), server
+        )
+        if not new_state.topics:
+            new_state = replace(new_state, writable=client.caller.patterns(NEEDS["push"]))
+        if new_state != old_state:
+            client.state.transactions.save(new_state.to_row(row))
+        return new_state
 
     with answering(client, request, reply):
         if (body.producer_id == -1) != (body.producer_epoch == -1):
             raise KafkaError(Code.INVALID_REQUEST)
-        started = change(client, name, step)
-        reply |= {"producer_id": started.producer, "producer_epoch": started.epoch}
+        transaction = change(client, name, start_epoch)
+        reply |= {"producer_id": transaction.producer, "producer_epoch": transaction.epoch}
     return reply
 
 
 def add_partitions(client: Client, request: Request) -> Reply:
     body = request.body
-    common = {"error_code": 0}
+    request_outcome = {"error_code": 0}
     codes = dict[Partition, Code]()
     partitions = [(topic.name, partition) for topic in body.v3_and_below_topics for partition in topic.partitions]
-    with answering(client, request, common):
-        codes = {key: code for key in partitions if (code := _refusal(client, *key))}
+    with answering(client, request, request_outcome):
+        codes = {key: code for key in partitions if (code := _partition_error_code(client, *key))}
         if codes:
             raise KafkaError(Code.OPERATION_NOT_ATTEMPTED)
         sender = body.v3_and_below_producer_id, body.v3_and_below_producer_epoch
-        _begin(client, body.v3_and_below_transactional_id, sender, partitions)
+        _begin_transaction(client, body.v3_and_below_transactional_id, sender, partitions)
 
-    def result(name: str, partition: int) -> Reply:
-        code = codes.get((name, partition), common["error_code"])
+    def answer(name: str, partition: int) -> Reply:
+        code = codes.get((name, partition), request_outcome["error_code"])
         return {"partition_index": partition, "partition_error_code": code, "error_code": code}  # for the metrics
 
     results = [
-        {"name": topic.name, "results_by_partition": [result(topic.name, partition) for partition in topic.partitions]}
+        {"name": topic.name, "results_by_partition": [answer(topic.name, partition) for partition in topic.partitions]}
         for topic in body.v3_and_below_topics
     ]
     return {"results_by_topic_v3_and_below": results}
 
 
-def _refusal(client: Client, name: str, partition: int) -> Code:
+def _partition_error_code(client: Client, name: str, partition: int) -> Code:
     try:
         with client.translated():
             client.caller.authorize("push", name)
@@ -152,24 +154,24 @@ def _refusal(client: Client, name: str, partition: int) -> Code:
 def add_offsets(client: Client, request: Request) -> Reply:
     """The group is checked when its offsets arrive, so an open transaction needs no write."""
     with answering(client, request, reply := Reply()):
-        _begin(client, request.body.transactional_id, _sender(request.body), ())
+        _begin_transaction(client, request.body.transactional_id, _sender_of(request.body), ())
     return reply
 
 
-def _begin(client: Client, name: str, sender: Producer, partitions: Iterable[Partition]) -> None:
-    def step(row: TransactionRow, old: Transaction) -> None:
-        new = old.begun(sender, partitions, store_time_us(client.state.store), row.server)
-        if new.number != old.number:
+def _begin_transaction(client: Client, name: str, sender: Producer, partitions: Iterable[Partition]) -> None:
+    def begin(row: TransactionRow, old_state: Transaction) -> None:
+        new_state = old_state.begun(sender, partitions, store_time_us(client.state.store), row.server)
+        if new_state.number != old_state.number:
             _check_brokers(client, name, Code.COORDINATOR_NOT_AVAILABLE)
             if client.state.transactions.count_open() >= (limit := client.state.settings.max_open_transactions):
                 reason = f"the store has reached max_open_transactions ({limit})"
-                raise _logged(client, name, Code.COORDINATOR_LOAD_IN_PROGRESS, reason)
-        if new != old:
-            fence_after_failover(client, row, old)
-            client.state.transactions.save(new.to_row(row))
-        _note_seen(client, name, new.serial)
+                raise _log_refusal(client, name, Code.COORDINATOR_LOAD_IN_PROGRESS, reason)
+        if new_state != old_state:
+            fence_after_failover(client, row, old_state)
+            client.state.transactions.save(new_state.to_row(row))
+        _remember_transaction(client, name, new_state.serial)
 
-    change(client, name, step)
+    change(client, name, begin)
 
 
 def hold_offsets(
@@ -177,15 +179,17 @@ def hold_offsets(
 ) -> bool:
     """Hold offsets that the group's coordinator has checked. Returns False if the generation is stale."""
 
-    def step(row: TransactionRow, old: Transaction) -> None:
-        new = old.holding_offsets(_sender(body), body.group_id, client.id, client.seen_transactions.get(row.id))
-        if not new.topics:
-            new = replace(new, sources=sorted({at.topic for at in offsets}))
+    def buffer_offsets(row: TransactionRow, old_state: Transaction) -> None:
+        new_state = old_state.holding_offsets(
+            _sender_of(body), body.group_id, client.id, client.seen_transactions.get(row.id)
+        )
+        if not new_state.topics:
+            new_state = replace(new_state, sources=sorted({offset.topic for offset in offsets}))
         _check_brokers(client, row.id, Code.COORDINATOR_NOT_AVAILABLE)
-        client.state.transactions.hold_offsets(new.to_row(row), body.group_id, generation, offsets, epochs)
+        client.state.transactions.hold_offsets(new_state.to_row(row), body.group_id, generation, offsets, epochs)
 
     try:
-        change(client, body.transactional_id, step)
+        change(client, body.transactional_id, buffer_offsets)
     except StaleGeneration:
         return False
     return True
@@ -194,32 +198,33 @@ def hold_offsets(
 def end(client: Client, request: Request) -> Reply:
     """The outcome is saved before any file is written, so that nothing can abort a commit that repair could restore."""
     body = request.body
-    held = client.state.transactions
+    transactions = client.state.transactions
 
-    def step(row: TransactionRow, old: Transaction) -> None:
-        new = old.ended(_sender(body), body.committed, seen := client.seen_transactions.get(row.id))
-        if body.committed and old.needs_warning(row.server, seen):
+    def end_transaction(row: TransactionRow, old_state: Transaction) -> None:
+        seen_serial = client.seen_transactions.get(row.id)
+        new_state = old_state.ended(_sender_of(body), body.committed, seen_serial)
+        if body.committed and old_state.needs_warning(row.server, seen_serial):
             # Flink restarts after this code and repeats the commit. If it were fenced, it would drop intact records.
             _log.warning(
                 "refused to commit the Kafka transaction %r, because a failover or restore may have lost some of its "
                 "records; if its job repeats the commit, check %s for missing records, unless the standby was synchronous",
                 row.id,
-                ", ".join(map(repr, old.topics)) or "its topics",
+                ", ".join(map(repr, old_state.topics)) or "its topics",
             )
             with contextlib.suppress(Overtaken):
-                held.save(replace(old, warned_on=row.server).to_row(row))
+                transactions.save(replace(old_state, warned_on=row.server).to_row(row))
             raise KafkaError(Code.UNKNOWN_SERVER_ERROR)
-        if new == old or not (decided := held.save(new.to_row(row))).is_open:
+        if new_state == old_state or not (saved_row := transactions.save(new_state.to_row(row))).is_open:
             return
         try:
-            if not held.commit(decided):
+            if not transactions.commit(saved_row):
                 raise KafkaError(Code.CONCURRENT_TRANSACTIONS)
         except Overtaken:  # another process has completed it, unless an operator gave up damaged records
-            if held.find(row.id).phase == Phase.CANCELLED:
+            if transactions.find(row.id).phase == Phase.CANCELLED:
                 raise
 
     with answering(client, request, reply := Reply()):
-        change(client, body.transactional_id, step)
+        change(client, body.transactional_id, end_transaction)
     return reply
 
 
@@ -229,8 +234,8 @@ def answering(client: Client, request: Request, reply: Reply) -> Iterator[None]:
     try:
         yield
     except KafkaError as error:
-        known_from = 4 if request.api.name == "InitProducerId" else 2
-        is_old = error.code == Code.PRODUCER_FENCED and request.version < known_from
+        min_version = 4 if request.api.name == "InitProducerId" else 2
+        is_old = error.code == Code.PRODUCER_FENCED and request.version < min_version
         reply["error_code"] = Code.INVALID_PRODUCER_EPOCH if is_old else error.code
     except Unauthorized:
         raise
@@ -248,22 +253,22 @@ def _check_brokers(client: Client, name: str, code: Code) -> None:
     cluster = cluster_of(client.state.store)
     if cluster is None:
         return
-    if older := cluster.lacking("transactions"):
-        versions = ", ".join(sorted({broker.version for broker in older}))
-        raise _logged(client, name, code, f"brokers of version {versions} share the store; upgrade or stop them")
+    if older_brokers := cluster.lacking("transactions"):
+        versions = ", ".join(sorted({broker.version for broker in older_brokers}))
+        raise _log_refusal(client, name, code, f"brokers of version {versions} share the store; upgrade or stop them")
 
 
-def _logged(client: Client, name: str, code: Code, reason: str) -> KafkaError:
+def _log_refusal(client: Client, name: str, code: Code, reason: str) -> KafkaError:
     """These responses have no room for a message."""
     client.state.refusals.warn(("transaction", code), f"refused the transactional ID {name!r}: {reason}")
     return KafkaError(code, reason)
 
 
-def _sender(body: Any) -> Producer:
+def _sender_of(body: Any) -> Producer:
     return body.producer_id, body.producer_epoch
 
 
-def _note_seen(client: Client, name: str, serial: Serial) -> None:
-    if len(client.seen_transactions) >= _MAX_SEEN:
+def _remember_transaction(client: Client, name: str, serial: Serial) -> None:
+    if len(client.seen_transactions) >= _MAX_REMEMBERED_IDS:
         client.seen_transactions.clear()
     client.seen_transactions[name] = serial

@@ -24,7 +24,7 @@ def hold(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError 
     topics = [topic for topic, _, _ in writes]
     try:
         with client.translated(Code.INVALID_RECORD):
-            return by_name(client.state.store.topic, lambda _: _hold(client, name, writes), also_uses=topics)
+            return by_name(client.state.store.topic, lambda _: _buffer_writes(client, name, writes), also_uses=topics)
     except KafkaError as error:
         for topic, _, _ in writes:
             client.state.forget_topic(topic.name)
@@ -33,44 +33,46 @@ def hold(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError 
         return [KafkaError(error.code, error.message)] * len(writes)
 
 
-def _hold(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError | None]:
-    held = client.state.transactions
+def _buffer_writes(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError | None]:
+    transactions = client.state.transactions
     now = store_time_us(client.state.store)
-    ends = client.state.store.offsets(sorted({topic.name for topic, _, _ in writes}))
-    current = {topic: client.state.topic(topic, offsets.id).row for topic, offsets in ends.items()}
+    topic_offsets = client.state.store.offsets(sorted({topic.name for topic, _, _ in writes}))
+    topic_rows = {topic: client.state.topic(topic, offsets.id).row for topic, offsets in topic_offsets.items()}
     for topic, _, _ in writes:
-        if (found := current.get(topic.name)) is None or not found.stands_for(topic.id):
+        if (topic_row := topic_rows.get(topic.name)) is None or not topic_row.stands_for(topic.id):
             raise TopicDeleted(f"topic {topic.name!r} was replaced, renamed or deleted")
         if topic.config.ephemeral:
             raise KafkaError(Code.INVALID_RECORD, "a transaction cannot write to an ephemeral topic, which may vanish")
         if topic.config.retention_segments and client.state.is_local:
             message = "retention_segments would count each transaction as a segment; use retention or retention_bytes"
             raise KafkaError(Code.INVALID_RECORD, message)
-    frames = [held.encode(current[topic.name], partition, request, now) for topic, partition, request in writes]
+    frames = [
+        transactions.encode(topic_rows[topic.name], partition, request, now) for topic, partition, request in writes
+    ]
     batches = [
         Batch((topic.name, partition), request.sequenced or Sequenced(-1, -1, 0), request.rows, len(frame.data))
         for (topic, partition, request), frame in zip(writes, frames, strict=True)
     ]
     spills: dict[object, Spill] = {}  # kept across attempts, so that small requests cannot starve an upload
 
-    def step(row: TransactionRow, old: Transaction) -> list[Held | KafkaError]:
-        new, results = old.holding(batches, client.state.settings.max_transaction_bytes)
-        indexes = [i for i, result in enumerate(results) if isinstance(result, Held) and result.is_new]
-        if accepted := [frames[i] for i in indexes]:
-            fence_after_failover(client, row, old)
-            if (key := (new.serial, *indexes)) not in spills and held.must_spill(row, accepted):
-                spills[key] = uploads.enter_context(held.spilled(name, accepted))
+    def buffer_batches(row: TransactionRow, old_state: Transaction) -> list[Held | KafkaError]:
+        new_state, outcomes = old_state.holding(batches, client.state.settings.max_transaction_bytes)
+        indexes = [i for i, outcome in enumerate(outcomes) if isinstance(outcome, Held) and outcome.is_new]
+        if new_frames := [frames[i] for i in indexes]:
+            fence_after_failover(client, row, old_state)
+            if (key := (new_state.serial, *indexes)) not in spills and transactions.must_spill(row, new_frames):
+                spills[key] = uploads.enter_context(transactions.spilled(name, new_frames))
             try:
-                held.hold_records(new.to_row(row), accepted, spills.get(key))
+                transactions.hold_records(new_state.to_row(row), new_frames, spills.get(key))
             except StaleSpill:
                 del spills[key]
                 raise
-        return results
+        return outcomes
 
     with contextlib.ExitStack() as uploads:
-        results = change(client, name, step)
-    for (topic, partition, request), result in zip(writes, results, strict=True):
-        if isinstance(result, Held):
-            request.offset = ends[topic.name].partitions[partition].end + result.position
+        outcomes = change(client, name, buffer_batches)
+    for (topic, partition, request), outcome in zip(writes, outcomes, strict=True):
+        if isinstance(outcome, Held):
+            request.offset = topic_offsets[topic.name].partitions[partition].end + outcome.position
             request.timestamp = now
-    return [None if isinstance(result, Held) else result for result in results]
+    return [None if isinstance(outcome, Held) else outcome for outcome in outcomes]

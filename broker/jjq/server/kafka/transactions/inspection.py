@@ -25,13 +25,13 @@ def list_transactions(client: Client, request: Request) -> Reply:
         rows = client.state.transactions.all(only_open=bool(states) and states <= {Phase.OPEN, Phase.COMMITTING})
         nodes = client.state.nodes()
         reply["transaction_states"] = [
-            {"transactional_id": name, "producer_id": found.producer, "transaction_state": found.phase}
-            for name, found in _loaded(rows, now)
-            if (not states or found.phase in states)
-            and (not producers or found.producer in producers)
-            and (body.duration_filter < 0 or now - found.began_at > body.duration_filter * 1000)
+            {"transactional_id": name, "producer_id": transaction.producer, "transaction_state": transaction.phase}
+            for name, transaction in _load_transactions(rows, now)
+            if (not states or transaction.phase in states)
+            and (not producers or transaction.producer in producers)
+            and (body.duration_filter < 0 or now - transaction.began_at > body.duration_filter * 1000)
             and nodes.coordinator(name) == nodes.own
-            and may_use(client, found)
+            and may_use(client, transaction)
         ]
     return reply
 
@@ -40,18 +40,18 @@ def describe_transactions(client: Client, request: Request) -> Reply:
     replies: list[Reply] = [{"transactional_id": name} for name in request.body.transactional_ids]
     for reply in replies:
         with answering(client, request, reply):
-            row, found = load(client, reply["transactional_id"])
+            row, transaction = load(client, reply["transactional_id"])
             if not row.revision:
                 raise KafkaError(Code.TRANSACTIONAL_ID_NOT_FOUND)
             topics: dict[str, list[int]] = {}
-            for topic, partition in sorted(found.partitions):
+            for topic, partition in sorted(transaction.partitions):
                 topics.setdefault(topic, []).append(partition)
             reply.update(
-                transaction_state=found.phase,
-                transaction_timeout_ms=found.timeout_us // 1000,
-                transaction_start_time_ms=found.began_at // 1000 or -1,
-                producer_id=found.producer,
-                producer_epoch=found.epoch,
+                transaction_state=transaction.phase,
+                transaction_timeout_ms=transaction.timeout_us // 1000,
+                transaction_start_time_ms=transaction.began_at // 1000 or -1,
+                producer_id=transaction.producer,
+                producer_epoch=transaction.epoch,
                 topics=[{"topic": topic, "partitions": partitions} for topic, partitions in topics.items()],
             )
     return {"transaction_states": replies}
@@ -60,32 +60,34 @@ def describe_transactions(client: Client, request: Request) -> Reply:
 def describe_producers(client: Client, request: Request) -> Reply:
     """List the producers with held records. Flink looks for the transactions that it must abort in this way."""
     store = client.state.store
-    active = dict[Partition, list[Reply]]()
-    for _, found in _loaded(client.state.transactions.all(only_open=True), store_time_us(store)):
+    active_producers = dict[Partition, list[Reply]]()
+    for _, transaction in _load_transactions(client.state.transactions.all(only_open=True), store_time_us(store)):
         producer = {
-            "producer_id": found.producer,
-            "producer_epoch": found.epoch,
-            "last_timestamp": found.began_at // 1000,
+            "producer_id": transaction.producer,
+            "producer_epoch": transaction.epoch,
+            "last_timestamp": transaction.began_at // 1000,
         }
-        for key in filter(found.held.get, found.partitions):
-            active.setdefault(key, []).append(producer | {"last_sequence": (found.sequences[key] - 1) % (1 << 31)})
+        for key in filter(transaction.held.get, transaction.partitions):
+            active_producers.setdefault(key, []).append(
+                producer | {"last_sequence": (transaction.sequences[key] - 1) % (1 << 31)}
+            )
 
     def answer(name: str, partitions: list[int]) -> Iterable[Reply]:
         for partition in partitions:
             try:
                 with client.translated():
-                    _, offsets = current.find(name, partition)
+                    _, offsets = current_offsets.find(name, partition)
             except KafkaError as error:
                 yield {"partition_index": partition, "error_code": error.code, "error_message": error.message}
             else:
                 start = {"current_txn_start_offset": offsets.end, "coordinator_epoch": -1}
-                producers = [producer | start for producer in active.get((name, partition), ())]
+                producers = [producer | start for producer in active_producers.get((name, partition), ())]
                 yield {"partition_index": partition, "active_producers": producers}
 
-    asked = request.body.topics
-    current = Partitions(client, (topic.name for topic in asked), "topic.list")
-    return {"topics": [{"name": t.name, "partitions": list(answer(t.name, t.partition_indexes))} for t in asked]}
+    topics = request.body.topics
+    current_offsets = Partitions(client, (topic.name for topic in topics), "topic.list")
+    return {"topics": [{"name": t.name, "partitions": list(answer(t.name, t.partition_indexes))} for t in topics]}
 
 
-def _loaded(rows: Iterable[TransactionRow], now: int) -> Iterable[tuple[str, Transaction]]:
+def _load_transactions(rows: Iterable[TransactionRow], now: int) -> Iterable[tuple[str, Transaction]]:
     return ((row.id, Transaction.from_row(row, now)) for row in rows)

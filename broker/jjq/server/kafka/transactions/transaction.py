@@ -13,7 +13,7 @@ from jjq.server.operations.internals import Phase, TransactionRow
 
 MAX_EPOCH = (1 << 15) - 2  # leaves room for the epoch that fences a producer after a timeout
 NO_PRODUCER = (-1, -1)
-_WRAP = 1 << 31
+_SEQUENCE_MODULUS = 1 << 31
 # Version 0.10.0 fails on an unknown field of the state. These are therefore stored as the sequences of negative
 # partitions, which it keeps and ignores.
 _NAME_LISTS = {"writable": -1, "sources": -2}
@@ -76,31 +76,36 @@ class Transaction:
         """A transaction that has timed out or was cancelled counts as aborted, and its producer as fenced."""
         if not row.state:
             return cls()
-        stored = json.loads(row.state)
-        saved = {each.name: stored[each.name] for each in fields(cls) if each.name in stored}
+        document = json.loads(row.state)
+        state = {attribute.name: document[attribute.name] for attribute in fields(cls) if attribute.name in document}
         for name, number in _NAME_LISTS.items():
-            saved[name] = tuple(topic for topic, partition, _ in stored["sequences"] if partition == number)
+            state[name] = tuple(topic for topic, partition, _ in document["sequences"] if partition == number)
         for name in ("held", "sequences"):
-            saved[name] = {(topic, partition): count for topic, partition, count in saved[name] if partition >= 0}
-        found = cls(**saved | {"phase": row.phase, "previous": tuple(saved["previous"])})
+            state[name] = {(topic, partition): count for topic, partition, count in state[name] if partition >= 0}
+        transaction = cls(**state | {"phase": row.phase, "previous": tuple(state["previous"])})
         if row.phase == Phase.CANCELLED or (row.phase == Phase.OPEN and row.due_at < now):
-            fenced = found._next(found.producer, found.epoch + 1, (found.producer, found.epoch), found.began_on)
-            return replace(fenced, phase=Phase.ABORTED, is_fenced=True)
-        return found
+            next_epoch = transaction._start_epoch(
+                transaction.producer,
+                transaction.epoch + 1,
+                (transaction.producer, transaction.epoch),
+                transaction.began_on,
+            )
+            return replace(next_epoch, phase=Phase.ABORTED, is_fenced=True)
+        return transaction
 
     def to_row(self, row: TransactionRow) -> TransactionRow:
         counts = {name: [(*key, count) for key, count in vars(self)[name].items()] for name in ("held", "sequences")}
-        saved = vars(self) | counts
+        state = vars(self) | counts
         for name, number in _NAME_LISTS.items():
-            saved["sequences"] += [(topic, number, 0) for topic in saved.pop(name)]
-        del saved["is_fenced"]
+            state["sequences"] += [(topic, number, 0) for topic in state.pop(name)]
+        del state["is_fenced"]
         due_at = self.began_at + self.timeout_us
-        return row._replace(phase=self.phase, began_at=self.began_at, due_at=due_at, state=json.dumps(saved))
+        return row._replace(phase=self.phase, began_at=self.began_at, due_at=due_at, state=json.dumps(state))
 
-    def _next(self, producer: int, epoch: int, previous: Producer, server: str) -> Transaction:
+    def _start_epoch(self, producer: int, epoch: int, predecessor: Producer, server: str) -> Transaction:
         """Another epoch of this ID, with the same rights."""
-        started = Transaction(producer, epoch, self.timeout_us, previous, self.topics, began_on=server)
-        return replace(started, writable=self.writable, sources=self.sources)
+        transaction = Transaction(producer, epoch, self.timeout_us, predecessor, self.topics, began_on=server)
+        return replace(transaction, writable=self.writable, sources=self.sources)
 
     @property
     def serial(self) -> Serial:
@@ -115,9 +120,9 @@ class Transaction:
         """Whether a failover or restore may have lost requests of this epoch, even those that began a transaction."""
         return self.began_on not in ("", server)
 
-    def needs_warning(self, server: str, seen: Serial | None) -> bool:
+    def needs_warning(self, server: str, seen_serial: Serial | None) -> bool:
         """Whether a successful reply to a commit could hide lost records from a producer that was not yet told."""
-        is_repeated = self.phase == Phase.COMMITTED and seen == self.serial
+        is_repeated = self.phase == Phase.COMMITTED and seen_serial == self.serial
         return self.predates(server) and self.warned_on != server and not is_repeated
 
     def is_in_doubt(self, server: str) -> bool:
@@ -138,83 +143,89 @@ class Transaction:
         producer, epoch = (self.producer, self.epoch + 1) if 0 <= self.epoch < MAX_EPOCH else (unused_id, 0)
         if self.predates(server):  # a producer may have got this epoch in a request that was lost
             producer = unused_id
-        return replace(self._next(producer, epoch, sender, server), timeout_us=timeout_us)
+        return replace(self._start_epoch(producer, epoch, sender, server), timeout_us=timeout_us)
 
     def begun(self, sender: Producer, partitions: Iterable[Partition], now: int, server: str = "") -> Transaction:
         """Add partitions to the open transaction, or to a new one."""
-        self._check(sender, Code.PRODUCER_FENCED)
-        opened = self
+        self._check_sender(sender, Code.PRODUCER_FENCED)
+        transaction = self
         if self.phase != Phase.OPEN:
-            opened = replace(
+            transaction = replace(
                 self, phase=Phase.OPEN, number=self.number + 1, began_at=now, began_on=server, bytes=0, held={}
             )
-        held = {**dict.fromkeys(partitions, 0), **opened.held}
-        return replace(opened, held=held, topics=sorted({topic for topic, _ in held}) or self.topics)
+        record_counts = {**dict.fromkeys(partitions, 0), **transaction.held}
+        return replace(
+            transaction, held=record_counts, topics=sorted({topic for topic, _ in record_counts}) or self.topics
+        )
 
     def holding(self, batches: Iterable[Batch], max_bytes: int) -> tuple[Transaction, list[Held | KafkaError]]:
         """Accept, recognise or refuse each batch."""
-        held = dict(self.held)
+        record_counts = dict(self.held)
         sequences = dict(self.sequences)
-        total = self.bytes
+        total_bytes = self.bytes
 
-        def hold(partition: Partition, sent: Sequenced, records: int, size: int) -> Held:
-            nonlocal total
-            self._check((sent.producer, sent.epoch), Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
-            if self.phase != Phase.OPEN or partition not in held:
+        def accept_batch(partition: Partition, sender: Sequenced, records: int, size: int) -> Held:
+            nonlocal total_bytes
+            self._check_sender((sender.producer, sender.epoch), Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
+            if self.phase != Phase.OPEN or partition not in record_counts:
                 raise KafkaError(Code.INVALID_TXN_STATE, "the partition was not added to an open transaction")
-            if behind := (sequences.get(partition, 0) - sent.sequence) % _WRAP:
-                if records <= behind <= held[partition]:
-                    return Held(held[partition] - behind, False)
+            if sequence_lag := (sequences.get(partition, 0) - sender.sequence) % _SEQUENCE_MODULUS:
+                if records <= sequence_lag <= record_counts[partition]:
+                    return Held(record_counts[partition] - sequence_lag, False)
                 raise KafkaError(Code.OUT_OF_ORDER_SEQUENCE_NUMBER, "the batch does not follow its producer's last one")
-            if total + size > max_bytes:
+            if total_bytes + size > max_bytes:
                 message = f"the transaction would exceed max_transaction_bytes ({max_bytes}); commit more often"
                 raise KafkaError(Code.RECORD_LIST_TOO_LARGE, message)
-            total, sequences[partition] = total + size, (sent.sequence + records) % _WRAP
-            held[partition] += records
-            return Held(held[partition] - records, True)
+            total_bytes, sequences[partition] = total_bytes + size, (sender.sequence + records) % _SEQUENCE_MODULUS
+            record_counts[partition] += records
+            return Held(record_counts[partition] - records, True)
 
-        results: list[Held | KafkaError] = []
+        outcomes: list[Held | KafkaError] = []
         for batch in batches:
             try:
-                results.append(hold(*batch))
+                outcomes.append(accept_batch(*batch))
             except KafkaError as error:
-                results.append(KafkaError(error.code, error.message))  # a traceback would keep the batches in memory
-        return replace(self, held=held, sequences=sequences, bytes=total), results
+                outcomes.append(KafkaError(error.code, error.message))  # a traceback would keep the batches in memory
+        return replace(self, held=record_counts, sequences=sequences, bytes=total_bytes), outcomes
 
-    def holding_offsets(self, sender: Producer, group: str, connection: str, seen: Serial | None) -> Transaction:
+    def holding_offsets(self, sender: Producer, group: str, connection: str, seen_serial: Serial | None) -> Transaction:
         """The state after a request to hold a group's offsets.
 
-        `seen` is the last transaction that the connection saw open.
+        `seen_serial` is the last transaction that the connection saw open.
 
         Offsets often have a connection of their own. It needs no confirmation if it also sent the last ones, because a
         client that abandons a request either repeats it on another connection or aborts.
         """
-        self._check(sender, Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
-        trusted = self.committers.get(group) == connection
-        self._check_open(self.serial if trusted else seen, Code.COORDINATOR_LOAD_IN_PROGRESS)
+        self._check_sender(sender, Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
+        is_trusted = self.committers.get(group) == connection
+        self._check_open(self.serial if is_trusted else seen_serial, Code.COORDINATOR_LOAD_IN_PROGRESS)
         return replace(self, committers={**self.committers, group: connection})
 
-    def ended(self, sender: Producer, commits: bool, seen: Serial | None) -> Transaction:
+    def ended(self, sender: Producer, commits: bool, seen_serial: Serial | None) -> Transaction:
         """Decide the outcome. Any connection may repeat that, which is how Flink restores a checkpoint."""
-        self._check(sender, Code.PRODUCER_FENCED)
+        self._check_sender(sender, Code.PRODUCER_FENCED)
         if self.phase == (Phase.COMMITTED if commits else Phase.ABORTED):
             return self
-        self._check_open(seen, Code.CONCURRENT_TRANSACTIONS)
+        self._check_open(seen_serial, Code.CONCURRENT_TRANSACTIONS)
         return replace(self, phase=Phase.COMMITTING) if commits else replace(self, phase=Phase.ABORTED, committers={})
 
-    def _check(self, sender: Producer, fenced: Code, busy: Code = Code.CONCURRENT_TRANSACTIONS) -> None:
+    def _check_sender(
+        self, sender: Producer, fenced_code: Code, busy_code: Code = Code.CONCURRENT_TRANSACTIONS
+    ) -> None:
         if self.producer < 0 or sender[0] != self.producer:
             raise KafkaError(Code.INVALID_PRODUCER_ID_MAPPING, "the transactional ID is unknown or has expired")
         if sender[1] != self.epoch or self.is_fenced:
-            raise KafkaError(fenced, "another producer has taken the transactional ID, or the transaction was aborted")
-        self._check_not_committing(busy)
+            raise KafkaError(
+                fenced_code, "another producer has taken the transactional ID, or the transaction was aborted"
+            )
+        self._check_not_committing(busy_code)
 
     def _check_not_committing(self, code: Code = Code.CONCURRENT_TRANSACTIONS) -> None:
         if self.phase == Phase.COMMITTING:
             raise KafkaError(code, "the transaction is being committed")
 
-    def _check_open(self, seen: Serial | None, retry: Code) -> None:
+    def _check_open(self, seen_serial: Serial | None, retry_code: Code) -> None:
         if self.phase != Phase.OPEN:
             raise KafkaError(Code.INVALID_TXN_STATE)
-        if seen != self.serial and self.number > 1:
-            raise Unconfirmed(retry, self.serial)
+        if seen_serial != self.serial and self.number > 1:
+            raise Unconfirmed(retry_code, self.serial)

@@ -154,11 +154,11 @@ def enrichment_under_a_cap(run: Run) -> list[Row]:
             stream = looking_up(here, key_count)
         peak_bytes = threads.submit(peak_of_capped_workers, finished)
         try:
-            lookup_s = stream.measure([2000] * 10)
+            lookup_s = stream.measure([2000] * 20)
         finally:
             finished.set()
     return [
-        Row(f"{key_count:,} keys, a micro-batch of 2,000 rows", JOIN, "s", lookup_s[5:], [join_s] * 5),
+        Row(f"{key_count:,} keys, a micro-batch of 2,000 rows", JOIN, "s", lookup_s[-5:], [join_s] * 5),
         Row(f"{key_count:,} keys, the slowest micro-batch", JOIN, "s", [max(lookup_s)], [join_s]),
         Row("peak anonymous memory of a Python worker", "its cap", "B", [peak_bytes.result()], [CAP_BYTES]),
     ]

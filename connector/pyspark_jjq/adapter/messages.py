@@ -68,6 +68,7 @@ class StreamRequest(ReadRequest, total=False):
     start: str
     end: str
     limited: bool
+    real_time: bool
     before: int  # an event time
     # Of a finished micro-batch:
     query_id: str

@@ -65,6 +65,7 @@ class DriverCalls:
             case "latest":
                 offsets = stream.partition_ends()
             case "end":
+                stream.is_real_time = request.get("real_time", False)
                 offsets = stream.next_end(start, limited=request["limited"])
             case "end_now":
                 offsets = stream.end_now(start, request.get("before"))

@@ -142,10 +142,7 @@ class ProgressReporter:
     If a writer owns a subscriber, no query moves it beyond that writer's last commit.
     """
 
-    def __init__(
-        self, path: str, name: str, selection: Selection, skips_corrections: bool, *, respects_owner: bool
-    ) -> None:
-        self._respects_owner = respects_owner
+    def __init__(self, path: str, name: str, selection: Selection, skips_corrections: bool) -> None:
         self._skips_corrections = skips_corrections
         self._path = path
         self._name = name
@@ -158,7 +155,7 @@ class ProgressReporter:
         self._prepared: set[str] = set()  # the topics whose provisional offsets were reported
         self._has_reported = False
 
-    def report(self, at: Offsets, *, is_provisional: bool) -> None:
+    def report(self, at: Offsets, *, is_provisional: bool, respects_owner: bool) -> None:
         """Move the subscribers to `at`, forwards or backwards, creating any that are missing.
 
         Provisional offsets leave existing subscribers as they are.
@@ -174,7 +171,7 @@ class ProgressReporter:
             if is_provisional and topic in self._prepared:
                 continue
             moved_topics[topic] = positions
-        owners = self._find_owners(moved_topics)
+        owners = self._find_owners(moved_topics) if respects_owner else {}
         for topic, positions in moved_topics.items():
             try:
                 owner = owners.get(self.name_for(topic))
@@ -196,7 +193,7 @@ class ProgressReporter:
 
     def _find_owners(self, topics: Mapping[str, TopicPositions]) -> dict[str, SubscriberOwner]:
         """Return the writers that own the subscribers of these topics, by subscriber."""
-        if not topics or not self._respects_owner:
+        if not topics:
             return {}
         names = subscriber_names(self._name, self._selection, topics)
         owners = open_store(self._path).backend.writer_positions().owners(names)

@@ -38,7 +38,6 @@ class ResumingStreamReader(BaseStreamReader):
     _given_start: Json | None = None  # the result of `initialOffset`, if Spark has asked for it
     _run_start: Json | None = None  # the start of this run's first micro-batch
     _has_checked_writer = False
-    _respects_subscriber_owner = True
 
     def initialOffset(self) -> Json:
         self._given_start = self._with_job_options(self._first_start())

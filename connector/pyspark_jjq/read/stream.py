@@ -47,7 +47,7 @@ NO_OFFSETS = Offsets({})
 class BaseStreamReader(DataSourceStreamReader):
     """A stream of topics. Durable state lives in Spark's checkpoint (see `offsets`)."""
 
-    _respects_subscriber_owner = False  # real-time mode has no commits that could make its query the owner
+    is_real_time = False  # that mode makes no commits, so its subscriber must be able to pass them
 
     def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic]) -> None:
         """`topics` are the existing topics, already checked against `rows`."""
@@ -445,14 +445,11 @@ class BaseStreamReader(DataSourceStreamReader):
             return
         if self._reporter is None:
             self._reporter = ProgressReporter(
-                self.options.path,
-                self.options.subscriber,
-                self.options.selection,
-                self.options.skip_change_commits,
-                respects_owner=self._respects_subscriber_owner,
+                self.options.path, self.options.subscriber, self.options.selection, self.options.skip_change_commits
             )
         reporter = self._reporter
-        with_retries(lambda: reporter.report(at, is_provisional=self._checkpoint.is_provisional))
+        is_provisional = self._checkpoint.is_provisional
+        with_retries(lambda: reporter.report(at, is_provisional=is_provisional, respects_owner=not self.is_real_time))
 
     @message_first()
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:

@@ -216,7 +216,8 @@ class TopicStream implements MicroBatchStream, ReportsSourceMetrics, SupportsTri
 
   /** The end of the next micro-batch, without regard to other streams. */
   Offset ownEnd(Offset start, ReadLimit limit) {
-    return ask(request("end").put("limited", !(limit instanceof ReadAllAvailable)), start);
+    ObjectNode request = request("end").put("real_time", RunningQuery.isRealTime());
+    return ask(request.put("limited", !(limit instanceof ReadAllAvailable)), start);
   }
 
   /** Includes the records that minOffsetsPerTrigger has just held back. */

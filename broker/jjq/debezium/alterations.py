@@ -28,7 +28,7 @@ def in_log_order(events: Sequence[Event], *, is_ordered: bool) -> tuple[Sequence
     """Sort the events of several partitions if all have positions. Also returns whether the result is in order."""
     if is_ordered or not all(positions := [event.position for event in events]):
         return events, is_ordered
-    return [events[index] for index in log_order([each for each in positions if each])], True
+    return [events[index] for index in log_order([position for position in positions if position])], True
 
 
 def require_consent(event: Event, problem: str, *, allowed: bool) -> None:
@@ -54,99 +54,112 @@ class Alterations:
     ) -> None:
         self._topic = topic
         self._notes = notes
-        self._allowed = allowed
+        self._allows_new_columns = allowed
         self.tables = tables
-        self._stored = [] if topic is None else [name for name in pa.schema(topic.schema).names if name not in ignored]
-        self._known = list(self._stored)
-        self._outdated: dict[str, set[str]] = {}  # by table, the columns whose stored values are those of a dropped one
+        self._stored_columns = (
+            [] if topic is None else [name for name in pa.schema(topic.schema).names if name not in ignored]
+        )
+        self._known_columns = list(self._stored_columns)
+        # By table, these columns still have the stored values of a dropped column.
+        self._stale_columns: dict[str, set[str]] = {}
 
     def check(self, events: Sequence[Event], *, is_ordered: bool) -> None:
         """Note changed columns. Raises SchemaMismatch if earlier rows probably have values that the output lacks."""
         events, is_ordered = in_log_order(events, is_ordered=is_ordered)
-        earlier: list[Event] = []
+        prior_events: list[Event] = []
         for (_, names), group in itertools.groupby(events, lambda event: (event.table, event.sent_columns)):
             run = list(group)
-            self._check_run(run, names, earlier if is_ordered else None)
-            earlier += run
+            self._check_run(run, names, prior_events if is_ordered else None)
+            prior_events += run
 
-    def _check_run(self, run: Sequence[Event], names: tuple[str, ...], earlier: Sequence[Event] | None) -> None:
+    def _check_run(self, run: Sequence[Event], names: tuple[str, ...], prior_events: Sequence[Event] | None) -> None:
         event = run[0]
-        is_followed = run[0].table in self.tables
-        last = self.tables.setdefault(event.table, Columns(tuple(self._known) or names))
-        if tuple(last.names) == names and self._known:
+        is_tracked = run[0].table in self.tables
+        old_columns = self.tables.setdefault(event.table, Columns(tuple(self._known_columns) or names))
+        if tuple(old_columns.names) == names and self._known_columns:
             return
-        unknown = [name for name in names if name not in self._known]
-        self._known += unknown
-        if not unknown:  # earlier events are repeated, or come from another partition
-            event = next((each for each in run if not precedes(each.position, last.position)), event)
-            if precedes(event.position, last.position):
+        new_names = [name for name in names if name not in self._known_columns]
+        self._known_columns += new_names
+        if not new_names:  # earlier events are repeated, or come from another partition
+            event = next(
+                (candidate for candidate in run if not precedes(candidate.position, old_columns.position)), event
+            )
+            if precedes(event.position, old_columns.position):
                 return
-        if tuple(last.names) == names:
+        if tuple(old_columns.names) == names:
             return
-        gone = [name for name in last.names if name not in names]
-        moved = _moved(last.names, names) if event.lsn is not None and not layout_of(event).is_declared else []
+        dropped_names = [name for name in old_columns.names if name not in names]
+        moved_names = (
+            _find_moved_columns(old_columns.names, names)
+            if event.lsn is not None and not layout_of(event).is_declared
+            else []
+        )
         problems = dict.fromkeys(
-            gone,
+            dropped_names,
             "is no longer in the events, so it is null in later rows; if it was not dropped, it is generated or took "
             "the name of another column, and the output is wrong until you take a new snapshot without it",
         )
-        for name in (name for name in names if name not in last.names or name in moved):
-            if name in unknown or not (earlier is None or event.op == SNAPSHOT):  # a snapshot replaces the rows
-                problems[name] = self._added(name, run, earlier or (), bool(gone), is_followed)
-        self.tables[event.table] = Columns(names, event.position or last.position)
+        for name in (name for name in names if name not in old_columns.names or name in moved_names):
+            if name in new_names or not (prior_events is None or event.op == SNAPSHOT):  # a snapshot replaces the rows
+                problems[name] = self._check_new_column(name, run, prior_events or (), bool(dropped_names), is_tracked)
+        self.tables[event.table] = Columns(names, event.position or old_columns.position)
         for name, problem in problems.items():
             self._notes.add("columns", event, f"column {name!r} {problem}", name, columns=names)
         if not problems:
             self._notes.add("columns", event, "the table's columns have changed", columns=names)
 
-    def _added(
-        self, name: str, run: Sequence[Event], earlier: Sequence[Event], may_be_renamed: bool, is_followed: bool
+    def _check_new_column(
+        self, name: str, run: Sequence[Event], prior_events: Sequence[Event], may_be_renamed: bool, is_tracked: bool
     ) -> str:
         """Return the note for a column that is new in its table."""
         event = run[0]
         layout = layout_of(run[0])
-        own = [each for each in earlier if each.table == event.table and each.row.get(name) is not None]
-        if own or any(map(len, self._rows_with(event.table, {name}))):
+        events_with_value = [
+            prior_event
+            for prior_event in prior_events
+            if prior_event.table == event.table and prior_event.row.get(name) is not None
+        ]
+        if events_with_value or any(map(len, self._read_rows_with(event.table, {name}))):
             problem = f"column {name!r} was replaced, so earlier rows would keep the old one's values"
-            require_consent(event, problem, allowed=self._allowed)
-            if not is_followed:  # it may have been replaced under an earlier version, and have its new values
+            require_consent(event, problem, allowed=self._allows_new_columns)
+            if not is_tracked:  # it may have been replaced under an earlier version, and have its new values
                 return "was replaced, and earlier rows may have the old one's values; take a new snapshot"
-            self._outdated.setdefault(event.table, set()).add(name)
-            for each in earlier:
-                if each.table == event.table:
-                    each.forget(name)
+            self._stale_columns.setdefault(event.table, set()).add(name)
+            for prior_event in prior_events:
+                if prior_event.table == event.table:
+                    prior_event.forget(name)
             return "was replaced, so it is now null in earlier rows; take a new snapshot to fill it"
-        first = next((each for each in run if not each.is_delete), event)
-        has_value = first.row.get(name) is not None or name in first.unchanged
+        first_upsert = next((candidate for candidate in run if not candidate.is_delete), event)
+        has_value = first_upsert.row.get(name) is not None or name in first_upsert.unchanged
         if may_be_renamed or name in layout.with_default or (has_value and name in layout.hides_default):
             require_consent(
                 event,
                 f"column {name!r} is new and may have been renamed or added with a default, so earlier rows would lack their values",
-                allowed=self._allowed,
+                allowed=self._allows_new_columns,
             )
         return "is new, and null in earlier rows; if it was renamed or added with a default, take a new snapshot"
 
     def corrections(self) -> Iterator[tuple[pa.RecordBatch, pa.Array]]:
         """Yield the stored rows without the values of replaced columns, and their headers."""
-        for table, names in self._outdated.items():
-            for batch in self._rows_with(table, names):
-                rows = batch.drop_columns([*names.intersection(self._stored), "_headers"])
+        for table, names in self._stale_columns.items():
+            for batch in self._read_rows_with(table, names):
+                rows = batch.drop_columns([*names.intersection(self._stored_columns), "_headers"])
                 yield rows, batch["_headers"]
 
-    def _rows_with(self, table: str, names: set[str]) -> Iterator[pa.RecordBatch]:
+    def _read_rows_with(self, table: str, names: set[str]) -> Iterator[pa.RecordBatch]:
         """Yield the current rows of a source table that have a value in one of these columns."""
-        if self._topic is None or not (stored := names.intersection(self._stored)):
+        if self._topic is None or not (stored_names := names.intersection(self._stored_columns)):
             return
         for batch in self._topic.read(metadata=["_headers"], latest_by_key=True):
             tables = (header(row, TABLE_HEADER) or b"" for row in batch.select(["_headers"]).to_pylist())
-            is_own = pa.array([each == table.encode() for each in tables], pa.bool_())
+            is_from_table = pa.array([row_table == table.encode() for row_table in tables], pa.bool_())
             has_value = pa.repeat(False, len(batch))
-            for name in stored:
+            for name in stored_names:
                 has_value = compute.or_(has_value, batch[name].is_valid())
-            yield batch.filter(compute.and_(is_own, has_value))
+            yield batch.filter(compute.and_(is_from_table, has_value))
 
 
-def _moved(before: Sequence[str], after: Sequence[str]) -> list[str]:
+def _find_moved_columns(old_names: Sequence[str], new_names: Sequence[str]) -> list[str]:
     """PostgreSQL cannot reorder columns, so one that moved towards the end was dropped and added again."""
-    remaining = iter(before)
-    return [name for name in after if name in before and name not in remaining]
+    remaining_names = iter(old_names)
+    return [name for name in new_names if name in old_names and name not in remaining_names]

@@ -33,13 +33,16 @@ def plan(
         topic, queues, notes, skip_invalid=skip_invalid, allow_new_columns=allow_new_columns, truncates=truncates
     )
     changes: list[Event] = []
-    while waiting := [queue for queue in queues if queue]:
-        queue = next((each for each in waiting if history.is_ready(each[0])), waiting[0])
+    while open_queues := [queue for queue in queues if queue]:
+        queue = next((queue for queue in open_queues if history.is_ready(queue[0])), open_queues[0])
         while True:
             event = queue.popleft()
-            for each in _truncation(event, topic, changes, notes, bool(truncates)) if event.op == TRUNCATE else [event]:
-                if change := history.apply(each):
-                    changes += _expand(change, changes)
+            row_events = (
+                _expand_truncate(event, topic, changes, notes, bool(truncates)) if event.op == TRUNCATE else [event]
+            )
+            for row_event in row_events:
+                if change := history.apply(row_event):
+                    changes += _expand_event(change, changes)
             if not (queue and history.is_ready(queue[0])):
                 break
     return changes
@@ -68,19 +71,21 @@ def key_schema(topic: Topic | None) -> pa.Schema:
     return pa.schema([] if topic is None else [pa.schema(topic.schema).field(name) for name in topic.key or ()])
 
 
-def _expand(event: Event, earlier: Sequence[Event]) -> list[Event]:
+def _expand_event(event: Event, changes: Sequence[Event]) -> list[Event]:
     """Return the records to write for an event."""
-    if event.op == TOMBSTONE and earlier and earlier[-1].is_delete and earlier[-1].key == event.key:
+    if event.op == TOMBSTONE and changes and changes[-1].is_delete and changes[-1].key == event.key:
         return []
     if event.old_key:
         return [replace(event, op=DELETE, row=event.old_key), event]
     return [event]
 
 
-def _truncation(event: Event, topic: Topic | None, earlier: Sequence[Event], notes: Notes, by_lsn: bool) -> list[Event]:
+def _expand_truncate(
+    event: Event, topic: Topic | None, changes: Sequence[Event], notes: Notes, by_lsn: bool
+) -> list[Event]:
     """Return a delete for each row of the truncated table. Several tables can be routed to one topic."""
-    latest: dict[Key, Event] = {}
-    blank = Event(DELETE, event.topic, event.partition, event.offset, table=event.table, index=event.index)
+    latest_by_key: dict[Key, Event] = {}
+    template = Event(DELETE, event.topic, event.partition, event.offset, table=event.table, index=event.index)
     if topic is not None:
         names = tuple(topic.key or ())
         layout = Layout({})
@@ -88,17 +93,17 @@ def _truncation(event: Event, topic: Topic | None, earlier: Sequence[Event], not
         for batch in topic.read(columns=names, metadata=["_headers"], latest_by_key=True):
             for row in batch.to_pylist():
                 table = (header(row, TABLE_HEADER) or b"").decode() or event.table
-                if by_lsn and table == event.table and _follows(Origin.of(row), event):
+                if by_lsn and table == event.table and _is_after_truncate(Origin.of(row), event):
                     continue
-                stored = replace(blank, op="", layout=layout, row=row, key_names=names, table=table)
-                latest[stored.key] = stored
-    latest.update((each.key, each) for each in earlier)
-    rows = [each for each in latest.values() if not each.is_delete]
+                stored_row = replace(template, op="", layout=layout, row=row, key_names=names, table=table)
+                latest_by_key[stored_row.key] = stored_row
+    latest_by_key.update((change.key, change) for change in changes)
+    rows = [change for change in latest_by_key.values() if not change.is_delete]
     # The name that Debezium gives a table's own topic has no database, so it outlasts a change of that.
     name = "." + ".".join(event.table.split(".")[-2:])
     is_own_topic = event.topic == f"{event.source.get('name')}{name}"
-    tables = {event.table, *(each.table for each in rows if is_own_topic and each.table.endswith(name))}
-    for table in sorted({each.table for each in rows} - tables):
+    tables = {event.table, *(row.table for row in rows if is_own_topic and row.table.endswith(name))}
+    for table in sorted({row.table for row in rows} - tables):
         notes.add(
             "truncate",
             event,
@@ -107,14 +112,17 @@ def _truncation(event: Event, topic: Topic | None, earlier: Sequence[Event], not
         )
     return [
         replace(
-            blank, layout=each.layout, row={name: each.row[name] for name in each.key_names}, key_names=each.key_names
+            template,
+            layout=change.layout,
+            row={name: change.row[name] for name in change.key_names},
+            key_names=change.key_names,
         )
-        for each in rows
-        if each.table in tables
+        for change in rows
+        if change.table in tables
     ]
 
 
-def _follows(row: Origin, truncate: Event) -> bool:
+def _is_after_truncate(row: Origin, truncate: Event) -> bool:
     """A row that a later delete has spared may be one that the truncate had removed."""
     if row.lsn is None or truncate.lsn is None or (row.op == DELETE and row.lsn > truncate.lsn):
         raise unordered(truncate)

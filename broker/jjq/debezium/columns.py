@@ -15,9 +15,9 @@ def converts(declared: ConnectSchema, sent: ConnectSchema) -> bool:
         return converts(declared["items"], sent["items"])
     if declared.get("name") == sent.get("name") == DECIMAL:
         return int(sent["parameters"].get("connect.decimal.precision", 0)) > MAX_DIGITS
-    wanted, unit = (temporal_name(each.get("name")) or "" for each in (declared, sent))
+    declared_unit, sent_unit = (temporal_name(schema.get("name")) or "" for schema in (declared, sent))
     is_text = declared["type"] == "string" != sent["type"]
-    return bool(unit) and (is_text or (unit.endswith("Time") and wanted.endswith("Duration")))
+    return bool(sent_unit) and (is_text or (sent_unit.endswith("Time") and declared_unit.endswith("Duration")))
 
 
 def contradicts(declared: ConnectSchema, sent: ConnectSchema) -> bool:
@@ -35,19 +35,19 @@ def contradicts(declared: ConnectSchema, sent: ConnectSchema) -> bool:
 def parse_columns(text: str) -> dict[str, ConnectSchema]:
     """Parse a list such as `id int32, price Decimal(10,2)`. Raises InvalidArgument."""
     columns = {}
-    for part in re.split(r",(?![^()]{0,99}\))", text):
-        found = re.fullmatch(r"\s*(\S.*?)(?<=\S)\s++([a-zA-Z][\w<>]*(?:\s*\([\d\s,]*\)>*)?)\s*", part)
-        if not found or found[1] in columns:
-            raise InvalidArgument(f"--columns: {part.strip()!r} is not a new name and a type, such as 'id int32'")
-        columns[found[1]] = _parse_type(found[2].replace(" ", "").lower())
+    for spec in re.split(r",(?![^()]{0,99}\))", text):
+        match = re.fullmatch(r"\s*(\S.*?)(?<=\S)\s++([a-zA-Z][\w<>]*(?:\s*\([\d\s,]*\)>*)?)\s*", spec)
+        if not match or match[1] in columns:
+            raise InvalidArgument(f"--columns: {spec.strip()!r} is not a new name and a type, such as 'id int32'")
+        columns[match[1]] = _parse_type(match[2].replace(" ", "").lower())
     return columns
 
 
 def _parse_type(text: str) -> ConnectSchema:
-    if found := re.fullmatch(r"array<(.+)>", text):
-        return {"type": "array", "items": _parse_type(found[1])}
-    if (found := re.fullmatch(r"decimal\((\d+),(\d+)\)", text)) and 0 < int(found[1]) <= MAX_DIGITS:
-        parameters = {"connect.decimal.precision": found[1], "scale": found[2]}
+    if match := re.fullmatch(r"array<(.+)>", text):
+        return {"type": "array", "items": _parse_type(match[1])}
+    if (match := re.fullmatch(r"decimal\((\d+),(\d+)\)", text)) and 0 < int(match[1]) <= MAX_DIGITS:
+        parameters = {"connect.decimal.precision": match[1], "scale": match[2]}
         return {"type": "bytes", "name": DECIMAL, "parameters": parameters}
     # Debezium's `Timestamp` and `Time` count milliseconds. Someone who means SQL's types would get wrong values.
     temporals = {f"Milli{name}" if name.startswith("Time") else name: name for name in TEMPORALS}
@@ -56,5 +56,5 @@ def _parse_type(text: str) -> ConnectSchema:
             return {"type": "temporal", "name": f"io.debezium.time.{name}"}
     if text in PRIMITIVES:
         return {"type": text}
-    known = ", ".join([*PRIMITIVES, "Decimal(P,S)", *temporals, "array<TYPE>"])
-    raise InvalidArgument(f"--columns: there is no type {text!r}; the types are {known}")
+    type_names = ", ".join([*PRIMITIVES, "Decimal(P,S)", *temporals, "array<TYPE>"])
+    raise InvalidArgument(f"--columns: there is no type {text!r}; the types are {type_names}")

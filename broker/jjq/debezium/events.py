@@ -59,28 +59,28 @@ class Layout:
         sent: Mapping[str, ConnectSchema] | None = None,
     ) -> None:
         self.sent = sent or {}  # the fields of the event's own schema
-        self.sent_types = {name: type_name(each) for name, each in self.sent.items()}
+        self.sent_types = {name: type_name(schema) for name, schema in self.sent.items()}
         self.is_declared = is_declared  # by the user, in any order
         self.columns = {name: column(name, schema) for name, schema in fields.items()}
         self.schema = pa.schema([(name, column.type) for name, column in self.columns.items()])
         # Adding one of these to a table gives its existing rows a value, without any event.
-        self.with_default = {name for name, each in fields.items() if "default" in each or not each.get("optional")}
+        self.with_default = {name for name, spec in fields.items() if "default" in spec or not spec.get("optional")}
         self.names = tuple(fields)
-        self.required = {name: each.get("default") for name, each in fields.items() if not each.get("optional")}
+        self.required = {name: spec.get("default") for name, spec in fields.items() if not spec.get("optional")}
         self.hides_default = {
             name
-            for name, each in fields.items()
-            if each["type"] in ("array", "map", "struct") or _type(each) == "bytes"
+            for name, spec in fields.items()
+            if spec["type"] in ("array", "map", "struct") or _type_of(spec) == "bytes"
         }
-        self.text_arrays = {name for name, each in fields.items() if _type(each.get("items")) == "string"}
+        self.text_arrays = {name for name, spec in fields.items() if _type_of(spec.get("items")) == "string"}
         self.without_placeholder = [
             name
-            for name, each in fields.items()
-            if each["type"] in ("array", "struct") and _type(each.get("items")) not in _WITH_PLACEHOLDER
+            for name, spec in fields.items()
+            if spec["type"] in ("array", "struct") and _type_of(spec.get("items")) not in _WITH_PLACEHOLDER
         ]
 
 
-def _type(schema: ConnectSchema | None) -> str | None:
+def _type_of(schema: ConnectSchema | None) -> str | None:
     return (schema and (schema.get("name") or schema["type"])) or None
 
 
@@ -146,11 +146,16 @@ class Event:
         if self.op != DELETE or self.lsn is None or not self.before:
             return {}
         layout = layout_of(self)
-        real = {name for name, value in self.before.items() if not _is_filler(value, layout.required.get(name))}
-        if real.issuperset(self.key_names) or not real <= layout.required.keys():  # an index has no nullable column
+        real_names = {name for name, value in self.before.items() if not _is_filler(value, layout.required.get(name))}
+        # An identity index has no nullable column.
+        if real_names.issuperset(self.key_names) or not real_names <= layout.required.keys():
             return {}
-        others = real.difference(self.key_names)
-        return {name: value for name, value in self.old_values().items() if name in others and type(value) is not float}
+        non_key_names = real_names.difference(self.key_names)
+        return {
+            name: value
+            for name, value in self.old_values().items()
+            if name in non_key_names and type(value) is not float
+        }
 
 
 def _is_filler(value: Any, default: Any) -> bool:
@@ -167,7 +172,7 @@ def layout_of(event: Event) -> Layout:
     return event.layout
 
 
-class _Unreadable(ValueError):
+class _UnreadableRecord(ValueError):
     """A record that can be skipped, unlike those that show a wrong configuration."""
 
 
@@ -186,19 +191,21 @@ class Decoder:
         self, declared: Mapping[str, ConnectSchema], placeholder: str | None, stored_key: pa.Schema, skip_invalid: bool
     ) -> None:
         self._skip_invalid = skip_invalid
-        self._absent: set[str] = set()  # declared columns that an event has lacked, as it does generated ones
+        self._absent_columns: set[str] = set()  # declared columns that an event has lacked, as it does generated ones
         self._declared = declared
-        self._bare = Layout(declared, is_declared=True) if declared else None
+        self._declared_layout = Layout(declared, is_declared=True) if declared else None
         self._layouts: list[tuple[Any, Layout]] = []
         # A tombstone's key may lack a schema although values have one. It then takes the types of the last event.
         is_plain = all(pa.types.is_integer(kind) or pa.types.is_string(kind) for kind in stored_key.types)
-        self._last = Layout({each.name: {"type": str(each.type)} for each in stored_key}) if is_plain else Layout({})
+        self._last_layout = (
+            Layout({column.name: {"type": str(column.type)} for column in stored_key}) if is_plain else Layout({})
+        )
         self._is_placeholder = Placeholder(placeholder).matches
         self._table: dict[str, pa.DataType] = {}
 
     def use_table(self, schema: pa.Schema | None) -> None:
         """Note the output's column types, so that each boolean column keeps its stored form: boolean or integer."""
-        if (table := {each.name: each.type for each in schema or ()}) != self._table:
+        if (table := {column.name: column.type for column in schema or ()}) != self._table:
             self._table = table
             self._layouts = []
 
@@ -206,16 +213,16 @@ class Decoder:
         """Raises SchemaMismatch for a record that cannot be applied exactly."""
         event = Event(TOMBSTONE, topic, partition, offset)
         try:
-            self._fill(event, self._unwrap(key, f"{topic}-key"), self._unwrap(value, f"{topic}-value"))
+            self._fill_event(event, self._unwrap(key, f"{topic}-key"), self._unwrap(value, f"{topic}-value"))
         except SchemaMismatch:
             raise
-        except _Unreadable as error:
-            return self._unreadable(event, value, str(error), "")
+        except _UnreadableRecord as error:
+            return self._handle_unreadable(event, value, str(error), "")
         except (*DECODING_ERRORS, AttributeError, RecursionError) as error:
             advice = (
                 "; use Kafka Connect's JsonConverter for keys and values, without a transformation that flattens events"
             )
-            return self._unreadable(
+            return self._handle_unreadable(
                 event, value, f"this is not a Debezium event ({type(error).__name__}: {error})", advice
             )
         return event
@@ -223,10 +230,10 @@ class Decoder:
     def _unwrap(self, data: bytes | None, subject: str) -> tuple[Any, Any]:
         return unwrap_json(data)
 
-    def _column(self, name: str, schema: ConnectSchema) -> Declared:
+    def _column_type(self, name: str, schema: ConnectSchema) -> Declared:
         return column_of(schema, schema.get(_STORED_AS, NEW))
 
-    def _unreadable(self, event: Event, value: bytes | None, problem: str, advice: str) -> Event:
+    def _handle_unreadable(self, event: Event, value: bytes | None, problem: str, advice: str) -> Event:
         problem += advice
         if not self._skip_invalid:
             raise event.error(f"{problem}. To leave the record out, pass --skip-invalid")
@@ -239,7 +246,7 @@ class Decoder:
             skipped=[(None, text, f"a record is left out: {problem}")],
         )
 
-    def _fill(self, event: Event, key: tuple[Any, Any], value: tuple[Any, Any]) -> None:
+    def _fill_event(self, event: Event, key: tuple[Any, Any], value: tuple[Any, Any]) -> None:
         """Set an event's fields from a record's key and value, which are pairs of schema and payload."""
         key_schema, key_fields = key
         schema, payload = value
@@ -247,8 +254,8 @@ class Decoder:
             event.op = payload["op"]
             source = payload.get("source") or {}
             if event.op not in (SNAPSHOT, CREATE, UPDATE, DELETE, TRUNCATE):
-                raise _Unreadable(f"the operation {short_repr(event.op)} is not a change to a table")
-            event.table = ".".join(source[part] for part in ("db", "schema", "table") if source.get(part))
+                raise _UnreadableRecord(f"the operation {short_repr(event.op)} is not a change to a table")
+            event.table = ".".join(source[level] for level in ("db", "schema", "table") if source.get(level))
             event.lsn = source["lsn"] if type(source.get("lsn")) is int else None
             event.sent_ms = payload["ts_ms"] if type(payload.get("ts_ms")) is int else None
             event.source = source
@@ -256,12 +263,12 @@ class Decoder:
             if event.op == TRUNCATE:
                 return
         if not key_fields:
-            raise _Unreadable("the record has no key; give the table a primary key, or set message.key.columns")
+            raise _UnreadableRecord("the record has no key; give the table a primary key, or set message.key.columns")
         event.key_names = tuple(key_fields.keys())
-        if payload is None and key_schema is None and key_fields.keys() <= self._last.columns.keys():
-            event.layout = self._last
+        if payload is None and key_schema is None and key_fields.keys() <= self._last_layout.columns.keys():
+            event.layout = self._last_layout
         elif payload is None:
-            event.layout = self._layout(event, key_schema and key_schema["fields"])
+            event.layout = self._find_layout(event, key_schema and key_schema["fields"])
         else:
             structs = {struct["field"]: struct for struct in schema["fields"]} if schema else None
             fields = structs and structs["after"]["fields"]
@@ -271,76 +278,80 @@ class Decoder:
                 for side in ("before", "after"):
                     if row := payload.get(side):
                         row[ROUTED_TABLE] = key_fields[ROUTED_TABLE]
-            event.layout = self._last = self._layout(event, fields)
+            event.layout = self._last_layout = self._find_layout(event, fields)
         layout = event.layout
         if payload is not None:
             event.before = payload.get("before") and dict(payload["before"])
             event.sent_columns = layout.names
         if event.is_delete:
-            event.row = self._row(event, layout, key_fields)
+            event.row = self._decode_row(event, layout, key_fields)
         else:
             after = payload["after"]
-            event.row = self._row(event, layout, after)
-            event.unchanged = [name for name, sent in after.items() if self._is_placeholder(sent, event.row.get(name))]
+            event.row = self._decode_row(event, layout, after)
+            event.unchanged = [
+                name for name, raw_value in after.items() if self._is_placeholder(raw_value, event.row.get(name))
+            ]
             for name in event.unchanged:
                 event.row.pop(name, None)
-            if layout is self._bare and event.lsn is not None and len(after) < len(layout.names):
-                for name in sorted(layout.columns.keys() - after.keys() - self._absent):
-                    self._absent.add(name)
+            if layout is self._declared_layout and event.lsn is not None and len(after) < len(layout.names):
+                for name in sorted(layout.columns.keys() - after.keys() - self._absent_columns):
+                    self._absent_columns.add(name)
                     event.skipped.append((name, None, f"column {name!r} is not in the event, so null is stored"))
         # Debezium turns a changed primary key into a delete and a create, but other producers send one update.
         before = payload.get("before") if event.op == UPDATE else None
-        absent = [name for name in event.key_names if event.row.get(name) is None]
-        if absent:
-            advice = "" if absent[0] in layout.columns else _OTHER_KEY_FIELD
-            raise _Unreadable(f"the key field {absent[0]!r} is null, or is not a column of the table{advice}")
+        null_keys = [name for name in event.key_names if event.row.get(name) is None]
+        if null_keys:
+            advice = "" if null_keys[0] in layout.columns else _OTHER_KEY_FIELD
+            raise _UnreadableRecord(f"the key field {null_keys[0]!r} is null, or is not a column of the table{advice}")
         if before and any(before.get(name) not in (None, payload["after"][name]) for name in event.key_names):
-            old = {name: before.get(name) for name in event.key_names}
-            event.old_key = None if None in old.values() else self._row(event, layout, old)
+            old_key = {name: before.get(name) for name in event.key_names}
+            event.old_key = None if None in old_key.values() else self._decode_row(event, layout, old_key)
 
-    def _layout(self, event: Event, fields: Any) -> Layout:
+    def _find_layout(self, event: Event, fields: Any) -> Layout:
         if not fields:
-            if self._bare is None:
+            if self._declared_layout is None:
                 raise event.error(
                     "the event has no schema, so decimals and times cannot be decoded; set the converters' "
                     "schemas.enable to true, or ",
                     job="pass --columns",
                     pipe="declare all columns in the pipe's schema (--column)",
                 )
-            return self._bare
-        for known in self._layouts[::-1]:
-            if known[0] == fields:
-                return known[1]
-        sent = {each["field"]: each for each in fields}
-        schemas = {name: self._field(event, name, each) for name, each in sent.items()}
+            return self._declared_layout
+        for cache_entry in self._layouts[::-1]:
+            if cache_entry[0] == fields:
+                return cache_entry[1]
+        sent_fields = {spec["field"]: spec for spec in fields}
+        schemas = {name: self._choose_field_schema(event, name, spec) for name, spec in sent_fields.items()}
         if DELETED in map(str.lower, schemas):
             raise event.error(f"a keyed topic reserves the column {DELETED}; add it to column.exclude.list")
-        self._layouts.append((fields, Layout(schemas, column=self._column, sent=sent)))
+        self._layouts.append((fields, Layout(schemas, column=self._column_type, sent=sent_fields)))
         return self._layouts[-1][1]
 
-    def _field(self, event: Event, name: str, sent: dict[str, Any]) -> ConnectSchema:
+    def _choose_field_schema(self, event: Event, name: str, sent_schema: dict[str, Any]) -> ConnectSchema:
         """Return the schema with which to read a field."""
-        declared = self._declared.get(name)
-        if sent["type"] in _BOOLEAN_FORMS and event.lsn is None:
-            own = column_of(sent).type
-            kind = column_of(declared).type if declared else self._table.setdefault(name, own)
-            if pa.types.is_integer(kind) if own == pa.bool_() else kind == pa.bool_():
-                return sent | {_STORED_AS: kind}
-        if declared is None:
-            return sent
-        if converts(declared, sent):
-            return sent | {_STORED_AS: column_of(declared).type}
-        if contradicts(declared, sent):
-            described = f"{sent.get('name') or sent['type']} {sent.get('parameters') or ''}".strip()
-            raise event.error(f"--columns contradicts the event, in which column {name!r} is {described}")
-        return {part: sent[part] for part in ("optional", "default") if part in sent} | dict(declared)
+        declaration = self._declared.get(name)
+        if sent_schema["type"] in _BOOLEAN_FORMS and event.lsn is None:
+            sent_type = column_of(sent_schema).type
+            kind = column_of(declaration).type if declaration else self._table.setdefault(name, sent_type)
+            if pa.types.is_integer(kind) if sent_type == pa.bool_() else kind == pa.bool_():
+                return sent_schema | {_STORED_AS: kind}
+        if declaration is None:
+            return sent_schema
+        if converts(declaration, sent_schema):
+            return sent_schema | {_STORED_AS: column_of(declaration).type}
+        if contradicts(declaration, sent_schema):
+            description = (
+                f"{sent_schema.get('name') or sent_schema['type']} {sent_schema.get('parameters') or ''}".strip()
+            )
+            raise event.error(f"--columns contradicts the event, in which column {name!r} is {description}")
+        return {key: sent_schema[key] for key in ("optional", "default") if key in sent_schema} | dict(declaration)
 
-    def _row(self, event: Event, layout: Layout, values: Mapping[str, Any]) -> dict[str, Any]:
+    def _decode_row(self, event: Event, layout: Layout, values: Mapping[str, Any]) -> dict[str, Any]:
         row = {}
         for name, value in values.items():
             if (column := layout.columns.get(name)) is None:
                 problem = f"the field {name!r} is not a known column; "
-                if layout is not self._bare:
+                if layout is not self._declared_layout:
                     raise event.error(f"{problem}remove it from the record's key{_OTHER_KEY_FIELD}")
                 advice = "declare it in the pipe's schema (--column), and take a new snapshot if it has a default"
                 raise event.error(problem, job="add it to --columns", pipe=advice)
@@ -358,7 +369,7 @@ class Decoder:
                         pipe="; set on_error to rescue to store null, or rebuild the pipe with another declared type",
                     ) from None
                 if name in event.key_names:
-                    raise _Unreadable(problem) from None
+                    raise _UnreadableRecord(problem) from None
                 event.skipped.append((name, value, f"{problem}, so null is stored"))
         return row
 

@@ -56,7 +56,7 @@ def headers_of(event: Event) -> list[tuple[str, bytes]]:
 
 
 def header(row: Row, name: str) -> bytes | None:
-    return next((each["value"] for each in row["_headers"] or () if each["key"] == name), None)
+    return next((pair["value"] for pair in row["_headers"] or () if pair["key"] == name), None)
 
 
 class Origin(NamedTuple):
@@ -74,7 +74,7 @@ class Origin(NamedTuple):
         return cls(op, int(lsn) if lsn else None, transaction, bool(header(row, STALE_HEADER)))
 
 
-class _State(NamedTuple):
+class _KeyState(NamedTuple):
     """One key after a record."""
 
     row: Row | None = None
@@ -97,34 +97,36 @@ class History:
         allow_new_columns: bool,
         truncates: Collection[int] = (),
     ) -> None:
-        self._truncates = truncates
+        self._truncate_lsns = truncates
         self._notes = notes
         self._skip_invalid = skip_invalid
         self._allow_new_columns = allow_new_columns
         events = [event for queue in queues for event in queue if event.op != TRUNCATE]
-        self._positions = {event.lsn for event in events}
+        self._batch_lsns = {event.lsn for event in events}
         # Both halves of a changed key have one log position.
-        created = {event.lsn for event in events if event.op == CREATE} - {None}
-        self._departures = {event.lsn: event for event in events if event.op == DELETE and event.lsn in created}
-        self._moves = {event.lsn for event in events if event.op == CREATE and self._is_incomplete(event)} - {None}
-        self._states: dict[Key, _State] = {}
-        self._first: dict[tuple[Key, int | None, bool], _State] = {}  # the first result of an event
-        self._moved: dict[int | None, Row | None] = {}  # the row that a delete removed
+        create_lsns = {event.lsn for event in events if event.op == CREATE} - {None}
+        self._old_key_deletes = {
+            event.lsn: event for event in events if event.op == DELETE and event.lsn in create_lsns
+        }
+        self._move_lsns = {event.lsn for event in events if event.op == CREATE and self._is_incomplete(event)} - {None}
+        self._states: dict[Key, _KeyState] = {}
+        self._first_states: dict[tuple[Key, int | None, bool], _KeyState] = {}  # the first result of an event
+        self._moved_rows: dict[int | None, Row | None] = {}  # the row that a delete removed
         self._last_rows: dict[Key, Row] = {}  # also of deleted keys, for events without a log position
-        needy = [event for queue in queues for event in self._needy(queue)]
-        keyed = [row for event in needy for row in (event.row, event.old_key, event.moved_from) if row]
-        names = needy[0].key_names if needy else ()
-        self._keys = {key_of(row, names) for row in keyed}
-        if needy and topic is not None and not self._look_up(topic, names, keyed, events):
-            self._scan(topic, names, keyed)
+        dependents = [event for queue in queues for event in self._find_dependent_events(queue)]
+        key_rows = [row for event in dependents for row in (event.row, event.old_key, event.moved_from) if row]
+        names = dependents[0].key_names if dependents else ()
+        self._keys = {key_of(row, names) for row in key_rows}
+        if dependents and topic is not None and not self._load_current_rows(topic, names, key_rows, events):
+            self._scan(topic, names, key_rows)
 
     def _is_incomplete(self, event: Event) -> bool:
         return bool(event.unchanged or self._doubtful_nulls(event))
 
     def _doubtful_nulls(self, event: Event) -> list[str]:
         """The columns in which Debezium may have sent null for an unchanged value."""
-        if event.op == CREATE and event.lsn in self._departures:
-            before = self._departures[event.lsn].before or {}
+        if event.op == CREATE and event.lsn in self._old_key_deletes:
+            before = self._old_key_deletes[event.lsn].before or {}
         elif event.op == UPDATE and (event.lsn is not None or event.is_flattened) and not event.before:
             before = {}
         else:
@@ -132,52 +134,60 @@ class History:
         nulls = (name for name in layout_of(event).without_placeholder if event.row.get(name, ...) is None)
         return [name for name in nulls if before.get(name) is None]
 
-    def _needy(self, queue: Sequence[Event]) -> Iterator[Event]:
+    def _find_dependent_events(self, queue: Sequence[Event]) -> Iterator[Event]:
         """Yield the events whose result can depend on an earlier row."""
-        created: set[tuple[Key, str]] = set()
-        continued = next((event.transaction for event in queue if event.op != TOMBSTONE), None)
+        created_keys: set[tuple[Key, str]] = set()
+        first_transaction = next((event.transaction for event in queue if event.op != TOMBSTONE), None)
         for event in (event for event in queue if event.op != TRUNCATE):
             if event.op == CREATE and event.lsn is not None:
-                created.add((event.key, event.transaction))
+                created_keys.add((event.key, event.transaction))
             may_share_key = (
                 event.before
                 and event.lsn is not None
                 and (
-                    event.transaction == continued
-                    or event.lsn in self._departures
-                    or (event.key, event.transaction) in created
+                    event.transaction == first_transaction
+                    or event.lsn in self._old_key_deletes
+                    or (event.key, event.transaction) in created_keys
                 )
             )
             if (
                 may_share_key
-                or event.lsn in self._moves
+                or event.lsn in self._move_lsns
                 or self._is_incomplete(event)
                 or event.identity_values()
                 or (event.op == TOMBSTONE and event is queue[0])
             ):
                 yield event
 
-    def _look_up(self, topic: Topic, names: Sequence[str], keyed: Sequence[Row], events: Sequence[Event]) -> bool:
+    def _load_current_rows(
+        self, topic: Topic, names: Sequence[str], key_rows: Sequence[Row], events: Sequence[Event]
+    ) -> bool:
         """Load the current rows. Returns False if they do not suffice, as when events are repeated."""
-        if not self._moves <= self._departures.keys():
+        if not self._move_lsns <= self._old_key_deletes.keys():
             return False
-        stored = None
+        stored_rows = None
         with contextlib.suppress(SchemaMismatch):  # a key can be wider than the topic's so far
-            stored = topic.get_many([{name: row[name] for name in names} for row in keyed], metadata=["_headers"])
-        if stored is None:
+            stored_rows = topic.get_many(
+                [{name: row[name] for name in names} for row in key_rows], metadata=["_headers"]
+            )
+        if stored_rows is None:
             return False
-        rows = {key_of(row, names): row for row in stored.to_pylist()}
-        seen = set()
+        rows = {key_of(row, names): row for row in stored_rows.to_pylist()}
+        seen_keys = set()
         if not _has_earlier_rows(events, rows):
             return False
         for event in events:
-            if (key := event.key) not in self._keys or key in seen or (event.lsn is None and event.op != TOMBSTONE):
+            if (
+                (key := event.key) not in self._keys
+                or key in seen_keys
+                or (event.lsn is None and event.op != TOMBSTONE)
+            ):
                 continue
             if event.op != TOMBSTONE:
-                seen.add(key)
+                seen_keys.add(key)
             if key not in rows:
                 if (event.op == UPDATE and event.unchanged) or (
-                    event.op == DELETE and (event.lsn in self._moves or event.identity_values())
+                    event.op == DELETE and (event.lsn in self._move_lsns or event.identity_values())
                 ):
                     return False
                 continue
@@ -186,47 +196,47 @@ class History:
             if is_repeated or (transaction and transaction == event.transaction):
                 return False
         for key, row in rows.items():
-            self._add(key, Origin.of(row), row)
+            self._update_state(key, Origin.of(row), row)
         return True
 
-    def _scan(self, topic: Topic, names: Sequence[str], keyed: list[Row]) -> None:
+    def _scan(self, topic: Topic, names: Sequence[str], key_rows: list[Row]) -> None:
         """Load all records of the events' keys, and of the keys that their rows had before."""
-        starts = {bounds.partition: bounds.start for bounds in topic.offsets()}
-        if self._moves:
-            for batch in topic.read(starts, columns=names, metadata=["_headers"]):
+        start_offsets = {bounds.partition: bounds.start for bounds in topic.offsets()}
+        if self._move_lsns:
+            for batch in topic.read(start_offsets, columns=names, metadata=["_headers"]):
                 deletes = batch.filter(batch[DELETED]).to_pylist()
-                keyed += [row for row in deletes if Origin.of(row).lsn in self._moves]
-        wanted = {key_of(row, names) for row in keyed}
-        candidates = pa.array([row[names[0]] for row in keyed])
-        has_base = topic.config.history_us is not None and any(starts.values())
-        base = topic.read(end=starts, metadata=["_headers"], latest_by_key=True) if has_base else ()
-        for batch in itertools.chain(base, topic.read(starts, metadata=["_headers"])):
+                key_rows += [row for row in deletes if Origin.of(row).lsn in self._move_lsns]
+        wanted_keys = {key_of(row, names) for row in key_rows}
+        candidates = pa.array([row[names[0]] for row in key_rows])
+        has_base = topic.config.history_us is not None and any(start_offsets.values())
+        base_batches = topic.read(end=start_offsets, metadata=["_headers"], latest_by_key=True) if has_base else ()
+        for batch in itertools.chain(base_batches, topic.read(start_offsets, metadata=["_headers"])):
             for row in batch.filter(compute.is_in(batch[names[0]], candidates)).to_pylist():
                 key = key_of(row, names)
-                if key in wanted:
+                if key in wanted_keys:
                     live_row = None if row.get(DELETED) else row
-                    self._add(key, Origin.of(row), live_row)
+                    self._update_state(key, Origin.of(row), live_row)
 
-    def _add(self, key: Key, origin: Origin, row: Row | None) -> None:
+    def _update_state(self, key: Key, origin: Origin, row: Row | None) -> None:
         (op, lsn, transaction, is_stale) = origin
-        last = self._states.get(key, _State())
+        old_state = self._states.get(key, _KeyState())
         if is_stale:
             self._last_rows.pop(key, None)
-        if op == DELETE and lsn in self._moves:
-            self._moved.setdefault(lsn, None if is_stale else last.row)
-        if op == CREATE and transaction and lsn is not None and (last.lsn or 0) < lsn:
-            is_truncated = any((last.lsn or 0) <= each < lsn for each in self._truncates)
-            state = _State(row, lsn, None if is_truncated else last.row, transaction)
+        if op == DELETE and lsn in self._move_lsns:
+            self._moved_rows.setdefault(lsn, None if is_stale else old_state.row)
+        if op == CREATE and transaction and lsn is not None and (old_state.lsn or 0) < lsn:
+            is_truncated = any((old_state.lsn or 0) <= truncate_lsn < lsn for truncate_lsn in self._truncate_lsns)
+            state = _KeyState(row, lsn, None if is_truncated else old_state.row, transaction)
         elif op == UPDATE:
-            state = last._replace(row=row, lsn=lsn, has_survived=False)
+            state = old_state._replace(row=row, lsn=lsn, has_survived=False)
         else:
-            state = _State(row, lsn, has_survived=op == DELETE and row is not None)
+            state = _KeyState(row, lsn, has_survived=op == DELETE and row is not None)
         if lsn is not None and op != SNAPSHOT:
             event = key, lsn, op == DELETE
-            if event in self._first:
-                state = self._first[event]._replace(row=row)
-            elif lsn in self._positions or state.hidden:
-                self._first[event] = state
+            if event in self._first_states:
+                state = self._first_states[event]._replace(row=row)
+            elif lsn in self._batch_lsns or state.hidden:
+                self._first_states[event] = state
         self._states[key] = state
         if row is not None:
             self._last_rows[key] = row
@@ -235,13 +245,13 @@ class History:
         """Return False for a changed key whose delete has not been applied, as it is in another partition."""
         return (
             event.op != CREATE
-            or event.lsn not in self._moves
-            or event.lsn in self._moved
-            or bool(self._repeated(event))
+            or event.lsn not in self._move_lsns
+            or event.lsn in self._moved_rows
+            or bool(self._first_result(event))
         )
 
-    def _repeated(self, event: Event) -> _State | None:
-        return None if event.op == SNAPSHOT else self._first.get((event.key, event.lsn, event.op == DELETE))
+    def _first_result(self, event: Event) -> _KeyState | None:
+        return None if event.op == SNAPSHOT else self._first_states.get((event.key, event.lsn, event.op == DELETE))
 
     def apply(self, event: Event) -> Event | None:
         """Return what to write for an event, if anything. Raises SchemaMismatch if that is uncertain."""
@@ -250,39 +260,39 @@ class History:
         key = event.key
         if key not in self._keys:
             return event
-        state = self._states.get(key, _State())
-        repeated = self._repeated(event)
+        state = self._states.get(key, _KeyState())
+        first_result = self._first_result(event)
         old_key = event.old_key and key_of(event.old_key, event.key_names)
         if event.op == TOMBSTONE and state.has_survived:
             return None
         if self._is_incomplete(event):
-            earlier = None
+            earlier_row = None
             if event.op == UPDATE:
-                earlier = self._states.get(old_key or key, _State()).row
+                earlier_row = self._states.get(old_key or key, _KeyState()).row
             elif event.op == CREATE:
-                earlier = self._moved.get(event.lsn)
-            if event.is_flattened and (event.lsn is None or (event.moved_from and event.lsn not in self._moved)):
-                earlier = self._earlier_without_position(event, state.row)
+                earlier_row = self._moved_rows.get(event.lsn)
+            if event.is_flattened and (event.lsn is None or (event.moved_from and event.lsn not in self._moved_rows)):
+                earlier_row = self._earlier_without_position(event, state.row)
             if event.is_stale:
-                earlier = None
-            if repeated:
-                earlier = repeated.row
-            self._complete(event, earlier)
-        if repeated:
-            if repeated.has_survived:
-                event = _survivor(event, repeated.row)
+                earlier_row = None
+            if first_result:
+                earlier_row = first_result.row
+            self._fill_unchanged_values(event, earlier_row)
+        if first_result:
+            if first_result.has_survived:
+                event = _spare_row(event, first_result.row)
         elif state.hidden and state.transaction == event.transaction:
-            event = _one_of_two(event, state)
+            event = _resolve_shared_key(event, state)
         elif values := event.identity_values():
             event = self._check_identity(event, values, state.row)
         if old_key:
-            self._states[old_key] = _State()
+            self._states[old_key] = _KeyState()
         origin = Origin(event.op, event.lsn, event.transaction, event.is_stale)
         live_row = None if event.is_delete else event.row
-        self._add(key, origin, live_row)
+        self._update_state(key, origin, live_row)
         return event
 
-    def _earlier_without_position(self, event: Event, current: Row | None) -> Row | None:
+    def _earlier_without_position(self, event: Event, current_row: Row | None) -> Row | None:
         """Only a repeated event updates a deleted row, or moves a row to a key that has one.
 
         The old key may have had another row since, so a repeated move must agree with the row that it replaces.
@@ -290,17 +300,21 @@ class History:
         if event.op == CREATE and not event.moved_from:
             return None
         row = self._last_rows.get(key_of(event.moved_from or event.row, event.key_names))
-        return None if row and current and any(row.get(name) != current.get(name) for name in event.unchanged) else row
+        return (
+            None
+            if row and current_row and any(row.get(name) != current_row.get(name) for name in event.unchanged)
+            else row
+        )
 
-    def _complete(self, event: Event, earlier: Row | None) -> None:
+    def _fill_unchanged_values(self, event: Event, earlier_row: Row | None) -> None:
         for name in event.unchanged:
-            event.row[name] = earlier and earlier.get(name)
+            event.row[name] = earlier_row and earlier_row.get(name)
             if event.row[name] is None:  # a null is never omitted
                 problem = f"column {name!r} has Debezium's placeholder for an unchanged value, and the earlier value is unknown"
-                self._skip_value(event, name, problem, is_accepted=bool(earlier) and self._allow_new_columns)
+                self._skip_value(event, name, problem, is_accepted=bool(earlier_row) and self._allow_new_columns)
         event.unchanged = ()
         for name in self._doubtful_nulls(event):
-            if earlier and _may_be_toasted(earlier, name):
+            if earlier_row and _may_be_toasted(earlier_row, name):
                 problem = (
                     f"column {name!r} had a large value and is now null, which Debezium also sends if it is unchanged"
                 )
@@ -325,46 +339,50 @@ class History:
         if not self._skip_invalid:
             raise event.error(problem, job=", or pass --skip-invalid to leave the deleted row in the output")
         self._notes.add("event", event, problem, value=event.before)
-        return _survivor(event, row)
+        return _spare_row(event, row)
 
 
-def _has_earlier_rows(events: Sequence[Event], stored: Iterable[Key]) -> bool:
+def _has_earlier_rows(events: Sequence[Event], stored_keys: Iterable[Key]) -> bool:
     """Whether each row that a flattened event needs is stored, or is in an earlier event."""
-    known = set(stored)
+    known_keys = set(stored_keys)
     for event in (event for event in events if event.is_flattened and not event.is_delete):
-        if event.unchanged and key_of(event.moved_from or event.row, event.key_names) not in known:
+        if event.unchanged and key_of(event.moved_from or event.row, event.key_names) not in known_keys:
             return False
-        known.add(event.key)
+        known_keys.add(event.key)
     return True
 
 
-def _one_of_two(event: Event, state: _State) -> Event:
+def _resolve_shared_key(event: Event, state: _KeyState) -> Event:
     """Apply an event to the row that its old values describe. A tie goes to the older row, which usually leaves."""
     assert state.row is not None
     assert state.hidden is not None
     if event.op == CREATE:
         raise event.error("a transaction gave three rows the same key; take a new snapshot into a new topic")
-    if not (before := event.old_values()):
+    if not (old_values := event.old_values()):
         return event
-    newer, older = (sum(row.get(name) != value for name, value in before.items()) for row in (state.row, state.hidden))
+    newer_mismatches, older_mismatches = (
+        sum(row.get(name) != value for name, value in old_values.items()) for row in (state.row, state.hidden)
+    )
     if event.op == DELETE:
-        return _survivor(event, state.row if older <= newer else state.hidden)
-    return replace(event, op=CREATE) if older <= newer else event  # like a create, it hides the other row
+        return _spare_row(event, state.row if older_mismatches <= newer_mismatches else state.hidden)
+    # Like a create, an update of the older row hides the other row.
+    return replace(event, op=CREATE) if older_mismatches <= newer_mismatches else event
 
 
-def _survivor(delete: Event, row: Row | None) -> Event:
+def _spare_row(delete: Event, row: Row | None) -> Event:
     """The row is written again under the delete's log position, so that its tombstone and repetitions spare it too."""
     return delete if row is None else replace(delete, row=row, is_spared=True)
 
 
 def _may_be_toasted(row: Row, name: str) -> bool:
-    size = _size(row.get(name))
-    return size > 24 and sum(min(size, _size(value)) for value in row.values()) > _TOAST_BYTES  # 24 for a pointer
+    size = _value_bytes(row.get(name))
+    # The pointer that would replace the value takes 24 bytes.
+    return size > 24 and sum(min(size, _value_bytes(value)) for value in row.values()) > _TOAST_BYTES
 
 
-def _size(value: Any) -> int:
+def _value_bytes(value: Any) -> int:
     if isinstance(value, str | bytes):
         return len(value)
     if isinstance(value, list | tuple | dict):
-        return sum(map(_size, value.values() if isinstance(value, dict) else value))
+        return sum(map(_value_bytes, value.values() if isinstance(value, dict) else value))
     return 0 if value is None else 8

@@ -31,37 +31,37 @@ class Placeholder:
         texts = [text, base64.b64encode(data).decode(), base64.urlsafe_b64encode(data).decode(), data.hex()]
         texts.append(json.dumps({text: text}, separators=(",", ":")))  # hstore
         name_uuid = str(uuid.UUID(bytes=hashlib.md5(data, usedforsecurity=False).digest(), version=3))
-        self._texts = frozenset(texts)
-        self._bytes = [data, *(each.encode() for each in (*texts, name_uuid))]
-        self._numbers = list(memoryview(data).cast("b"))  # a numeric array has one element for each byte
-        self._containers = [*([each] for each in (*texts, name_uuid)), self._numbers, {text: text}]
+        self._text_forms = frozenset(texts)
+        self._byte_forms = [data, *(form.encode() for form in (*texts, name_uuid))]
+        self._numeric_form = list(memoryview(data).cast("b"))  # a numeric array has one element for each byte
+        self._container_forms = [*([form] for form in (*texts, name_uuid)), self._numeric_form, {text: text}]
 
     def matches(self, value: Any, decoded: Any = None) -> bool:
         """`value` is in its JSON form."""
         if type(value) is str:
-            return value in self._texts
-        return type(value) in (list, dict) and (value in self._containers or decoded == self._numbers)
+            return value in self._text_forms
+        return type(value) in (list, dict) and (value in self._container_forms or decoded == self._numeric_form)
 
     def rows_in(self, column: pa.Array) -> list[int]:
         """The indices of the placeholders in a decoded column."""
         kind = column.type
         is_ = pa.types
         if kind in (pa.string(), pa.binary()):
-            return _indices(pc.is_in(column.cast(pa.binary()), pa.array(self._bytes, pa.binary())))
+            return _true_indices(pc.is_in(column.cast(pa.binary()), pa.array(self._byte_forms, pa.binary())))
         if is_.is_struct(kind) and self.text in kind.names:  # an hstore without a schema
             return self.rows_in(column.flatten()[kind.names.index(self.text)])
         if is_.is_map(kind) and kind.key_type == pa.string():
-            return _indices(pc.map_lookup(column, self.text, "first").is_valid())
+            return _true_indices(pc.map_lookup(column, self.text, "first").is_valid())
         if not is_.is_list(kind):
             return []
         has_text = kind.value_type in (pa.string(), pa.binary())
-        rows = pc.indices_nonzero(pc.equal(pc.list_value_length(column), 1 if has_text else len(self._numbers)))
+        rows = pc.indices_nonzero(pc.equal(pc.list_value_length(column), 1 if has_text else len(self._numeric_form)))
         lists = column.take(rows)
         if has_text:
             return [rows[index].as_py() for index in self.rows_in(lists.flatten())]
         values = (lists.cast(pa.list_(pa.int32())) if is_.is_date(kind.value_type) else lists).to_pylist()
-        return [row for row, value in zip(rows.to_pylist(), values, strict=True) if value == self._numbers]
+        return [row for row, value in zip(rows.to_pylist(), values, strict=True) if value == self._numeric_form]
 
 
-def _indices(mask: pa.Array) -> list[int]:
+def _true_indices(mask: pa.Array) -> list[int]:
     return list(pc.indices_nonzero(mask).to_pylist())

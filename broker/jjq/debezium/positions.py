@@ -17,7 +17,9 @@ class Position(NamedTuple):
     @classmethod
     def of(cls, source: Mapping[str, Any], sent_ms: int | None) -> Position | None:
         """From PostgreSQL's LSN, or from the binlog file and offset of MySQL and MariaDB."""
-        lsn, offset, time = (each if type(each) is int else None for each in map(source.get, ("lsn", "pos", "ts_ms")))
+        lsn, offset, time = (
+            value if type(value) is int else None for value in map(source.get, ("lsn", "pos", "ts_ms"))
+        )
         if lsn is not None:
             return cls(lsn, time, sent_ms)
         file = _BINLOG_FILE.search(str(source.get("file")))
@@ -42,15 +44,19 @@ def log_order(positions: Sequence[Position]) -> list[int]:
 
     An event with a lower number than the one sent before it is a repeat, or comes from a new server.
     """
-    places: list[tuple[int, int, int]] = []
+    sort_keys: list[tuple[int, int, int]] = []
     server = 0
-    last = None
-    for index, position in sorted(enumerate(positions), key=lambda each: (each[1].sent_ms or 0, each[1].number)):
-        if last is not None and position.number < last.number and not precedes(position, last):
+    last_position = None
+    for index, position in sorted(enumerate(positions), key=lambda pair: (pair[1].sent_ms or 0, pair[1].number)):
+        if (
+            last_position is not None
+            and position.number < last_position.number
+            and not precedes(position, last_position)
+        ):
             server += 1
-        places.append((server, position.number, index))
-        last = position
-    return [index for _, _, index in sorted(places)]
+        sort_keys.append((server, position.number, index))
+        last_position = position
+    return [index for _, _, index in sorted(sort_keys)]
 
 
 def _is_earlier(first: int | None, second: int | None) -> bool:

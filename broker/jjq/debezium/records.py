@@ -41,32 +41,32 @@ class RecordDecoder(Decoder):
 
     def __init__(self, settings: PipeSettings, declared: pa.Schema, key: pa.Schema, avro: AvroRecords | None) -> None:
         super().__init__({}, settings.placeholder, key, settings.on_error == "rescue")
-        self._types = {each.name: each.type for each in declared}
+        self._types = {field.name: field.type for field in declared}
         self._key = settings.key
         self._avro = avro
         self._converters = Converters(settings.epoch_unit, settings.timezone, False, False)
         self._spellings = {name.lower(): name for name in (*settings.key, *declared.names, *key.names)}
         self._renamings: dict[tuple[str, ...], dict[str, str]] = {}
-        self._keys: dict[bytes | None, Key | None] = {}
-        own = {name: kind for name, kind in self._types.items() if name not in _MARKERS}
-        if fields := {name: _encoding(kind, settings) for name, kind in own.items()}:
-            self._bare = Layout(fields, True, self._column)
-            self._bare.with_default.clear()  # the pipe has already stopped, until the new column was declared
+        self._decoded_keys: dict[bytes | None, Key | None] = {}
+        column_types = {name: kind for name, kind in self._types.items() if name not in _MARKERS}
+        if fields := {name: _default_encoding(kind, settings) for name, kind in column_types.items()}:
+            self._declared_layout = Layout(fields, True, self._column_type)
+            self._declared_layout.with_default.clear()  # the pipe has already stopped, until the new column was declared
 
-    def _column(self, name: str, schema: ConnectSchema) -> Declared:
+    def _column_type(self, name: str, schema: ConnectSchema) -> Declared:
         if (kind := self._types.get(name)) is None:
-            return super()._column(name, schema)
+            return super()._column_type(name, schema)
         if schema["type"] == str(kind):  # such as text for times that can be `infinity`
             return column_of({"type": schema["type"]})
-        if (sent := column_of(schema, kind)).type == kind:
-            return sent
+        if (sent_type := column_of(schema, kind)).type == kind:
+            return sent_type
         fit = self._converters.of(kind)
 
         def convert(value: Any) -> Any:
-            if isinstance(found := sent.fix(value), timedelta):
+            if isinstance(sent_value := sent_type.fix(value), timedelta):
                 raise TypeError("it is an interval")
             # Times become Python's own values, since they are compared with those of stored rows.
-            return pa.scalar(fit(found), kind).as_py() if pa.types.is_temporal(kind) else fit(found)
+            return pa.scalar(fit(sent_value), kind).as_py() if pa.types.is_temporal(kind) else fit(sent_value)
 
         return Declared(kind, convert)
 
@@ -77,10 +77,10 @@ class RecordDecoder(Decoder):
             raise ValueError("it looks like Avro, but the pipe has no registry")
         return self._avro.unwrap(data, subject)
 
-    def _unreadable(self, event: Event, value: bytes | None, problem: str, advice: str) -> Event:
+    def _handle_unreadable(self, event: Event, value: bytes | None, problem: str, advice: str) -> Event:
         raise event.error(problem)
 
-    def _fill(self, event: Event, key: tuple[Any, Any], value: tuple[Any, Any]) -> None:
+    def _fill_event(self, event: Event, key: tuple[Any, Any], value: tuple[Any, Any]) -> None:
         """Fill an event, after restoring the envelope of a flattened record and renaming its columns."""
         key_schema, key_payload = key
         # Connect's ExtractField replaces a key by the value of its only field.
@@ -93,78 +93,78 @@ class RecordDecoder(Decoder):
         schema, payload = value
         event.is_flattened = payload is not None and not _is_envelope(payload, key_payload)
         if event.is_flattened:
-            schema, payload = _envelope(schema, payload)
-        if type(key_payload) is dict and self._renaming(key_payload):
+            schema, payload = _restore_envelope(schema, payload)
+        if type(key_payload) is dict and self._find_renames(key_payload):
             if key_schema:
-                key_schema = self._renamed_struct(key_schema)
-            key = (key_schema, self._renamed(key_payload))
-        if payload and any(self._renaming(payload.get(side) or ()) for side in _SIDES):
-            payload |= {side: self._renamed(payload[side]) for side in _SIDES if payload.get(side)}
+                key_schema = self._rename_struct(key_schema)
+            key = (key_schema, self._rename_row(key_payload))
+        if payload and any(self._find_renames(payload.get(side) or ()) for side in _SIDES):
+            payload |= {side: self._rename_row(payload[side]) for side in _SIDES if payload.get(side)}
         if schema:
             after = next((struct for struct in schema["fields"] if struct["field"] == "after"), None)
             if after:
-                schema = {"fields": [self._renamed_struct(after)]}
-        super()._fill(event, key, (schema, payload))
+                schema = {"fields": [self._rename_struct(after)]}
+        super()._fill_event(event, key, (schema, payload))
         if event.is_flattened:
             event.transaction = ""
 
-    def _renaming(self, fields: Iterable[str]) -> dict[str, str]:
+    def _find_renames(self, fields: Iterable[str]) -> dict[str, str]:
         """The declared names that differ from these only in case. Fields that would then collide keep their names."""
-        if (found := self._renamings.get(names := tuple(fields))) is None:
+        if (renames := self._renamings.get(names := tuple(fields))) is None:
             counts = Counter(map(str.lower, names))
             pairs = ((name, self._spellings.get(name.lower(), name)) for name in names if counts[name.lower()] == 1)
-            found = self._renamings[names] = {old: new for old, new in pairs if old != new}
-        return found
+            renames = self._renamings[names] = {old: new for old, new in pairs if old != new}
+        return renames
 
-    def _renamed(self, row: dict[str, Any]) -> dict[str, Any]:
-        names = self._renaming(row)
+    def _rename_row(self, row: dict[str, Any]) -> dict[str, Any]:
+        names = self._find_renames(row)
         return {names.get(name, name): value for name, value in row.items()}
 
-    def _renamed_struct(self, schema: dict[str, Any]) -> dict[str, Any]:
-        if not (names := self._renaming([each["field"] for each in schema["fields"]])):
+    def _rename_struct(self, schema: dict[str, Any]) -> dict[str, Any]:
+        if not (names := self._find_renames([field["field"] for field in schema["fields"]])):
             return schema
         return schema | {"fields": [f | {"field": names.get(f["field"], f["field"])} for f in schema["fields"]]}
 
     def letter_key(self, data: bytes | None, topic: str) -> Key | None:
         """The key of a rejected record, if it can be read. Its bytes change with the key's schema."""
-        if data not in self._keys:
+        if data not in self._decoded_keys:
             try:
-                self._keys[data] = self.decode(data, None, topic, 0, 0).key
+                self._decoded_keys[data] = self.decode(data, None, topic, 0, 0).key
             except SchemaMismatch:
-                self._keys[data] = None
-        return self._keys[data]
+                self._decoded_keys[data] = None
+        return self._decoded_keys[data]
 
     def note_old_key(self, event: Event, header: bytes) -> None:
         """Without a log position, only this header links the two halves of a changed key."""
         event.op = CREATE
         with contextlib.suppress(*DECODING_ERRORS, AttributeError):
-            old = self._renamed(unwrap_json(header)[1])
+            old_key = self._rename_row(unwrap_json(header)[1])
             columns = layout_of(event).columns
-            old.setdefault(ROUTED_TABLE, event.row.get(ROUTED_TABLE))
-            event.moved_from = {name: columns[name].fix(old[name]) for name in event.key_names}
+            old_key.setdefault(ROUTED_TABLE, event.row.get(ROUTED_TABLE))
+            event.moved_from = {name: columns[name].fix(old_key[name]) for name in event.key_names}
 
 
 def _is_envelope(payload: dict[str, Any], key: Any) -> bool:
     """A table's columns can have the names of an envelope's fields, but only a flattened event has its key among them."""
-    parts = [part for part in ("source", *_SIDES) if type(payload.get(part)) is dict]
-    if "op" not in payload or not parts or SOFT_DELETE in payload:
+    struct_names = [part for part in ("source", *_SIDES) if type(payload.get(part)) is dict]
+    if "op" not in payload or not struct_names or SOFT_DELETE in payload:
         return False
-    if "source" in parts and payload.keys() >= {*_SIDES}:
+    if "source" in struct_names and payload.keys() >= {*_SIDES}:
         return True
     return not (type(key) is dict and key and set(map(str.lower, key)) <= set(map(str.lower, payload)))
 
 
-def _envelope(schema: Any, payload: dict[str, Any]) -> tuple[Any, Any]:
+def _restore_envelope(schema: Any, payload: dict[str, Any]) -> tuple[Any, Any]:
     """Undoes Debezium's transformation ExtractNewRecordState."""
     is_deleted, op = (payload.pop(name, None) for name in _MARKERS)
     if schema:
-        fields = [each for each in schema["fields"] if each["field"] not in _MARKERS]
+        fields = [field for field in schema["fields"] if field["field"] not in _MARKERS]
         schema = {"fields": [{"field": "after", "fields": fields}]}
     source = {"lsn": op and (payload.get("__lsn") or payload.get("__source_lsn"))}
     return schema, {"source": source, "op": DELETE if is_deleted in ("true", True) else op or UPDATE, "after": payload}
 
 
-def _encoding(kind: pa.DataType, settings: PipeSettings) -> ConnectSchema:
+def _default_encoding(kind: pa.DataType, settings: PipeSettings) -> ConnectSchema:
     """How Debezium, with its default settings, sends a column of this type."""
     is_ = pa.types
     epoch_unit = settings.epoch_unit
@@ -178,9 +178,12 @@ def _encoding(kind: pa.DataType, settings: PipeSettings) -> ConnectSchema:
     if is_.is_duration(kind):
         return {"type": "int64", "name": f"{DEBEZIUM}MicroDuration"}
     if is_.is_struct(kind):
-        return {"type": "struct", "fields": [{"field": each.name, **_encoding(each.type, settings)} for each in kind]}
+        return {
+            "type": "struct",
+            "fields": [{"field": field.name, **_default_encoding(field.type, settings)} for field in kind],
+        }
     if is_.is_list(kind):
-        return {"type": "array", "items": _encoding(kind.value_type, settings)}
+        return {"type": "array", "items": _default_encoding(kind.value_type, settings)}
     if is_.is_temporal(kind) or is_.is_map(kind):
         return {"type": UNTYPED}  # read as a plain pipe reads it
     # MySQL's BOOLEAN can come in either form, and a converted column takes both.

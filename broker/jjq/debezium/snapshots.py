@@ -13,9 +13,9 @@ from jjq.debezium.events import SNAPSHOT, TOMBSTONE, Event
 
 NEW_SNAPSHOT = "a new snapshot does not remove rows whose delete was missed; if changes were lost, use a new topic"
 # The values of `source.snapshot`, except in an incremental snapshot, which runs beside the stream of changes.
-_FIRST = ("first", "first_in_data_collection")
-_LAST = ("last", "last_in_data_collection")
-_MARKERS = (*_FIRST, *_LAST, "true", True)
+_START_MARKERS = ("first", "first_in_data_collection")
+_END_MARKERS = ("last", "last_in_data_collection")
+_MARKERS = (*_START_MARKERS, *_END_MARKERS, "true", True)
 _STREAMING = "streaming"
 _NO_POSITION = "snapshot"
 
@@ -60,12 +60,14 @@ class SnapshotTracker:
             previous_phase = phases.get(partition)
             if previous_phase is None:
                 other_snapshots = set(phases.values()) - {phase, _STREAMING}
-                if other_snapshots or (self._had_rows and marker in _FIRST):
+                if other_snapshots or (self._had_rows and marker in _START_MARKERS):
                     repeats.append(RepeatedSnapshot(event, is_first_event=False))
-            elif previous_phase != phase or marker in _FIRST:
-                repeats.append(RepeatedSnapshot(event, is_first_event=previous_phase != phase and marker in _FIRST))
+            elif previous_phase != phase or marker in _START_MARKERS:
+                repeats.append(
+                    RepeatedSnapshot(event, is_first_event=previous_phase != phase and marker in _START_MARKERS)
+                )
             # Without positions, only the end of a snapshot tells it from the next one.
-            phases[partition] = _STREAMING if position is None and marker in _LAST else phase
+            phases[partition] = _STREAMING if position is None and marker in _END_MARKERS else phase
         return repeats
 
 

@@ -31,11 +31,11 @@ class Types(NamedTuple):
 
 
 def types_to_json(tables: Mapping[str, Types]) -> dict[str, Any]:
-    return {table: [names, at and list(at)] for table, (names, at) in tables.items()}
+    return {table: [names, position and list(position)] for table, (names, position) in tables.items()}
 
 
 def types_from_json(saved: Mapping[str, Any]) -> dict[str, Types]:
-    return {table: Types(names, at and Position(*at)) for table, (names, at) in saved.items()}
+    return {table: Types(names, position and Position(*position)) for table, (names, position) in saved.items()}
 
 
 class _Capacity(NamedTuple):
@@ -59,21 +59,21 @@ _CAPACITIES = {
 }
 
 
-def _capacity(name: str) -> _Capacity:
-    if found := re.fullmatch(r"decimal\d*\((\d+), ?(-?\d+)\)", name):
-        return _Capacity("number", int(found[2]), int(found[1]) - int(found[2]))
+def _capacity_of(name: str) -> _Capacity:
+    if match := re.fullmatch(r"decimal\d*\((\d+), ?(-?\d+)\)", name):
+        return _Capacity("number", int(match[2]), int(match[1]) - int(match[2]))
     return _CAPACITIES.get(name) or _Capacity(name)
 
 
-def _converts(old: str, new: str) -> bool:
+def _may_change_values(old_type: str, new_type: str) -> bool:
     """Whether a value of the old type can become another value of the new one, as by rounding."""
-    before = _capacity(old)
-    after = _capacity(new)
-    if new in (old, "string"):
+    source = _capacity_of(old_type)
+    target = _capacity_of(new_type)
+    if new_type in (old_type, "string"):
         return False
-    if (before.family, after.family) == ("number", "float"):
-        return before.places > 0 or before.digits > after.digits
-    return before.family != after.family or before.places > after.places or new == "boolean"
+    if (source.family, target.family) == ("number", "float"):
+        return source.places > 0 or source.digits > target.digits
+    return source.family != target.family or source.places > target.places or new_type == "boolean"
 
 
 class TypeChanges:
@@ -87,60 +87,76 @@ class TypeChanges:
     ) -> None:
         self._tables = tables
         self._notes = notes
-        self._allowed = allowed
-        self._stored, self._declared = ({each.name: each.type for each in own or ()} for own in (stored, declared))
+        self._allows_new_columns = allowed
+        self._stored_types = {field.name: field.type for field in stored or ()}
+        self._declared_types = {field.name: field.type for field in declared or ()}
 
     def check(self, events: Sequence[Event], *, is_ordered: bool) -> None:
         """Raises SchemaMismatch if earlier rows probably have other values in the database than in the output."""
         events, is_sorted = in_log_order(events, is_ordered=is_ordered)
         for (table, layout), run in itertools.groupby(events, lambda event: (event.table, layout_of(event))):
-            if (last := self._tables.get(table)) is None:
-                self._begin(next(run))
-            elif layout.sent_types and layout.sent_types != last.names:
+            if (last_types := self._tables.get(table)) is None:
+                self._check_first_types(next(run))
+            elif layout.sent_types and layout.sent_types != last_types.names:
                 for event in run:
-                    if not precedes(event.position, last.position):
-                        self._compare(event, last.names, layout.sent_types, stops=is_sorted and event.op != SNAPSHOT)
-                        self._tables[table] = Types(layout.sent_types, event.position or last.position)
+                    if not precedes(event.position, last_types.position):
+                        self._compare_types(
+                            event, last_types.names, layout.sent_types, stops=is_sorted and event.op != SNAPSHOT
+                        )
+                        self._tables[table] = Types(layout.sent_types, event.position or last_types.position)
                         break
                     if not is_ordered:  # an older event may be a late arrival instead of a repeat
-                        self._compare(event, layout.sent_types, last.names, stops=False)
+                        self._compare_types(event, layout.sent_types, last_types.names, stops=False)
 
-    def _begin(self, event: Event) -> None:
+    def _check_first_types(self, event: Event) -> None:
         """Save a table's first types, and compare them with the output's, the only evidence of earlier types.
 
         A difference only adds a note, because another table may have widened the output's columns.
         """
         self._tables[event.table] = types = Types.of(event)
         for field in layout_of(event).schema:
-            stored = innermost(self._stored.get(field.name, field.type))
-            sent = types.names.get(field.name)
-            is_fraction = pa.types.is_decimal(stored) or pa.types.is_floating(stored)
-            if sent and is_fraction and stored != innermost(field.type) and _converts(str(stored), sent):
-                self._note(event, field.name, f"is {stored} in the output, but {sent} in the event")
+            stored_type = innermost(self._stored_types.get(field.name, field.type))
+            sent_type = types.names.get(field.name)
+            is_fraction = pa.types.is_decimal(stored_type) or pa.types.is_floating(stored_type)
+            if (
+                sent_type
+                and is_fraction
+                and stored_type != innermost(field.type)
+                and _may_change_values(str(stored_type), sent_type)
+            ):
+                self._warn_of_change(event, field.name, f"is {stored_type} in the output, but {sent_type} in the event")
 
-    def _compare(self, event: Event, before: Mapping[str, str], after: Mapping[str, str], *, stops: bool) -> None:
-        for name, new in after.items():
-            old = before.get(name, new)
-            is_boolean = new == "boolean" and old in ("int8", "int16") and event.lsn is None  # MySQL's has both forms
-            if old == new or is_boolean or self._holds_declared(event, name, new):
+    def _compare_types(
+        self, event: Event, old_types: Mapping[str, str], new_types: Mapping[str, str], *, stops: bool
+    ) -> None:
+        for name, new_type in new_types.items():
+            old_type = old_types.get(name, new_type)
+            # MySQL's BOOLEAN has both forms.
+            is_boolean = new_type == "boolean" and old_type in ("int8", "int16") and event.lsn is None
+            if old_type == new_type or is_boolean or self._holds_declared(event, name, new_type):
                 continue
-            change = f"changed from {old} to {new}"
-            is_converted = _converts(old, new)
+            change = f"changed from {old_type} to {new_type}"
+            is_converted = _may_change_values(old_type, new_type)
             if is_converted and stops:
                 problem = f"column {name!r} {change}, so the database may have rounded or converted earlier rows"
-                require_consent(event, problem, allowed=self._allowed)
+                require_consent(event, problem, allowed=self._allows_new_columns)
             # A database refuses a range that its values exceed, except for MySQL outside its strict mode.
-            if is_converted or new == "string" or _capacity(new).digits < _capacity(old).digits:
-                self._note(event, name, change)
+            if is_converted or new_type == "string" or _capacity_of(new_type).digits < _capacity_of(old_type).digits:
+                self._warn_of_change(event, name, change)
 
-    def _holds_declared(self, event: Event, name: str, new: str) -> bool:
+    def _holds_declared(self, event: Event, name: str, new_type: str) -> bool:
         """Whether the new type holds every value of the declared type, and so leaves all earlier values unchanged."""
         layout = layout_of(event)
-        is_milliseconds = new in ("Timestamp", "Time")
-        if name not in self._declared or layout.sent_types[name] != new or is_milliseconds or new == "string":
+        is_milliseconds = new_type in ("Timestamp", "Time")
+        if (
+            name not in self._declared_types
+            or layout.sent_types[name] != new_type
+            or is_milliseconds
+            or new_type == "string"
+        ):
             return False
-        return holds(column_of(layout.sent[name]).type, self._declared[name])
+        return holds(column_of(layout.sent[name]).type, self._declared_types[name])
 
-    def _note(self, event: Event, name: str, change: str) -> None:
+    def _warn_of_change(self, event: Event, name: str, change: str) -> None:
         message = f"column {name!r} {change}; if the database converted the values of earlier rows, take a new snapshot"
         self._notes.add("columns", event, message, name)

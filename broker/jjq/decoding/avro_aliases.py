@@ -51,8 +51,8 @@ class FieldNames:
         taken_names = {name.lower() for name in field_names}
         chosen_names = []
         for name in field_names:
-            other_columns = [other for other in _other_names(name, aliases) if has_column(other)]
-            free_columns = [other for other in other_columns if other.lower() not in taken_names]
+            other_columns = [alias for alias in _other_names(name, aliases) if has_column(alias)]
+            free_columns = [alias for alias in other_columns if alias.lower() not in taken_names]
             chosen_name = name
             if free_columns and not has_column(name):
                 chosen_name = free_columns[0]
@@ -78,4 +78,4 @@ def _other_names(name: str, aliases: Iterable[Alias]) -> list[str]:
     names = {name}
     while linked_pairs := [pair for pair in pairs if pair & names and pair - names]:
         names.update(*linked_pairs)
-    return sorted(other for other in names if other.lower() != name.lower())
+    return sorted(alias for alias in names if alias.lower() != name.lower())

@@ -24,7 +24,7 @@ _READ_ERRORS = (*RECORD_ERRORS, EOFError, IndexError, StopIteration, MemoryError
 _MAX_READERS = 1000
 
 
-class _Reader:
+class _AvroReader:
     """Reads the values of one schema. Raises ValueError if that is invalid or has no form as columns."""
 
     def __init__(
@@ -35,10 +35,10 @@ class _Reader:
 
         self.table = table
         try:
-            plain, (self.type, self._fix), self.unions = translate(
+            plain_schema, (self.type, self._convert), self.unions = translate(
                 schemas, pa.struct(table), has_epoch_unit, unasked, names
             )
-            self._parsed = fastavro.parse_schema(plain)
+            self._parsed_schema = fastavro.parse_schema(plain_schema)
             columns: dict[str, pa.Field] = {}
             for field in top_level(self.type):  # of names that differ only in case, the first gets the column
                 columns.setdefault(field.name.lower(), field)
@@ -46,18 +46,18 @@ class _Reader:
         except (*RECORD_ERRORS, TypeError, LookupError, AttributeError, fastavro.schema.SchemaParseException) as error:
             raise ValueError(f"unusable Avro schema: {error}") from None
         self.warnings = [] if names is None else names.warnings
-        self._read: Callable[[io.BytesIO, Any], Any] = fastavro.schemaless_reader
+        self._read_schemaless: Callable[[io.BytesIO, Any], Any] = fastavro.schemaless_reader
 
     def read(self, data: bytes, is_plain: bool = False) -> Any:
         source = io.BytesIO(data)
         source.seek(len(prefix_of(data)))
         try:
-            value = self._read(source, self._parsed)
+            value = self._read_schemaless(source, self._parsed_schema)
         except _READ_ERRORS as error:
             raise ValueError(f"invalid Avro: {str(error) or 'the value is incomplete'}") from None
-        if extra := len(data) - source.tell():  # fastavro ignores them
-            raise ValueError(f"invalid Avro: {extra:,} bytes follow the value")
-        return value if is_plain or self._fix is AS_IS else self._fix(value)
+        if extra_bytes := len(data) - source.tell():  # fastavro ignores them
+            raise ValueError(f"invalid Avro: {extra_bytes:,} bytes follow the value")
+        return value if is_plain or self._convert is AS_IS else self._convert(value)
 
     def typed(self, values: list[Any]) -> pa.Array:
         array = pa.array(values, self.type)
@@ -78,11 +78,11 @@ class _Reader:
         if kind in self.unions and not is_.is_struct(column):
             return next((self.for_column(v, kind[k].type, column) for k, v in value.items() if v is not None), None)
         if is_.is_struct(kind) and is_.is_struct(column):
-            types = {each.name.lower(): each.type for each in column}
+            types = {field.name.lower(): field.type for field in column}
             types |= {k.lower(): types.get(column_name(k).lower()) for k in value if k.lower() not in types}
             return {k: self.for_column(v, kind[k].type, types.get(k.lower())) for k, v in value.items()}
         if is_.is_list(kind) and is_.is_list(column):
-            return [self.for_column(each, kind.value_type, column.value_type) for each in value]
+            return [self.for_column(element, kind.value_type, column.value_type) for element in value]
         if is_.is_map(kind) and is_.is_map(column):
             return [(k, self.for_column(v, kind.item_type, column.item_type)) for k, v in value]
         return value
@@ -90,29 +90,29 @@ class _Reader:
 
 class AvroFormat:
     def __init__(self, registry: Registry, has_epoch_unit: bool, ignore_new: bool = False) -> None:
-        self._unasked = Unasked.IGNORED if ignore_new else Unasked.TYPED
+        self._new_field_mode = Unasked.IGNORED if ignore_new else Unasked.TYPED
         self._registry = registry
         self._has_epoch_unit = has_epoch_unit
-        self._readers: dict[tuple[SchemaName | None, Unasked], _Reader] = {}
+        self._readers: dict[tuple[SchemaName | None, Unasked], _AvroReader] = {}
         self.aliases: set[Alias] = set()
 
-    def _schemas(self, name: SchemaName | None) -> list[Any]:
+    def _fetch_schemas(self, name: SchemaName | None) -> list[Any]:
         if name is None:
             raise ValueError("invalid Avro: the value does not start with a zero byte and a schema ID")
         return self._registry.schemas(name)
 
-    def _reader(
+    def _get_reader(
         self,
         name: SchemaName | None,
         table: pa.Schema,
         unasked: Unasked = Unasked.TYPED,
         before_rebuild: pa.Schema = NO_COLUMNS,
-    ) -> _Reader:
+    ) -> _AvroReader:
         reader = self._readers.get((name, unasked))
         if reader is None or reader.table != table:
             alias_count = len(self.aliases)
             names = FieldNames(self.aliases, before_rebuild)
-            reader = _Reader(self._schemas(name), table, self._has_epoch_unit, unasked, names)
+            reader = _AvroReader(self._fetch_schemas(name), table, self._has_epoch_unit, unasked, names)
             if len(self._readers) >= _MAX_READERS or len(self.aliases) > alias_count:
                 self._readers.clear()
             self._readers[name, unasked] = reader
@@ -120,21 +120,21 @@ class AvroFormat:
 
     def columns(self, prefix: bytes, subject: str | None, table: pa.Schema) -> pa.Schema:
         """The columns of a schema, in which a renamed field has its own name."""
-        schemas = self._schemas(schema_name(prefix, subject))
-        return _Reader(schemas, table, self._has_epoch_unit, Unasked.TYPED, names=None).columns
+        schemas = self._fetch_schemas(schema_name(prefix, subject))
+        return _AvroReader(schemas, table, self._has_epoch_unit, Unasked.TYPED, names=None).columns
 
     def plain(self, data: bytes, subject: str | None) -> Any:
         """A value without its logical types. Raises ValueError."""
-        return self._reader(schema_name(data, subject), NO_COLUMNS).read(data, True)
+        return self._get_reader(schema_name(data, subject), NO_COLUMNS).read(data, True)
 
     def value(self, data: bytes, subject: str | None) -> Any:
         """A value with its logical types, such as decimals and times. Raises ValueError."""
-        reader = self._reader(schema_name(data, subject), NO_COLUMNS)
+        reader = self._get_reader(schema_name(data, subject), NO_COLUMNS)
         return reader.typed([reader.read(data)])[0].as_py()
 
     def key(self, data: bytes, subject: str | None, columns: Sequence[pa.Field]) -> Any:
         """The value of a key that has this format. Raises ValueError."""
-        reader = self._reader(schema_name(data, subject), pa.schema([*columns, columns[0].with_name("value")]))
+        reader = self._get_reader(schema_name(data, subject), pa.schema([*columns, columns[0].with_name("value")]))
         value = reader.for_column(reader.typed([reader.read(data)])[0].as_py(), reader.type, pa.struct(reader.table))
         return value["value"] if list(value) == ["value"] else value
 
@@ -145,7 +145,7 @@ class AvroFormat:
         self._registry.expect(by_schema)
         for name, records in by_schema.items():
             try:
-                reader = self._reader(schema_name(*name), rows.schema, self._unasked, rows.before_rebuild)
+                reader = self._get_reader(schema_name(*name), rows.schema, self._new_field_mode, rows.before_rebuild)
             except MissingExtra:
                 raise
             except ValueError as error:
@@ -154,28 +154,28 @@ class AvroFormat:
             else:
                 _read_version(reader, records, rows)
                 if rows.rescues_new_fields and (misfits := rows.take_rejected(records)):
-                    reader = self._reader(schema_name(*name), rows.schema, Unasked.PLAIN, rows.before_rebuild)
+                    reader = self._get_reader(schema_name(*name), rows.schema, Unasked.PLAIN, rows.before_rebuild)
                     _read_version(reader, misfits, rows)
 
 
-def _read_version(reader: _Reader, records: dict[int, bytes], rows: Rows) -> None:
-    found = {}
+def _read_version(reader: _AvroReader, records: dict[int, bytes], rows: Rows) -> None:
+    values = {}
     for index, data in records.items():
         try:
-            found[index] = reader.read(data)
+            values[index] = reader.read(data)
         except RECORD_ERRORS as error:
             rows.reject(index, error)
-    if not found:
+    if not values:
         return
     rows.declare(reader.columns)
     rows.warnings += reader.warnings
     with contextlib.suppress(*CONVERSION_ERRORS):
-        table = pa.Table.from_arrays(reader.typed(list(found.values())).flatten(), names=reader.columns.names)
-        rows.add_table(list(found), table)
+        table = pa.Table.from_arrays(reader.typed(list(values.values())).flatten(), names=reader.columns.names)
+        rows.add_table(list(values), table)
         return
     objects = {}  # some values are invalid, or the table has other types
     table_type = pa.struct(rows.schema)
-    for index, value in found.items():
+    for index, value in values.items():
         try:
             objects[index] = reader.for_column(reader.typed([value])[0].as_py(), reader.type, table_type)
         except CONVERSION_ERRORS as error:

@@ -42,7 +42,7 @@ _PRIMITIVES = {
     "string": pa.string(),
 }
 _DURATION = pa.struct([(name, pa.int64()) for name in ("months", "days", "milliseconds")])
-_LOGICAL = {
+_LOGICAL_TYPES = {
     ("int", "date"): Declared(pa.date32(), AS_IS),
     ("int", "time-millis"): Declared(pa.time32("ms"), AS_IS),
     ("long", "time-micros"): Declared(TIME, AS_IS),
@@ -69,92 +69,98 @@ def translate(
     Any other type than a record is a field `value`. Values keep the form that they already have in the `table`.
     With `names`, a renamed field also keeps its column.
     """
-    translator = _Translator(has_epoch_unit, unasked, names)
-    last = schemas[-1]
-    for each in schemas[:-1]:
-        translator.walk(each, "", NEW)
+    translator = _SchemaTranslator(has_epoch_unit, unasked, names)
+    main_schema = schemas[-1]
+    for reference in schemas[:-1]:
+        translator.walk(reference, "", NEW)
     if names is not None:
         translator.old_column = pa.struct(names.before_rebuild)
-    if translator.record_fields(last, ""):
-        return *translator.walk(last, "", table, is_nested=False), translator.unions
+    if translator.record_fields(main_schema, ""):
+        return *translator.walk(main_schema, "", table, is_nested=False), translator.unions
     translator.old_column = field_type(translator.old_column, "value")
-    plain, declared = translator.walk(last, "", field_type(table, "value"))
+    plain, declared = translator.walk(main_schema, "", field_type(table, "value"))
     return translator.record({"value": plain}), struct_of({"value": declared}), translator.unions
 
 
-class _Translator:
+class _SchemaTranslator:
     """A named type is translated anew at each use, except inside itself, where it is JSON text.
 
     In each method, `column` is the type that the table has for the value.
     """
 
     def __init__(self, has_epoch_unit: bool, unasked: Unasked, names: FieldNames | None) -> None:
-        self._names = names
+        self._field_namer = names
         self.old_column = NEW  # the type of the current field in the table that a rebuild will replace
-        self._unasked = unasked
-        self._named: dict[str, tuple[dict[str, Any], str]] = {}  # with the namespace around the definition
-        self._open: dict[str, str] = {}  # the plain name of each record that is being translated
-        self._numbers = itertools.count()
+        self._new_field_mode = unasked
+        self._named_types: dict[str, tuple[dict[str, Any], str]] = {}  # with the namespace around the definition
+        self._enclosing_records: dict[str, str] = {}  # the plain name of each record that is being translated
+        self._name_counter = itertools.count()
         self._has_epoch_unit = has_epoch_unit
         self.unions: set[pa.DataType] = set()
 
     def _new_name(self) -> str:
-        if (number := next(self._numbers)) > 4 * MAX_COLUMNS:
+        if (number := next(self._name_counter)) > 4 * MAX_COLUMNS:
             raise ValueError("it has too many nested types")
         return f"T{number}"
 
     def record(self, fields: dict[str, Any], name: str | None = None) -> dict[str, Any]:
-        listed = [{"name": field, "type": each} for field, each in fields.items()]
-        return {"type": "record", "name": name or self._new_name(), "fields": listed}
+        definitions = [{"name": field, "type": schema} for field, schema in fields.items()]
+        return {"type": "record", "name": name or self._new_name(), "fields": definitions}
 
     def _full_name(self, name: str, namespace: str) -> str | None:
-        return next((each for each in (f"{namespace}.{name}", name) if each in self._named), None)
+        return next((candidate for candidate in (f"{namespace}.{name}", name) if candidate in self._named_types), None)
 
     def record_fields(self, schema: Any, namespace: str) -> list[str]:
         """The names of the fields, if the schema becomes a struct of them."""
         if isinstance(schema, str):
             name = self._full_name(schema, namespace)
-            return [] if name is None or name in self._open else self.record_fields(*self._named[name])
+            return (
+                [] if name is None or name in self._enclosing_records else self.record_fields(*self._named_types[name])
+            )
         if isinstance(schema, list):
             return []
         is_record = schema["type"] in ("record", "error")
         return (
-            [each["name"] for each in schema["fields"]] if is_record else self.record_fields(schema["type"], namespace)
+            [field["name"] for field in schema["fields"]]
+            if is_record
+            else self.record_fields(schema["type"], namespace)
         )
 
     def walk(self, schema: Any, namespace: str, column: pa.DataType, is_nested: bool = True) -> tuple[Any, Declared]:
         if isinstance(schema, list):
-            return self._union(schema, namespace, column)
+            return self._walk_union(schema, namespace, column)
         if isinstance(schema, str):
             if schema in _PRIMITIVES:
                 return schema, Declared(_PRIMITIVES[schema], AS_IS)
             if (name := self._full_name(schema, namespace)) is None:
                 raise ValueError(f"it uses the undefined type {schema!r}")
             return (
-                (self._open[name], AS_JSON) if name in self._open else self.walk(*self._named[name], column, is_nested)
+                (self._enclosing_records[name], AS_JSON)
+                if name in self._enclosing_records
+                else self.walk(*self._named_types[name], column, is_nested)
             )
         kind = schema["type"]
         if kind in ("record", "error") and is_nested and schema["fields"]:
-            return self._nested_record(schema, namespace, column)
+            return self._walk_nested_record(schema, namespace, column)
         if kind in ("record", "error", "enum", "fixed"):
-            plain, declared = self._define(schema, namespace, column)
+            plain, declared = self._define_named_type(schema, namespace, column)
         elif kind == "array":
-            items, item = self.walk(schema["items"], namespace, getattr(column, "value_type", column))
-            if _is_empty(items):  # a few bytes could then claim billions of items
+            item_schema, item_type = self.walk(schema["items"], namespace, getattr(column, "value_type", column))
+            if _is_empty(item_schema):  # a few bytes could then claim billions of items
                 raise ValueError("it has an array of items without any content")
-            return {"type": kind, "items": items}, list_of(item)
+            return {"type": kind, "items": item_schema}, list_of(item_type)
         elif kind == "map":
-            items, item = self.walk(schema["values"], namespace, getattr(column, "item_type", column))
-            return {"type": kind, "values": items}, map_of(Declared(pa.string(), AS_IS), item)
+            item_schema, item_type = self.walk(schema["values"], namespace, getattr(column, "item_type", column))
+            return {"type": kind, "values": item_schema}, map_of(Declared(pa.string(), AS_IS), item_type)
         else:
             plain, declared = self.walk(kind, namespace, column, is_nested)
         if self._is_plain(column):
             return plain, declared
-        return plain, _logical(schema) or self._connect_time(schema, column) or declared
+        return plain, _find_logical_type(schema) or self._connect_time(schema, column) or declared
 
     def _is_plain(self, column: pa.DataType) -> bool:
         """Whether a value has no column to fill, and so needs no logical type, which might reject it."""
-        return bool(column == NEW and self._unasked is not Unasked.TYPED)
+        return bool(column == NEW and self._new_field_mode is not Unasked.TYPED)
 
     def _connect_time(self, schema: dict[str, Any], column: pa.DataType) -> Declared | None:
         """A column that already takes the plain numbers or text keeps getting those."""
@@ -162,34 +168,38 @@ class _Translator:
         is_time = pa.types.is_timestamp(column) and not self._has_epoch_unit
         return time if time and (is_time or column in (NEW, time.type)) else None
 
-    def _nested_record(self, schema: dict[str, Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
+    def _walk_nested_record(self, schema: dict[str, Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
         """If the column was created for a union with this record, the record goes to its branch."""
         name = _branch_name(schema)
         is_branch = _has_branch(column, name) and name not in self.record_fields(schema, namespace)
-        plain, (kind, fix) = self._define(schema, namespace, field_type(column, name) if is_branch else column)
+        plain, (kind, fix) = self._define_named_type(
+            schema, namespace, field_type(column, name) if is_branch else column
+        )
         is_decimal = schema.get("connect.name") == VARIABLE_DECIMAL and not self._is_plain(column)
         if is_decimal and (number := variable_decimal(column)):
             return plain, number
-        first, *others = kind
-        declared = Declared(pa.struct([first.with_metadata({_RECORD: name}), *others]), fix)
+        first_field, *other_fields = kind
+        declared = Declared(pa.struct([first_field.with_metadata({_RECORD: name}), *other_fields]), fix)
         return (self.record({name: plain}), struct_of({name: declared})) if is_branch else (plain, declared)
 
-    def _define(self, schema: dict[str, Any], around: str, column: pa.DataType) -> tuple[Any, Declared]:
+    def _define_named_type(
+        self, schema: dict[str, Any], outer_namespace: str, column: pa.DataType
+    ) -> tuple[Any, Declared]:
         name = schema["name"]
-        namespace = schema.get("namespace", around)
+        namespace = schema.get("namespace", outer_namespace)
         name = name if "." in name or not namespace else f"{namespace}.{name}"
-        self._named[name] = schema, around
+        self._named_types[name] = schema, outer_namespace
         plain = {"type": schema["type"], "name": self._new_name()}
         if schema["type"] == "enum":
             return plain | {"symbols": schema["symbols"]}, Declared(pa.string(), AS_IS)
         if schema["type"] == "fixed":
             return plain | {"size": schema["size"]}, Declared(pa.binary(), AS_IS)
-        self._open[name] = plain["name"]
+        self._enclosing_records[name] = plain["name"]
         fields = self._walk_fields(schema, name.rpartition(".")[0], column)
         if len(fields) != len(schema["fields"]):
             raise ValueError(f"the record {name} repeats a field")
-        record = self.record({field: each[0] for field, each in fields.items()}, self._open.pop(name))
-        return record, struct_of({field: each[1] for field, each in fields.items()})
+        record = self.record({field: pair[0] for field, pair in fields.items()}, self._enclosing_records.pop(name))
+        return record, struct_of({field: pair[1] for field, pair in fields.items()})
 
     def _walk_fields(
         self, record: dict[str, Any], namespace: str, column: pa.DataType
@@ -201,8 +211,8 @@ class _Translator:
         branch = _branch_name(record)
         if _has_branch(old_struct, branch) and branch not in field_names:
             old_struct = old_struct[branch].type
-        if self._names is not None:
-            field_names = self._names.choose(record, column, old_struct)
+        if self._field_namer is not None:
+            field_names = self._field_namer.choose(record, column, old_struct)
         fields = {}
         for name, field in zip(field_names, record["fields"], strict=True):
             self.old_column = field_type(old_struct, name)
@@ -210,49 +220,55 @@ class _Translator:
         self.old_column = old_column
         return fields
 
-    def _union(self, schemas: list[Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
-        present = {index: each for index, each in enumerate(schemas) if _branch_name(each) != "null"}
+    def _walk_union(self, schemas: list[Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
+        branches = {index: schema for index, schema in enumerate(schemas) if _branch_name(schema) != "null"}
         plain: list[Any] = ["null"] * len(schemas)
-        if len(present) <= 1:
-            index = min(present, default=0)
+        if len(branches) <= 1:
+            index = min(branches, default=0)
             plain[index], declared = self.walk(schemas[index], namespace, column)
             return plain, declared
-        names = frozenset(each for each in present.values() if isinstance(each, str))
-        if len(present) == 2 and names in _NUMERIC_UNIONS:
+        names = frozenset(schema for schema in branches.values() if isinstance(schema, str))
+        if len(branches) == 2 and names in _NUMERIC_UNIONS:
             return schemas, Declared(_NUMERIC_UNIONS[names], AS_IS)
-        original = self._original_branch(present, namespace, column)
-        taken = [] if original is None else [each.lower() for each in self.record_fields(schemas[original], namespace)]
+        inline_index = self._find_inline_branch(branches, namespace, column)
+        inline_fields = (
+            []
+            if inline_index is None
+            else [field.lower() for field in self.record_fields(schemas[inline_index], namespace)]
+        )
         fields = dict[str, Declared]()
-        own = None
-        for index, each in present.items():
-            name = _branch_name(each)
-            name = f"{name}_{index}" if name in fields or name.lower() in taken else name
-            branch, fields[name] = self.walk(each, namespace, column if index == original else field_type(column, name))
-            plain[index], own = self.record({name: branch}), name if index == original else own
+        inline_name = None
+        for index, schema in branches.items():
+            name = _branch_name(schema)
+            name = f"{name}_{index}" if name in fields or name.lower() in inline_fields else name
+            branch, fields[name] = self.walk(
+                schema, namespace, column if index == inline_index else field_type(column, name)
+            )
+            plain[index], inline_name = self.record({name: branch}), name if index == inline_index else inline_name
         union = struct_of(fields)
-        if own is None:
+        if inline_name is None:
             self.unions.add(union.type)
             return plain, union
-        kind = pa.struct([*fields[own].type, *(each for each in union.type if each.name != own)])
-        return plain, Declared(kind, lambda value: union.fix(value).get(own, value))
+        kind = pa.struct([*fields[inline_name].type, *(field for field in union.type if field.name != inline_name)])
+        return plain, Declared(kind, lambda value: union.fix(value).get(inline_name, value))
 
-    def _original_branch(self, branches: dict[int, Any], namespace: str, column: pa.DataType) -> int | None:
+    def _find_inline_branch(self, branches: dict[int, Any], namespace: str, column: pa.DataType) -> int | None:
         """The record for which the column was created before the field became a union. Its fields stay where they are."""
         if not pa.types.is_struct(column):
             return None
-        recorded = (column.field(0).metadata or {}).get(_RECORD)
-        stored = {each.lower() for each in column.names}
-        if recorded is None and any(column.field(0).name == _branch_name(each) for each in branches.values()):
+        record_name = (column.field(0).metadata or {}).get(_RECORD)
+        stored_names = {name.lower() for name in column.names}
+        if record_name is None and any(column.field(0).name == _branch_name(branch) for branch in branches.values()):
             return None
         scores = {}
-        for index, each in branches.items():
-            name = _branch_name(each)
-            fields = {field.lower() for field in self.record_fields(each, namespace)}
-            if fields and name.encode() == recorded:
+        for index, branch in branches.items():
+            name = _branch_name(branch)
+            fields = {field.lower() for field in self.record_fields(branch, namespace)}
+            if fields and name.encode() == record_name:
                 return index
-            if fields & stored and not _has_branch(column, name):  # a column that has no record's name
-                scores[index] = len(fields & stored) / len(fields | stored)
-        return max(scores, key=scores.__getitem__, default=None) if recorded is None else None
+            if fields & stored_names and not _has_branch(column, name):  # a column that has no record's name
+                scores[index] = len(fields & stored_names) / len(fields | stored_names)
+        return max(scores, key=scores.__getitem__, default=None) if record_name is None else None
 
 
 def _branch_name(schema: Any) -> str:
@@ -265,16 +281,16 @@ def _has_branch(column: pa.DataType, name: str) -> bool:
 
 def _is_empty(plain: Any) -> bool:
     if isinstance(plain, dict) and plain["type"] == "record":
-        return all(_is_empty(each["type"]) for each in plain["fields"])
+        return all(_is_empty(field["type"]) for field in plain["fields"])
     return bool(plain == "null" or (isinstance(plain, dict) and plain.get("size") == 0))
 
 
-def _logical(schema: dict[str, Any]) -> Declared | None:
+def _find_logical_type(schema: dict[str, Any]) -> Declared | None:
     """An unknown or invalid logical type is ignored, as the specification requires."""
     kind = schema["type"]
     name = schema.get("logicalType")
     if name != "decimal":
-        return _LOGICAL.get((schema["size"] if kind == "fixed" else str(kind), str(name)))
+        return _LOGICAL_TYPES.get((schema["size"] if kind == "fixed" else str(kind), str(name)))
     digits = schema.get("precision")
     scale = schema.get("scale", 0)
     if kind not in ("bytes", "fixed") or type(digits) is not int or type(scale) is not int or not 0 <= scale <= digits:

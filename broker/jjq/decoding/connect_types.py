@@ -37,114 +37,116 @@ _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - for timestamps without a zone
 DECODING_ERRORS = (ValueError, TypeError, LookupError, ArithmeticError)
 
 
-def _expect(value: Any, *kinds: type) -> Any:
+def _expect_type(value: Any, *kinds: type) -> Any:
     if type(value) not in kinds:
         raise TypeError("it has another JSON type")
     return value
 
 
-def _integer(bits: int) -> Callable[[Any], int]:
+def _integer_parser(bits: int) -> Callable[[Any], int]:
     def convert(value: Any) -> int:
-        if not -(1 << bits - 1) <= _expect(value, int) < 1 << bits - 1:
+        if not -(1 << bits - 1) <= _expect_type(value, int) < 1 << bits - 1:
             raise ValueError("it is out of range")
         return int(value)
 
     return convert
 
 
-def _bit(value: Any) -> bool:
-    if _expect(value, int, bool) not in (0, 1):
+def _parse_bit(value: Any) -> bool:
+    if _expect_type(value, int, bool) not in (0, 1):
         raise ValueError("it is neither 0 nor 1")
     return bool(value)
 
 
-def _float(value: Any) -> float:
+def _parse_float(value: Any) -> float:
     return float(
-        value if value in ("NaN", "Infinity", "-Infinity") else _expect(value, Decimal, SpelledNumber, int, float)
+        value if value in ("NaN", "Infinity", "-Infinity") else _expect_type(value, Decimal, SpelledNumber, int, float)
     )
 
 
-def _text(value: Any) -> str:
-    if not _expect(value, str).isascii():
+def _parse_text(value: Any) -> str:
+    if not _expect_type(value, str).isascii():
         value.encode()  # fails for a lone surrogate
     return str(value)
 
 
-def _bytes(value: Any) -> bytes:
-    return base64.b64decode(_expect(value, str), validate=True)
+def _parse_bytes(value: Any) -> bytes:
+    return base64.b64decode(_expect_type(value, str), validate=True)
 
 
-def _duration(value: Any, unit_ns: int) -> timedelta:
-    micros, rest = divmod(_expect(value, int) * unit_ns, 1000)
-    if rest:
+def _parse_duration(value: Any, unit_ns: int) -> timedelta:
+    micros, nanos = divmod(_expect_type(value, int) * unit_ns, 1000)
+    if nanos:
         raise ValueError("it is more precise than a microsecond")
     return timedelta(microseconds=micros)
 
 
-def _time(value: Any, unit_ns: int) -> time:
-    if (since_midnight := _duration(value, unit_ns)).days:
+def _parse_time_of_day(value: Any, unit_ns: int) -> time:
+    if (since_midnight := _parse_duration(value, unit_ns)).days:
         raise ValueError("it is not a time of day")
     return (_EPOCH + since_midnight).time()
 
 
-def _instant(value: Any) -> datetime:
-    if re.search(r"\.\d{6}0*[1-9]", _expect(value, str)):
+def _parse_instant(value: Any) -> datetime:
+    if re.search(r"\.\d{6}0*[1-9]", _expect_type(value, str)):
         raise ValueError("it is more precise than a microsecond")
-    if (parsed := from_iso(value)).tzinfo is None:
+    if (instant := from_iso(value)).tzinfo is None:
         raise ValueError("it has no time zone")
-    return parsed.astimezone(UTC)
+    return instant.astimezone(UTC)
 
 
 def _temporal_types(prefix: str, unit_ns: int) -> dict[str, Declared]:
     return {
-        f"{prefix}Timestamp": Declared(pa.timestamp("us"), lambda value: _EPOCH + _duration(value, unit_ns)),
-        f"{prefix}Time": Declared(pa.time64("us"), lambda value: _time(value, unit_ns)),
+        f"{prefix}Timestamp": Declared(pa.timestamp("us"), lambda value: _EPOCH + _parse_duration(value, unit_ns)),
+        f"{prefix}Time": Declared(pa.time64("us"), lambda value: _parse_time_of_day(value, unit_ns)),
     }
 
 
 PRIMITIVES = {
-    **{f"int{bits}": Declared(pa.type_for_alias(f"int{bits}"), _integer(bits)) for bits in (8, 16, 32, 64)},
-    "float": Declared(pa.float32(), _float),
-    "double": Declared(pa.float64(), _float),
-    "boolean": Declared(pa.bool_(), lambda value: _expect(value, bool)),
-    "string": Declared(pa.string(), _text),
-    "bytes": Declared(pa.binary(), _bytes),
+    **{f"int{bits}": Declared(pa.type_for_alias(f"int{bits}"), _integer_parser(bits)) for bits in (8, 16, 32, 64)},
+    "float": Declared(pa.float32(), _parse_float),
+    "double": Declared(pa.float64(), _parse_float),
+    "boolean": Declared(pa.bool_(), lambda value: _expect_type(value, bool)),
+    "string": Declared(pa.string(), _parse_text),
+    "bytes": Declared(pa.binary(), _parse_bytes),
 }
 TEMPORALS = {
-    "Date": Declared(pa.date32(), lambda value: date(1970, 1, 1) + timedelta(days=_expect(value, int))),
+    "Date": Declared(pa.date32(), lambda value: date(1970, 1, 1) + timedelta(days=_expect_type(value, int))),
     **_temporal_types("", 1_000_000),
     **_temporal_types("Micro", 1000),
     **_temporal_types("Nano", 1),
-    "ZonedTimestamp": Declared(pa.timestamp("us", "UTC"), _instant),
-    "MicroDuration": Declared(pa.duration("us"), lambda value: _duration(value, 1000)),
-    "NanoDuration": Declared(pa.duration("us"), lambda value: _duration(value, 1)),
+    "ZonedTimestamp": Declared(pa.timestamp("us", "UTC"), _parse_instant),
+    "MicroDuration": Declared(pa.duration("us"), lambda value: _parse_duration(value, 1000)),
+    "NanoDuration": Declared(pa.duration("us"), lambda value: _parse_duration(value, 1)),
 }
 
 
-def _number(value: Any, scale: int) -> Decimal:
+def _parse_decimal(value: Any, scale: int) -> Decimal:
     """A decimal is a two's complement integer in bytes or base64, a JSON number, or a struct with its own scale."""
     if type(value) is dict:
-        value, scale = value["value"], _expect(value["scale"], int)
+        value, scale = value["value"], _expect_type(value["scale"], int)
     if type(value) in (int, Decimal, SpelledNumber):
         return Decimal(value)
-    return unscaled(value if type(value) is bytes else _bytes(value), scale)
+    return unscaled(value if type(value) is bytes else _parse_bytes(value), scale)
 
 
-def _decimal(precision: int, scale: int, sent_scale: int | None = None) -> Declared:
-    places = min(max(scale, 0), MAX_DIGITS)  # PostgreSQL allows a negative scale, and one above the precision
-    digits = min(max(precision - scale, 0) + places, MAX_DIGITS)
-    unit = Decimal(1).scaleb(-places)
+def _decimal_column(precision: int, scale: int, sent_scale: int | None = None) -> Declared:
+    stored_scale = min(max(scale, 0), MAX_DIGITS)  # PostgreSQL allows a negative scale, and one above the precision
+    digits = min(max(precision - scale, 0) + stored_scale, MAX_DIGITS)
+    unit = Decimal(1).scaleb(-stored_scale)
 
     def convert(value: Any) -> Decimal:
-        number = _number(value, scale if sent_scale is None else sent_scale)
-        if number and (number.adjusted() >= digits - places or -number.normalize(_EXACT).as_tuple().exponent > places):  # type: ignore[operator]
+        number = _parse_decimal(value, scale if sent_scale is None else sent_scale)
+        if number and (
+            number.adjusted() >= digits - stored_scale or -number.normalize(_EXACT).as_tuple().exponent > stored_scale  # type: ignore[operator]
+        ):
             raise ValueError("it has too many digits")
         return number.quantize(unit, context=_EXACT)
 
-    return Declared(pa.decimal128(digits, places), convert)
+    return Declared(pa.decimal128(digits, stored_scale), convert)
 
 
-def _from_text(value: Any, decimals: str | None) -> Any:
+def _parse_digits(value: Any, decimals: str | None) -> Any:
     """Parses a decimal that is written in digits, where no schema says whether text is that or base64."""
     if type(value) is not str:
         return value
@@ -162,8 +164,8 @@ def _from_text(value: Any, decimals: str | None) -> Any:
 
 def temporal_name(name: str | None) -> str | None:
     """The key in `TEMPORALS` of a logical name."""
-    package, dot, short = (name or "").rpartition(".")
-    return short if package + dot in (CONNECT, DEBEZIUM) and short in TEMPORALS else None
+    package, dot, short_name = (name or "").rpartition(".")
+    return short_name if package + dot in (CONNECT, DEBEZIUM) and short_name in TEMPORALS else None
 
 
 def type_name(schema: ConnectSchema) -> str:
@@ -180,20 +182,20 @@ def named_time(name: object) -> Declared | None:
     """The date or time that a logical name stands for, when it is not read exactly. Durations stay numbers."""
     if not isinstance(name, str):
         return None
-    short = temporal_name(name)
-    if short is None or short.endswith("Duration"):
+    short_name = temporal_name(name)
+    if short_name is None or short_name.endswith("Duration"):
         return None
-    kind, convert = TEMPORALS[short]
+    kind, convert = TEMPORALS[short_name]
     if name == CONNECT + "Timestamp":  # an instant, except from Debezium
         return Declared(TIMESTAMP, lambda value: convert(value).replace(tzinfo=UTC))
     if kind == TIMESTAMP:
-        return Declared(kind, _parsed_if_time)
-    if "Nano" in short:  # rounded down to microseconds
-        return Declared(kind, lambda value: convert(_expect(value, int) // 1000 * 1000))
+        return Declared(kind, _parse_if_time)
+    if "Nano" in short_name:  # rounded down to microseconds
+        return Declared(kind, lambda value: convert(_expect_type(value, int) // 1000 * 1000))
     return Declared(kind, convert)
 
 
-def _parsed_if_time(value: Any) -> Any:
+def _parse_if_time(value: Any) -> Any:
     """Parse text that spells a time, and return any other value unchanged."""
     if type(value) is str:
         return parse_time(value) or value
@@ -206,8 +208,10 @@ def variable_decimal(column: pa.DataType, *, exact: bool = False) -> Declared | 
         return None
     kind = pa.decimal128(MAX_DIGITS, _VARIABLE_SCALE) if column == NEW else column
     if not pa.types.is_decimal(kind):
-        return Declared(pa.string(), lambda value: str(_number(value, 0)))
-    return _decimal(kind.precision, kind.scale) if exact else Declared(kind, lambda value: _number(value, 0))
+        return Declared(pa.string(), lambda value: str(_parse_decimal(value, 0)))
+    return (
+        _decimal_column(kind.precision, kind.scale) if exact else Declared(kind, lambda value: _parse_decimal(value, 0))
+    )
 
 
 def column_of(schema: ConnectSchema, column: pa.DataType = NEW, *, exact: bool = True) -> Declared:
@@ -216,23 +220,23 @@ def column_of(schema: ConnectSchema, column: pa.DataType = NEW, *, exact: bool =
     Its function raises one of `DECODING_ERRORS`.
     """
     kind = schema["type"]
-    if logical := _logical(schema, column, exact):
-        return logical
+    if logical_type := _find_logical_type(schema, column, exact):
+        return logical_type
     if kind == "array":
-        item = column_of(schema["items"], innermost(column), exact=exact)
-        return _checked(list_of(item), list) if exact else list_of(item)
+        item_type = column_of(schema["items"], innermost(column), exact=exact)
+        return _with_type_check(list_of(item_type), list) if exact else list_of(item_type)
     if kind == "map":
-        key = column_of(schema["keys"], exact=exact)
-        item = column_of(schema["values"], innermost(column), exact=exact)
-        found = map_of(key, item)
-        return _checked(found, dict, list) if exact else found
+        key_type = column_of(schema["keys"], exact=exact)
+        item_type = column_of(schema["values"], innermost(column), exact=exact)
+        map_type = map_of(key_type, item_type)
+        return _with_type_check(map_type, dict, list) if exact else map_type
     if kind == "struct":
         return _struct_column(schema, column, exact)
     if exact and kind == "boolean" and pa.types.is_integer(column):
-        in_range = _integer(column.bit_width)
-        return Declared(column, lambda value: int(value) if type(value) is bool else in_range(value))
+        parse_integer = _integer_parser(column.bit_width)
+        return Declared(column, lambda value: int(value) if type(value) is bool else parse_integer(value))
     if exact and kind.startswith("int") and pa.types.is_boolean(column):
-        return Declared(column, _bit)
+        return Declared(column, _parse_bit)
     if exact and kind == UNTYPED:
         return Declared(NEW, AS_IS)
     if exact or kind == "bytes":
@@ -249,52 +253,52 @@ def _struct_column(schema: ConnectSchema, column: pa.DataType, exact: bool) -> D
         return struct_of(fields)
 
     def decode_fields(row: Any) -> dict[str, Any]:
-        return {name: fields[name].decode(value) for name, value in _expect(row, dict).items()}
+        return {name: fields[name].decode(value) for name, value in _expect_type(row, dict).items()}
 
     return struct_of(fields)._replace(fix=decode_fields)
 
 
-def _checked(declared: Declared, *kinds: type) -> Declared:
-    return declared._replace(fix=lambda value: declared.fix(_expect(value, *kinds)))
+def _with_type_check(declared: Declared, *kinds: type) -> Declared:
+    return declared._replace(fix=lambda value: declared.fix(_expect_type(value, *kinds)))
 
 
-def _time_as(name: str, usual: Declared, column: pa.DataType, exact: bool) -> Declared | None:
+def _wider_time_column(name: str, usual_type: Declared, column: pa.DataType, exact: bool) -> Declared | None:
     """How to read a date or time into a column whose type holds more values than the usual type."""
     unit_ns = 1 if name.startswith("Nano") else 1000 if name.startswith("Micro") else 1_000_000
     is_zoned = name == "ZonedTimestamp"
     if pa.types.is_integer(column) and not is_zoned:
         return PRIMITIVES["int64"]
     if pa.types.is_duration(column) and name.endswith("Time"):
-        return Declared(column, lambda value: _duration(value, unit_ns))
+        return Declared(column, lambda value: _parse_duration(value, unit_ns))
     if column != pa.string():
         return None
 
-    def text(value: Any) -> str:
+    def to_text(value: Any) -> str:
         if is_zoned or name == "Date":
-            return _text(value) if is_zoned else date_text(_expect(value, int))
-        return (timestamp_text if name.endswith("Timestamp") else clock_text)(_expect(value, int), unit_ns)
+            return _parse_text(value) if is_zoned else date_text(_expect_type(value, int))
+        return (timestamp_text if name.endswith("Timestamp") else clock_text)(_expect_type(value, int), unit_ns)
 
     def usual_or_text(value: Any) -> Any:
         try:
-            return usual.fix(value)
+            return usual_type.fix(value)
         except DECODING_ERRORS:
-            return text(value)
+            return to_text(value)
 
-    return Declared(column, text) if exact and not is_zoned else usual._replace(fix=usual_or_text)
+    return Declared(column, to_text) if exact and not is_zoned else usual_type._replace(fix=usual_or_text)
 
 
-def _logical(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declared | None:
+def _find_logical_type(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declared | None:
     """Return the decimal, date or time type that a schema names, or None if it names none."""
     name = schema.get("name")
     if name == VARIABLE_DECIMAL:
         return variable_decimal(column, exact=exact)
     if name == DECIMAL:
         return _fixed_decimal(schema, column, exact)
-    short = temporal_name(name) or ""
-    usual = TEMPORALS.get(short) if exact else named_time(name)
-    if usual is None:
+    short_name = temporal_name(name) or ""
+    usual_type = TEMPORALS.get(short_name) if exact else named_time(name)
+    if usual_type is None:
         return None
-    return _time_as(short, usual, column, exact) or usual
+    return _wider_time_column(short_name, usual_type, column, exact) or usual_type
 
 
 def _fixed_decimal(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declared:
@@ -304,15 +308,15 @@ def _fixed_decimal(schema: ConnectSchema, column: pa.DataType, exact: bool) -> D
     if not exact:
         digits = min(digits, MAX_DIGITS)
         kind = pa.decimal128(digits, scale) if 0 <= scale <= digits else pa.string()
-        return Declared(kind, lambda value: _number(value, scale))
+        return Declared(kind, lambda value: _parse_decimal(value, scale))
     decimals = schema.get("decimals", "base64")
     if decimals != "base64":
-        kind, convert = _decimal(digits, scale)
-        return Declared(kind, lambda value: convert(_from_text(value, decimals)))
+        kind, convert = _decimal_column(digits, scale)
+        return Declared(kind, lambda value: convert(_parse_digits(value, decimals)))
     if pa.types.is_decimal(column):
-        return _decimal(column.precision, column.scale, scale)
+        return _decimal_column(column.precision, column.scale, scale)
     if column == NEW:
-        return _decimal(digits, scale)
+        return _decimal_column(digits, scale)
     if column == pa.string():  # text holds any number of digits
-        return Declared(column, lambda value: str(_number(value, scale)))
-    return Declared(NEW, lambda value: _number(value, scale))  # the caller converts it to the declared type
+        return Declared(column, lambda value: str(_parse_decimal(value, scale)))
+    return Declared(NEW, lambda value: _parse_decimal(value, scale))  # the caller converts it to the declared type

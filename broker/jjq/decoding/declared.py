@@ -41,22 +41,22 @@ NEW = pa.null()  # the type of a column that the table does not have yet
 
 
 def struct_of(fields: dict[str, Declared]) -> Declared:
-    fixes = {name: each.fix for name, each in fields.items() if each.fix is not AS_IS}
+    fixes = {name: field.fix for name, field in fields.items() if field.fix is not AS_IS}
 
     def fix(value: dict[str, Any]) -> dict[str, Any]:
         for name, fix_field in fixes.items():
-            if (each := value.get(name)) is not None:
-                value[name] = fix_field(each)
+            if (field_value := value.get(name)) is not None:
+                value[name] = fix_field(field_value)
         return value
 
     if not fields:
         return AS_JSON
-    return Declared(pa.struct([(name, each.type) for name, each in fields.items()]), fix if fixes else AS_IS)
+    return Declared(pa.struct([(name, field.type) for name, field in fields.items()]), fix if fixes else AS_IS)
 
 
 def list_of(item: Declared) -> Declared:
     def fix(value: Any) -> Any:
-        return [None if each is None else item.fix(each) for each in value] if type(value) is list else value
+        return [None if element is None else item.fix(element) for element in value] if type(value) is list else value
 
     return Declared(pa.list_(item.type), AS_IS if item.fix is AS_IS else fix)
 
@@ -73,11 +73,11 @@ def field_type(column: pa.DataType, name: str) -> pa.DataType:
     """A column that is not a struct holds the whole value, so its type also applies to the parts."""
     if not pa.types.is_struct(column):
         return column
-    wanted = name.lower(), column_name(name).lower()
+    spellings = name.lower(), column_name(name).lower()
     return (
         column[name].type
         if column.get_field_index(name) >= 0
-        else next((each.type for each in column if each.name.lower() in wanted), NEW)
+        else next((field.type for field in column if field.name.lower() in spellings), NEW)
     )
 
 
@@ -89,5 +89,5 @@ def unscaled(data: bytes, scale: int) -> Decimal:
 def top_level(kind: pa.StructType) -> pa.Schema:
     """The columns of a record. Its integers are provisional, since a later version may make them doubles."""
     fields = [field.with_name(column_name(field.name)) for field in kind]
-    integers = {path: each for path, each in leaves(fields).items() if pa.types.is_integer(innermost(each.type))}
-    return replaced(fields, {path: marked(each, True) for path, each in integers.items()})
+    integers = {path: leaf for path, leaf in leaves(fields).items() if pa.types.is_integer(innermost(leaf.type))}
+    return replaced(fields, {path: marked(leaf, True) for path, leaf in integers.items()})

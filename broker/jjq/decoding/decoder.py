@@ -84,7 +84,7 @@ class Decoder:
         return ProtobufFormat(self._settings, self._registry, self.field_names, self.history, self._ignore_new)
 
     @property
-    def _binary(self) -> AvroFormat | ProtobufFormat:
+    def _binary_format(self) -> AvroFormat | ProtobufFormat:
         return self._protobuf if self._avro is None or self._settings.format == PROTOBUF else self._avro
 
     def decode(
@@ -105,11 +105,11 @@ class Decoder:
         their registered schemas.
         """
         rules = key if isinstance(key, Rules) else Rules(key)
-        size = None if max_bytes is None else SizeLimit(values, max_bytes)
-        rows = Rows(schema, rules, self._max_columns, self._converters, self._rescue, size)
+        size_limit = None if max_bytes is None else SizeLimit(values, max_bytes)
+        rows = Rows(schema, rules, self._max_columns, self._converters, self._rescue, size_limit)
         indices = pc.arange(0, len(values))
         if self._schema_finder is not None and topics is not None:
-            rows.find_json_schemas = functools.partial(self._json_schemas, values, headers, topics, rows.warnings)
+            rows.find_json_schemas = functools.partial(self._find_json_schemas, values, headers, topics, rows.warnings)
         topics = pa.nulls(len(values), pa.string()) if topics is None else topics
         headers = headers if self._registry else None
         values = values if self._is_json else framed(values, headers, VALUE_HEADER)
@@ -119,27 +119,27 @@ class Decoder:
         if self._is_json:
             self._json.read(values, indices, rows)
         else:
-            self._binary.read(values, indices, rows, _subjects(topics, "value", self._subject))
+            self._binary_format.read(values, indices, rows, _subjects_of(topics, "value", self._subject))
         if rules.key and keys is not None:
             keys = framed(keys, headers, KEY_HEADER) if rows.deletes else keys
             self._add_deletes(rows, match_names(rules.key, rows.schema.names), keys, topics)
-            return _with_keys(rows.finish(), match_names(rules.key, rows.schema.names))
+            return _reject_null_keys(rows.finish(), match_names(rules.key, rows.schema.names))
         rows.rejected |= dict.fromkeys(rows.deletes, "a null value is a delete, but the table has no key")
         return rows.finish()
 
-    def _json_schemas(
+    def _find_json_schemas(
         self, values: pa.Array, headers: pa.Array | None, topics: pa.Array, warnings: list[str], indices: list[int]
     ) -> list[Subschema]:
         """Returns the JSON Schemas of the records at some indices, and adds a warning if one is unusable."""
         assert self._schema_finder is not None
         prefixes = self.prefixes(values.take(indices), None if headers is None else headers.take(indices))
-        subjects = _subjects(topics.take(indices), "value", self._subject)
+        subjects = _subjects_of(topics.take(indices), "value", self._subject)
         distinct_prefixes = set(zip(prefixes.to_pylist(), subjects, strict=True))
         return self._schema_finder.find(distinct_prefixes, warnings)
 
     def value(self, data: bytes, subject: str) -> Any:
         """One Avro or Protobuf value, for display. Raises ValueError or RegistryUnavailable."""
-        return self._binary.value(data, subject)
+        return self._binary_format.value(data, subject)
 
     def end_batch(self) -> None:
         """Forgets which schemas the registry lacked. Until then, decoding a batch again treats them as still unknown."""
@@ -151,19 +151,19 @@ class Decoder:
     def infer(self, values: pa.Array, schema: pa.Schema, rules: Rules) -> pa.Schema:
         """Extends a schema under which nothing is stored. A column of times can therefore still become text."""
         for _ in range(_INFERENCE_PASSES):
-            found = self.decode(values, schema, rules)
-            schema = found.schema
-            misfits = list(found.rejected)
+            decoded_batch = self.decode(values, schema, rules)
+            schema = decoded_batch.schema
+            misfits = list(decoded_batch.rejected)
             if self._rescue:
-                misfits += found.indices.filter(found.columns[-1].is_valid()).to_pylist()
+                misfits += decoded_batch.indices.filter(decoded_batch.columns[-1].is_valid()).to_pylist()
             if not misfits:
                 break
             values = values.take(sorted(misfits))
-            both = [schema, self.decode(values, NO_COLUMNS, rules).schema]
-            wider = leaves(common_schema(both, exact_names=self._rescue, to_text=False))
-            times = [path for path, each in leaves(schema).items() if pa.types.is_temporal(innermost(each.type))]
-            schema = replaced(schema, {path: wider[path] for path in times if path in wider})
-            if schema == found.schema:
+            schemas = [schema, self.decode(values, NO_COLUMNS, rules).schema]
+            wider_leaves = leaves(common_schema(schemas, exact_names=self._rescue, to_text=False))
+            time_paths = [path for path, leaf in leaves(schema).items() if pa.types.is_temporal(innermost(leaf.type))]
+            schema = replaced(schema, {path: wider_leaves[path] for path in time_paths if path in wider_leaves})
+            if schema == decoded_batch.schema:
                 break
         return schema
 
@@ -171,12 +171,12 @@ class Decoder:
         """Combines the results of `infer`. With `rescue`, earlier schemas have priority under the column limit."""
         if not self._rescue:
             return common_schema(schemas)
-        schemas = [pa.schema(field for field in each if field.name != RESCUED.name) for each in schemas]
-        common = common_schema(schemas, exact_names=True)
-        present = leaves(common)
-        paths = [path for each in schemas for path in leaves(each) if path in present]
+        schemas = [pa.schema(field for field in schema if field.name != RESCUED.name) for schema in schemas]
+        merged_schema = common_schema(schemas, exact_names=True)
+        merged_leaves = leaves(merged_schema)
+        paths = [path for schema in schemas for path in leaves(schema) if path in merged_leaves]
         limit = max([self._max_columns, *map(width, schemas)])  # a key may exceed the limit
-        return pa.schema(only_leaves(common, set(list(dict.fromkeys(paths))[:limit])))
+        return pa.schema(only_leaves(merged_schema, set(list(dict.fromkeys(paths))[:limit])))
 
     def subject_columns(self, subject: str, schema: pa.Schema = NO_COLUMNS) -> pa.Schema:
         """The columns of all versions of a subject in the registry. Raises InvalidArgument or RegistryUnavailable."""
@@ -193,19 +193,19 @@ class Decoder:
 
     def prefixes(self, values: pa.Array, headers: pa.Array | None) -> pa.Array:
         """The bytes that name each value's schema and message type."""
-        cut = self._protobuf.frame_of if self._settings.format == PROTOBUF else prefix_of
-        found = []
-        starts = pc.binary_slice(framed(values, headers, VALUE_HEADER), 0, _MAX_PREFIX_BYTES)
-        for data in starts.fill_null(b"").to_pylist():
+        cut_prefix = self._protobuf.frame_of if self._settings.format == PROTOBUF else prefix_of
+        prefixes = []
+        leading_bytes = pc.binary_slice(framed(values, headers, VALUE_HEADER), 0, _MAX_PREFIX_BYTES)
+        for data in leading_bytes.fill_null(b"").to_pylist():
             try:
-                found.append(cut(data))
+                prefixes.append(cut_prefix(data))
             except ValueError:
-                found.append(b"")
-        return pa.array(found, pa.binary())
+                prefixes.append(b"")
+        return pa.array(prefixes, pa.binary())
 
     def prefix_columns(self, prefixes: Sequence[bytes], topics: pa.Array, schema: pa.Schema = NO_COLUMNS) -> pa.Schema:
         """The columns of the values that start with these bytes, ignoring those that name no usable schema."""
-        return self._columns_of(list(zip(prefixes, _subjects(topics, "value"), strict=True)), schema)
+        return self._columns_of(list(zip(prefixes, _subjects_of(topics, "value"), strict=True)), schema)
 
     def _columns_of(self, prefixes: Sequence[tuple[bytes, str | None]], schema: pa.Schema) -> pa.Schema:
         """A `schema` with columns stays as it is, and only `field_names` learns which fields belong to them."""
@@ -220,7 +220,7 @@ class Decoder:
             try:
                 if len(schema) and self._settings.format == PROTOBUF and self._registry is not None:
                     self._protobuf.learn_names(prefix, subject, schema)
-                declare(self._binary.columns(prefix, subject, rows.schema))
+                declare(self._binary_format.columns(prefix, subject, rows.schema))
             except ValueError as error:
                 problem = error
         if problem and not len(rows.schema):
@@ -232,15 +232,17 @@ class Decoder:
             return
         from_text = functools.partial(KeyFormat(rows.schema, key).columns_of, schema=rows.schema)
         deletes = {}
-        order = sorted(rows.deletes)
-        given = list(zip(keys.take(order).to_pylist(), _subjects(topics.take(order), "key"), strict=True))
+        indices = sorted(rows.deletes)
+        keys_and_subjects = list(
+            zip(keys.take(indices).to_pylist(), _subjects_of(topics.take(indices), "key"), strict=True)
+        )
         if self._registry is not None:
-            self._registry.expect(each for each in given if each[0])
-        for index, (data, subject) in zip(order, given, strict=True):
+            self._registry.expect(pair for pair in keys_and_subjects if pair[0])
+        for index, (data, subject) in zip(indices, keys_and_subjects, strict=True):
             try:
                 if data is None:
                     raise ValueError("the record has no key")
-                deletes[index] = self._key_columns(data, subject, key, rows.schema, from_text) | {DELETED: True}
+                deletes[index] = self._decode_key(data, subject, key, rows.schema, from_text) | {DELETED: True}
             except MissingExtra:
                 raise
             except RECORD_ERRORS as error:
@@ -251,7 +253,7 @@ class Decoder:
         keeps_key_types = self._settings.format == PROTOBUF and any(name.lower() in declared_integers for name in key)
         rows.add_objects(deletes, infers=not keeps_key_types)
 
-    def _framed_key(self, data: bytes, subject: str | None, columns: list[pa.Field]) -> Any:
+    def _decode_framed_key(self, data: bytes, subject: str | None, columns: list[pa.Field]) -> Any:
         """Decode a key that has a schema ID. The registry gives its format, which may differ from the values'."""
         if self._registry is not None and self._avro is not None:
             try:
@@ -269,14 +271,14 @@ class Decoder:
             data = data[prefix_bytes:]
         return self._json.key(data)
 
-    def _key_columns(
+    def _decode_key(
         self, data: bytes, subject: str | None, key: list[str], schema: pa.Schema, from_text: Any
     ) -> dict[str, Any]:
         """Reads a key by its schema ID, as JSON, as Connect's struct, or else as text."""
         kind = schema.field(key[0]).type
         value = None
         if data[:1] == b"\0" and (self._avro is not None or kind != pa.binary()):
-            value = self._framed_key(data, subject, list(map(schema.field, key)))
+            value = self._decode_framed_key(data, subject, list(map(schema.field, key)))
         elif self._settings.format == PROTOBUF and kind != pa.binary() and b"" < data[:1] < b" ":
             raise ValueError("it looks like a Protobuf message, which needs a schema ID to be a key")
         elif data[:1] in (b"{", b'"'):
@@ -289,31 +291,31 @@ class Decoder:
                 return {key[0]: data.decode() if kind != pa.bool_() else from_text(data)[key[0]]}
             return dict(from_text(data))
         if type(value) is dict:
-            named = dict(zip(match_names(list(map(column_name, value)), key), value.values(), strict=True))
-            if named.keys() >= set(key):
-                return {name: named[name] for name in key}
+            key_values = dict(zip(match_names(list(map(column_name, value)), key), value.values(), strict=True))
+            if key_values.keys() >= set(key):
+                return {name: key_values[name] for name in key}
         if len(key) > 1 or (type(value) is dict) != pa.types.is_struct(kind):
             raise ValueError("it does not have these fields")
         return {key[0]: value}
 
 
-def _subjects(topics: pa.Array, part: str, given: str | None = None) -> list[str | None]:
+def _subjects_of(topics: pa.Array, suffix: str, fixed_subject: str | None = None) -> list[str | None]:
     """The subject of each record's key or value, as Confluent's serializers name it by default."""
-    names = {each: given or (each and f"{each}-{part}") for each in topics.unique().to_pylist()}
+    names = {topic: fixed_subject or (topic and f"{topic}-{suffix}") for topic in topics.unique().to_pylist()}
     return [*names.values()] * len(topics) if len(names) == 1 else list(map(names.get, topics.to_pylist()))
 
 
-def _with_keys(decoded: Decoded, key: list[str]) -> Decoded:
+def _reject_null_keys(decoded: Decoded, key: list[str]) -> Decoded:
     """Rejects the rows whose key is null or has a null field."""
     is_envelope = {"op", "source"} <= set(decoded.schema.names) and {"before", "after"} & set(decoded.schema.names)
     advice = "; for Debezium's envelope, use a pipe with the format debezium" if is_envelope else ""
     for name in key:
         index = decoded.schema.get_field_index(name)
-        present = _is_complete(decoded.columns[index] if index >= 0 else pa.nulls(len(decoded.indices)))
-        decoded = decoded.only(present, f"key column {name!r} is null or missing{advice}")
+        has_key = _is_complete(decoded.columns[index] if index >= 0 else pa.nulls(len(decoded.indices)))
+        decoded = decoded.only(has_key, f"key column {name!r} is null or missing{advice}")
     return decoded
 
 
 def _is_complete(column: pa.Array) -> pa.Array:
-    parts = column.flatten() if pa.types.is_struct(column.type) else []
-    return functools.reduce(pc.and_, map(_is_complete, parts), column.is_valid())
+    children = column.flatten() if pa.types.is_struct(column.type) else []
+    return functools.reduce(pc.and_, map(_is_complete, children), column.is_valid())

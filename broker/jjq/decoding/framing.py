@@ -44,8 +44,8 @@ def framed(data: pa.Array, headers: pa.Array | None, name: str) -> pa.Array:
     names, values = headers.flatten().flatten()
     if not (is_id := pc.equal(names, name)).true_count:
         return data
-    owners = pc.list_parent_indices(headers).filter(is_id)[::-1]
+    record_indices = pc.list_parent_indices(headers).filter(is_id)[::-1]
     ids = values.filter(is_id)[::-1].dictionary_encode()
     prefixes = pa.array(map(header_prefix, ids.dictionary.to_pylist()), pa.binary()).take(ids.indices)
-    prefixes = prefixes.take(pc.index_in(pc.arange(0, len(data)), owners))
+    prefixes = prefixes.take(pc.index_in(pc.arange(0, len(data)), record_indices))
     return pc.binary_join_element_wise(prefixes.fill_null(b""), data, b"")

@@ -23,14 +23,14 @@ _NONE = pa.null()
 _OBJECT = pa.struct([])
 _LIST = pa.list_(pa.null())
 _NUMBER = pa.int64()
-_LOCAL = pa.timestamp("us")
+_LOCAL_TIME = pa.timestamp("us")
 _KINDS = {bool: pa.bool_(), dict: _OBJECT, list: _LIST, bytes: pa.binary(), date: pa.date32(), time: TIME}
 _KINDS |= dict.fromkeys((int, Decimal, SpelledNumber, float), _NUMBER)
 _SCALES = (0, 2, 6, 12, 19)  # few steps, because each one changes the schema
 _INT64_DIGITS = 19
 _EMPTY_OBJECT = pa.map_(pa.string(), _NONE)
 # The types that a JSON string can become. Each can hold the values of the types after it.
-_TEXTS = (pa.string(), TIMESTAMP, _LOCAL, pa.date32())
+_TEXT_TYPES = (pa.string(), TIMESTAMP, _LOCAL_TIME, pa.date32())
 _MAP_NAMES = 50  # an object with fewer names is never a map
 
 
@@ -45,9 +45,9 @@ def width(fields: Iterable[pa.Field]) -> int:
     """The number of columns, counting each nested field."""
     return sum(
         1
-        if not each.type.num_fields or is_placeholder(each)
-        else width(map(each.type.field, range(each.type.num_fields)))
-        for each in fields
+        if not field.type.num_fields or is_placeholder(field)
+        else width(map(field.type.field, range(field.type.num_fields)))
+        for field in fields
     )
 
 
@@ -55,62 +55,64 @@ def grown_fields(
     fields: Iterable[pa.Field], objects: Sequence[dict[str, Any]], choices: Choices, depth: int = 0
 ) -> list[pa.Field]:
     """The fields with those that the objects add. A name that has only nulls adds none."""
-    found = {field.name: field for field in fields}
-    spellings = {name.lower(): name for name in found}
+    fields_by_name = {field.name: field for field in fields}
+    spellings = {name.lower(): name for name in fields_by_name}
     columns: dict[str, list[Any]] = {}
-    for each in objects:
-        for name, value in each.items():
+    for row in objects:
+        for name, value in row.items():
             if value is not None:
-                columns.setdefault(name if name in found else spellings.setdefault(name.lower(), name), []).append(
-                    value
-                )
+                columns.setdefault(
+                    name if name in fields_by_name else spellings.setdefault(name.lower(), name), []
+                ).append(value)
     for name, values in columns.items():
-        field = found.get(name)
+        field = fields_by_name.get(name)
         if field is None or is_inferred(field):
             kind = _NONE if field is None else known_type(field)
-            kind = _grown(kind, values, True, choices, depth + 1)
+            kind = _grow_type(kind, values, True, choices, depth + 1)
             is_new = field is None or is_placeholder(field)
-            found[name] = inferred_field(name, kind) if is_new else found[name].with_type(kind)
+            fields_by_name[name] = inferred_field(name, kind) if is_new else fields_by_name[name].with_type(kind)
         else:
-            found[name] = field.with_type(_grown(field.type, values, False, choices, depth + 1))
-    return list(found.values())
+            fields_by_name[name] = field.with_type(_grow_type(field.type, values, False, choices, depth + 1))
+    return list(fields_by_name.values())
 
 
 def inferred_field(name: str, kind: pa.DataType) -> pa.Field:
-    inner = innermost(kind)
-    field = pa.field(name, with_innermost(kind, pa.string()) if inner == _NONE else kind)
-    return marked(field, inner in (_NONE, _NUMBER, pa.float64(), TIMESTAMP))
+    leaf_type = innermost(kind)
+    field = pa.field(name, with_innermost(kind, pa.string()) if leaf_type == _NONE else kind)
+    return marked(field, leaf_type in (_NONE, _NUMBER, pa.float64(), TIMESTAMP))
 
 
-def _grown(kind: pa.DataType, given: Iterable[Any], inferred: bool, choices: Choices, depth: int) -> pa.DataType:
+def _grow_type(
+    kind: pa.DataType, raw_values: Iterable[Any], inferred: bool, choices: Choices, depth: int
+) -> pa.DataType:
     """Return a type that extends `kind` to hold the given values.
 
     A part that has no value to go by, such as the items of empty lists, has the type `null`.
     """
-    values = [value for value in given if value is not None]
+    values = [value for value in raw_values if value is not None]
     if depth > MAX_DEPTH:
         raise SchemaMismatch(f"the value has more than {MAX_DEPTH} levels of nesting")
     if kind == _NONE and values:
-        kind = _first_type(values, choices.has_zone)
+        kind = _majority_type(values, choices.has_zone)
     if pa.types.is_struct(kind) or kind == _EMPTY_OBJECT:
-        known = list(kind) if pa.types.is_struct(kind) else []
+        old_fields = list(kind) if pa.types.is_struct(kind) else []
         values = [value for value in values if type(value) is dict]
-        if known or not (choices.maps and _has_data_as_names(values)):
-            fields = grown_fields(known, values, choices, depth)
+        if old_fields or not (choices.maps and _has_data_as_names(values)):
+            fields = grown_fields(old_fields, values, choices, depth)
             return pa.struct(fields) if fields else _EMPTY_OBJECT
         kind = _EMPTY_OBJECT
     if pa.types.is_list(kind):
         items = (item for value in values if type(value) is list for item in value)
-        item_type = _grown(kind.value_type, items, inferred, choices, depth + 1)
+        item_type = _grow_type(kind.value_type, items, inferred, choices, depth + 1)
         return pa.list_(kind.value_field.with_type(item_type))
     if pa.types.is_map(kind):
         items = (item for value in values for _, item in entries_of(value) or ())
-        item_type = _grown(kind.item_type, items, inferred, choices, depth + 2)
+        item_type = _grow_type(kind.item_type, items, inferred, choices, depth + 2)
         return pa.map_(kind.key_field, kind.item_field.with_type(item_type))
     if inferred and kind == _NUMBER and _number_type(values) == pa.float64():
         return pa.float64()
     if pa.types.is_integer(kind) or pa.types.is_decimal(kind):
-        return _widened(kind, [number for number in map(as_number, values) if number is not None])
+        return _widen_number(kind, [number for number in map(as_number, values) if number is not None])
     if kind == pa.float32():
         exact_up_to = 1 << 24  # a float32 holds every integer up to this
         if not all(-exact_up_to <= (as_number(value) or 0) <= exact_up_to for value in values):
@@ -119,31 +121,31 @@ def _grown(kind: pa.DataType, given: Iterable[Any], inferred: bool, choices: Cho
 
 
 def _kind_of(value: Any) -> pa.DataType:
-    if type(value) is str and (parsed := parse_time(value)) and not may_be_range(value):
-        value = parsed
+    if type(value) is str and (parsed_time := parse_time(value)) and not may_be_range(value):
+        value = parsed_time
     if type(value) is datetime:
-        return _LOCAL if value.tzinfo is None else TIMESTAMP
+        return _LOCAL_TIME if value.tzinfo is None else TIMESTAMP
     return _KINDS.get(type(value), pa.string())
 
 
-def _first_type(values: Sequence[Any], has_zone: bool) -> pa.DataType:
+def _majority_type(values: Sequence[Any], has_zone: bool) -> pa.DataType:
     """The type of most values, so that a stray one does not decide it."""
     counts = Counter({pa.string(): 0}) + Counter(map(_kind_of, values))
-    if counts[TIMESTAMP] or counts[_LOCAL]:
-        is_zoned = counts[TIMESTAMP] >= (1 if has_zone else counts[_LOCAL])
-        winner = TIMESTAMP if is_zoned else _LOCAL
-        counts[winner] += sum(counts.pop(kind, 0) for kind in _TEXTS[1:] if kind != winner)
+    if counts[TIMESTAMP] or counts[_LOCAL_TIME]:
+        is_zoned = counts[TIMESTAMP] >= (1 if has_zone else counts[_LOCAL_TIME])
+        winner = TIMESTAMP if is_zoned else _LOCAL_TIME
+        counts[winner] += sum(counts.pop(kind, 0) for kind in _TEXT_TYPES[1:] if kind != winner)
     kind = max([pa.string(), *counts], key=counts.__getitem__)
     return _number_type(values) if kind == _NUMBER else kind
 
 
 def _number_type(values: Sequence[Any]) -> pa.DataType:
-    if not any(isinstance(each, (Decimal, float)) for each in values):
+    if not any(isinstance(value, (Decimal, float)) for value in values):
         return _NUMBER
-    exact = [each for each in values if type(each) in (int, Decimal, SpelledNumber)]
-    if all(fits_double(Decimal(each)) for each in exact if len(str(each)) > 15):
+    exact_numbers = [value for value in values if type(value) in (int, Decimal, SpelledNumber)]
+    if all(fits_double(Decimal(number)) for number in exact_numbers if len(str(number)) > 15):
         return pa.float64()
-    kind = _widened(pa.decimal128(1), exact)
+    kind = _widen_number(pa.decimal128(1), exact_numbers)
     return pa.float64() if kind == pa.decimal128(1) else kind
 
 
@@ -151,32 +153,34 @@ def _has_data_as_names(objects: Sequence[dict[str, Any]]) -> bool:
     """Whether the objects have many names, few of which repeat, and values of one kind."""
     if not objects or len(set().union(*objects)) <= max(_MAP_NAMES, 3 * max(map(len, objects))):
         return False
-    values = [value for each in objects for value in each.values()]
-    while values and all(type(each) is list for each in values if each is not None):
-        values = [item for each in values for item in each or ()]
-    return len({_KINDS.get(type(each)) for each in values if each is not None}) == 1
+    values = [value for mapping in objects for value in mapping.values()]
+    while values and all(type(value) is list for value in values if value is not None):
+        values = [item for value in values for item in value or ()]
+    return len({_KINDS.get(type(value)) for value in values if value is not None}) == 1
 
 
-def _widened(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.DataType:
+def _widen_number(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.DataType:
     """An int64 widens to a decimal, since a double would round some values. Numbers that none holds are ignored."""
     if pa.types.is_integer(kind):
         limit = 1 << (kind.bit_width - 1)
-        numbers = [each for each in numbers if not (-limit <= each < limit and each == int(each))]
+        numbers = [number for number in numbers if not (-limit <= number < limit and number == int(number))]
         if not numbers:
             return kind
         if kind != _NUMBER:
-            return _widened(_NUMBER, numbers)
+            return _widen_number(_NUMBER, numbers)
     scale = getattr(kind, "scale", 0)
-    whole = kind.precision - scale if pa.types.is_decimal(kind) else _INT64_DIGITS
-    for number in (Decimal(each) for each in numbers if each):
+    integer_digits = kind.precision - scale if pa.types.is_decimal(kind) else _INT64_DIGITS
+    for number in (Decimal(value) for value in numbers if value):
         _, digits, exponent = number.as_tuple()
-        before = max(whole, number.adjusted() + 1)
-        after = max(scale, len(bytes(digits).rstrip(b"\0")) - len(digits) - int(exponent))
-        if (before, after) != (whole, scale) and before + after <= MAX_DIGITS:
-            step = next((each for each in _SCALES if each >= after > scale), after)
-            whole = before
-            scale = min(step, MAX_DIGITS - before)
-            kind = pa.decimal128(whole + scale, scale)
+        needed_digits = max(integer_digits, number.adjusted() + 1)
+        needed_scale = max(scale, len(bytes(digits).rstrip(b"\0")) - len(digits) - int(exponent))
+        if (needed_digits, needed_scale) != (integer_digits, scale) and needed_digits + needed_scale <= MAX_DIGITS:
+            rounded_scale = next(
+                (candidate for candidate in _SCALES if candidate >= needed_scale > scale), needed_scale
+            )
+            integer_digits = needed_digits
+            scale = min(rounded_scale, MAX_DIGITS - needed_digits)
+            kind = pa.decimal128(integer_digits + scale, scale)
     return kind
 
 
@@ -194,25 +198,25 @@ def common_schema(schemas: Iterable[pa.Schema], *, exact_names: bool = False, to
             if exact_names and namesakes and namesakes[0].name != field.name:
                 continue
             namesakes.append(field)
-        merged = []
+        merged_fields = []
         for namesakes in by_name.values():
-            kind = common(map(known_type, namesakes))
-            merged.append(inferred_field(namesakes[0].name, kind))
-        return merged
+            kind = common_type(map(known_type, namesakes))
+            merged_fields.append(inferred_field(namesakes[0].name, kind))
+        return merged_fields
 
-    def common(given: Iterable[pa.DataType]) -> pa.DataType:
-        kinds = [kind for kind in given if kind != _NONE]
+    def common_type(candidates: Iterable[pa.DataType]) -> pa.DataType:
+        kinds = [kind for kind in candidates if kind != _NONE]
         if not kinds:
             return _NONE
-        first = _preferred_type(kinds) if to_text else kinds[0]
-        if pa.types.is_list(first):
-            return pa.list_(common(kind.value_type for kind in kinds if pa.types.is_list(kind)))
-        if not pa.types.is_nested(first):
-            return _common_scalar(first, kinds)
+        main_type = _preferred_type(kinds) if to_text else kinds[0]
+        if pa.types.is_list(main_type):
+            return pa.list_(common_type(kind.value_type for kind in kinds if pa.types.is_list(kind)))
+        if not pa.types.is_nested(main_type):
+            return _common_scalar(main_type, kinds)
         fields = [field for struct in filter(pa.types.is_struct, kinds) for field in struct]
         items = [kind.item_type for kind in kinds if pa.types.is_map(kind) and kind != _EMPTY_OBJECT]
         if items:
-            return pa.map_(pa.string(), common([*items, *map(known_type, fields)]))
+            return pa.map_(pa.string(), common_type([*items, *map(known_type, fields)]))
         return pa.struct(common_fields(fields)) if fields else _EMPTY_OBJECT
 
     return pa.schema(common_fields(field for schema in schemas for field in schema))
@@ -223,23 +227,23 @@ def _preferred_type(kinds: list[pa.DataType]) -> pa.DataType:
     for kind in kinds:
         if pa.types.is_nested(kind):
             return kind
-    has_text = any(kind in _TEXTS for kind in kinds)
-    has_only_times = all(kind in _TEXTS and kind != pa.string() for kind in kinds)
+    has_text = any(kind in _TEXT_TYPES for kind in kinds)
+    has_only_times = all(kind in _TEXT_TYPES and kind != pa.string() for kind in kinds)
     if has_text and not has_only_times:
         return pa.string()
     return kinds[0]
 
 
-def _common_scalar(first: pa.DataType, kinds: list[pa.DataType]) -> pa.DataType:
-    """Widen `first` to hold those of `kinds` that are related to it."""
+def _common_scalar(main_type: pa.DataType, kinds: list[pa.DataType]) -> pa.DataType:
+    """Widen `main_type` to hold those of `kinds` that are related to it."""
     numbers = [
         kind for kind in kinds if pa.types.is_integer(kind) or pa.types.is_decimal(kind) or pa.types.is_floating(kind)
     ]
-    if first in numbers:
+    if main_type in numbers:
         if pa.float64() in kinds:
             return pa.float64()
         columns = [pa.schema({"number": kind}) for kind in numbers]
         return functools.reduce(merge_schemas, columns).field(0).type
-    if first in _TEXTS:  # these are listed widest first
-        return next(kind for kind in _TEXTS if kind in (first, *kinds))
-    return first
+    if main_type in _TEXT_TYPES:  # these are listed widest first
+        return next(kind for kind in _TEXT_TYPES if kind in (main_type, *kinds))
+    return main_type

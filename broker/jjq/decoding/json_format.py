@@ -26,7 +26,7 @@ _PARSER = json.JSONDecoder(parse_float=json_number, object_pairs_hook=unique)
 _FIRST_ROWS = 10_000  # from which a new schema is inferred
 _CHUNK_ROWS = 500  # that are converted one by one because of an unusual record
 _BULK_BYTES = 4096  # a smaller batch is converted row by row, because the bulk parser is slow to start
-_MAX_EMPTY = 1000
+_MAX_NULL_FIELDS = 1000
 # Matches each fraction that an inferred double may refuse: one with over 17 digits, or a large or tiny one.
 _LONG_FRACTION = r"[:,\[]\s*-?(?:{})".format(
     "|".join(
@@ -38,18 +38,18 @@ _LONG_FRACTION = r"[:,\[]\s*-?(?:{})".format(
 
 class JsonFormat:
     def __init__(self) -> None:
-        self._connect = ConnectSchemas()
-        self._empty: set[str] = set()  # fields that have no column because they have always been null
+        self._connect_schemas = ConnectSchemas()
+        self._null_fields: set[str] = set()  # fields that have no column because they have always been null
 
     def key(self, data: bytes) -> Any:
         """The value of a key that has this format. Raises ValueError."""
         if data.startswith(bytes(PREFIX_BYTES)):  # no schema has the ID 0, and a number's last bytes may be digits
             raise ValueError("it is binary, not text or JSON")
-        value = _parse(data)
-        return self._connect.unwrap(value)[1] if is_envelope(value) else value
+        value = _parse_json(data)
+        return self._connect_schemas.unwrap(value)[1] if is_envelope(value) else value
 
     def read(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
-        self._connect.use_table(rows.schema)
+        self._connect_schemas.use_table(rows.schema)
         if values.nbytes >= _BULK_BYTES and self._read_in_bulk(values, indices, rows):
             return
         start = 0
@@ -62,14 +62,14 @@ class JsonFormat:
 
     def _read_each(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
         objects = {}
-        declared = list[pa.Schema]()
+        declared_schemas = list[pa.Schema]()
         for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
             try:
-                value = _parse(data)
+                value = _parse_json(data)
                 if is_envelope(value):
-                    schema, value = self._connect.unwrap(value)
-                    if schema is not None and not any(schema is each for each in declared):
-                        declared.append(schema)
+                    schema, value = self._connect_schemas.unwrap(value)
+                    if schema is not None and not any(schema is seen_schema for seen_schema in declared_schemas):
+                        declared_schemas.append(schema)
                         rows.declare(schema)
                 if type(value) is dict:
                     objects[index] = value
@@ -80,65 +80,70 @@ class JsonFormat:
             except RECORD_ERRORS as error:
                 rows.reject(index, error)
         rows.add_objects(objects)
-        if len(empty := self._empty.union(*objects.values()).difference(rows.schema.names)) <= _MAX_EMPTY:
-            self._empty = {name for name in empty if name.isprintable()}
+        null_names = self._null_fields.union(*objects.values()).difference(rows.schema.names)
+        if len(null_names) <= _MAX_NULL_FIELDS:
+            self._null_fields = {name for name in null_names if name.isprintable()}
 
     def _read_in_bulk(self, values: pa.Array, indices: pa.Array, rows: Rows) -> bool:
         schema = rows.schema
         converters = rows.converters
         if not len(schema) or not len(values) or {"schema", "payload"}.issubset(schema.names):
             return False
-        inferred = {path: innermost(each.type) for path, each in leaves(schema).items() if is_inferred(each)}
-        placeholders = [path for path, kind in inferred.items() if kind == pa.string()]
-        if pa.float64() in inferred.values() and pc.any(pc.match_substring_regex(values, _LONG_FRACTION)).as_py():
+        inferred_types = {path: innermost(leaf.type) for path, leaf in leaves(schema).items() if is_inferred(leaf)}
+        placeholders = [path for path, kind in inferred_types.items() if kind == pa.string()]
+        if pa.float64() in inferred_types.values() and pc.any(pc.match_substring_regex(values, _LONG_FRACTION)).as_py():
             return False
         if pc.all(pc.starts_with(values, "\0")).as_py():
             values = pc.binary_replace_slice(values, 0, PREFIX_BYTES, b"")
         if values[0].as_py().endswith(b"\n"):
             values = pc.ascii_rtrim(values.view(pa.string()), "\r\n").view(pa.binary())
-        empty = [pa.field(name, pa.null()) for name in self._empty.difference(schema.names)]
-        epochs = [each.with_type(pa.int64()) if pa.types.is_timestamp(each.type) else each for each in schema]
-        needs_zones = any(map(pa.types.is_timestamp, inferred.values()))
-        for fields in [epochs] * (converters.epoch_unit is not None) + [list(schema)]:
-            columns = parse_objects(values, pa.schema(fields + empty), functools.partial(_times, rows, needs_zones))
+        null_fields = [pa.field(name, pa.null()) for name in self._null_fields.difference(schema.names)]
+        epoch_fields = [field.with_type(pa.int64()) if pa.types.is_timestamp(field.type) else field for field in schema]
+        needs_zones = any(map(pa.types.is_timestamp, inferred_types.values()))
+        for fields in [epoch_fields] * (converters.epoch_unit is not None) + [list(schema)]:
+            columns = parse_objects(
+                values, pa.schema(fields + null_fields), functools.partial(_parse_times, rows, needs_zones)
+            )
             if columns is not None:
                 with contextlib.suppress(SchemaMismatch, *RECORD_ERRORS):
-                    typed = [
-                        each if each.type == field.type else _from_epoch(each, field.type, converters)
-                        for each, field in zip(columns, schema, strict=False)
+                    typed_columns = [
+                        column if column.type == field.type else _from_epoch(column, field.type, converters)
+                        for column, field in zip(columns, schema, strict=False)
                     ]
-                    if not all(can_replace(typed[schema.names.index(path[0])], path[1:]) for path in placeholders):
+                    if not all(
+                        can_replace(typed_columns[schema.names.index(path[0])], path[1:]) for path in placeholders
+                    ):
                         return False
-                    rows.add_table(indices, pa.Table.from_arrays(typed, schema=schema))
+                    rows.add_table(indices, pa.Table.from_arrays(typed_columns, schema=schema))
                     return True
         return False
 
 
-def _parse(data: bytes) -> Any:
+def _parse_json(data: bytes) -> Any:
     try:
         return _PARSER.decode((data[PREFIX_BYTES:] if data[:1] == b"\0" else data).decode().removeprefix("\ufeff"))
     except (ValueError, ArithmeticError) as error:
         raise ValueError(f"invalid JSON: {error}") from None
 
 
-def _times(rows: Rows, needs_zones: bool, texts: pa.Array, kind: pa.DataType) -> pa.Array:
+def _parse_times(rows: Rows, needs_zones: bool, texts: pa.Array, kind: pa.DataType) -> pa.Array:
     """Tries the common forms on a sample first, because a cast is slow to fail."""
     converters = rows.converters
     if rows.rescue and getattr(kind, "tz", None) and _may_have_ranges(texts):
         raise ValueError("possible ranges of times are rescued one by one")
     assumes_utc = getattr(kind, "tz", None) and converters.zone is None and not needs_zones
     types = [kind, pa.timestamp("us")] if assumes_utc else [kind]
-    for cut in (False, True):
-        if cut:
+    for cuts_nanoseconds in (False, True):
+        if cuts_nanoseconds:
             if rows.rescue and pc.any(pc.match_substring_regex(texts, NANOSECONDS)).as_py():
                 raise ValueError("times with nanoseconds are rescued one by one")
             texts = pc.replace_substring_regex(texts, r"(:\d\d\.\d{6})\d+", r"\1", max_replacements=1)
-        for each in types:
+        for parse_type in types:
             with contextlib.suppress(ValueError):
-                texts.slice(0, 16).cast(each)
-                return cast_times(texts, each).cast(kind)
+                texts.slice(0, 16).cast(parse_type)
+                return cast_times(texts, parse_type).cast(kind)
     convert = converters.of(kind, needs_zones)
-    return pa.array([None if each is None else convert(each) for each in texts.to_pylist()], kind)
+    return pa.array([None if text is None else convert(text) for text in texts.to_pylist()], kind)
 
 
 def _may_have_ranges(texts: pa.Array) -> bool:

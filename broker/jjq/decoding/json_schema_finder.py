@@ -30,12 +30,12 @@ class JsonSchemaFinder:
             if name is None:
                 continue
             try:
-                schemas.append(self._fetch(name))
+                schemas.append(self._fetch_schema(name))
             except RECORD_ERRORS as error:
                 warnings.append(f"new columns have inferred types, because JSON Schema {name[0]} is unusable: {error}")
         return schemas
 
-    def _fetch(self, name: SchemaName) -> Subschema:
+    def _fetch_schema(self, name: SchemaName) -> Subschema:
         """Raises ValueError if the schema is invalid, unknown or unavailable."""
         if name in self._failures:
             raise ValueError(self._failures[name])

@@ -55,9 +55,9 @@ class Subschema(NamedTuple):
                 yield Subschema(target, document, self.documents)
 
     def json_types(self) -> set[str]:
-        declared = self.keywords.get("type")
-        if declared is not None:
-            return set(map(str, declared if isinstance(declared, list) else [declared])) - {"null"}
+        type_names = self.keywords.get("type")
+        if type_names is not None:
+            return set(map(str, type_names if isinstance(type_names, list) else [type_names])) - {"null"}
         choices = self.keywords.get("enum")
         if not isinstance(choices, list):
             choices = [self.keywords.get("const")]
@@ -77,52 +77,54 @@ def parse_schema(sources: Sequence[tuple[str, str]]) -> Subschema:
 
 
 def with_registered_types(
-    inferred: pa.Schema, present: pa.Schema, schemas: Sequence[Subschema], objects: Collection[Any], rules: Rules
+    new_schema: pa.Schema, old_schema: pa.Schema, schemas: Sequence[Subschema], objects: Collection[Any], rules: Rules
 ) -> pa.Schema:
-    """Correct the fields that inference has added to the `present` columns for some objects.
+    """Correct the fields that inference has added to `old_schema` for some objects.
 
     A sequence keeps its inferred type, because times and numbers have another order as text. A key is never a double.
     """
     key_names = {name.lower() for name in rules.key}
-    corrected_fields = _correct_fields(inferred, present, _alternatives(schemas), objects)
+    corrected_fields = _correct_fields(new_schema, old_schema, _expand_alternatives(schemas), objects)
     fields = []
-    for field, corrected in zip(inferred, corrected_fields, strict=True):
+    for field, corrected_field in zip(new_schema, corrected_fields, strict=True):
         is_sequence = field.name.lower() == (rules.sequence_by or "").lower()
-        is_other_key = field.name.lower() in key_names and corrected.type != pa.string()
-        fields.append(field if is_sequence or is_other_key else corrected)
-    return _keep_earlier_types(pa.schema(fields), inferred, rules.before_rebuild)
+        is_other_key = field.name.lower() in key_names and corrected_field.type != pa.string()
+        fields.append(field if is_sequence or is_other_key else corrected_field)
+    return _keep_earlier_types(pa.schema(fields), new_schema, rules.before_rebuild)
 
 
-def _keep_earlier_types(corrected: pa.Schema, inferred: pa.Schema, before_rebuild: pa.Schema) -> pa.Schema:
+def _keep_earlier_types(
+    corrected_schema: pa.Schema, inferred_schema: pa.Schema, before_rebuild: pa.Schema
+) -> pa.Schema:
     """Undo the corrections of the fields that already had their inferred type, since these are not new to readers."""
     earlier_types = {path: field.type for path, field in leaves(before_rebuild).items()}
-    corrected_paths = leaves(corrected)
+    corrected_paths = leaves(corrected_schema)
     unchanged_fields = {
         path: field
-        for path, field in leaves(inferred).items()
+        for path, field in leaves(inferred_schema).items()
         if path in corrected_paths and field.type == earlier_types.get(path)
     }
-    return replaced(corrected, unchanged_fields)
+    return replaced(corrected_schema, unchanged_fields)
 
 
-def _alternatives(schemas: Iterable[Subschema]) -> list[Subschema]:
+def _expand_alternatives(schemas: Iterable[Subschema]) -> list[Subschema]:
     """Return the subschemas that may apply to one value, following references and combinations."""
     by_identity: dict[int, Subschema] = {}
-    pending = list(schemas)
-    while pending:
-        schema = pending.pop()
+    stack = list(schemas)
+    while stack:
+        schema = stack.pop()
         if id(schema.keywords) not in by_identity:
             by_identity[id(schema.keywords)] = schema
-            pending += schema.referenced()
-            pending += schema.children(*_COMBINATIONS)
+            stack += schema.referenced()
+            stack += schema.children(*_COMBINATIONS)
     return list(by_identity.values())
 
 
-def _children(schemas: Sequence[Subschema], *keywords: str) -> list[Subschema]:
-    return _alternatives(child for schema in schemas for child in schema.children(*keywords))
+def _child_schemas(schemas: Sequence[Subschema], *keywords: str) -> list[Subschema]:
+    return _expand_alternatives(child for schema in schemas for child in schema.children(*keywords))
 
 
-def _properties(schemas: Sequence[Subschema]) -> dict[str, list[Subschema]]:
+def _property_schemas(schemas: Sequence[Subschema]) -> dict[str, list[Subschema]]:
     """Return the subschemas of each property, by the name of its column in lower case."""
     by_name: dict[str, list[Subschema]] = {}
     for schema in schemas:
@@ -133,60 +135,62 @@ def _properties(schemas: Sequence[Subschema]) -> dict[str, list[Subschema]]:
 
 
 def _correct_fields(
-    inferred: Iterable[pa.Field], present: Iterable[pa.Field], schemas: Sequence[Subschema], objects: Collection[Any]
+    fields: Iterable[pa.Field], old_fields: Iterable[pa.Field], schemas: Sequence[Subschema], objects: Collection[Any]
 ) -> Iterator[pa.Field]:
-    present_by_name = {field.name: field for field in present}
-    properties = _properties(schemas)
-    other_properties = _children(schemas, "additionalProperties")
-    for field in inferred:
-        old_field = present_by_name.get(field.name)
+    old_fields_by_name = {field.name: field for field in old_fields}
+    properties = _property_schemas(schemas)
+    other_properties = _child_schemas(schemas, "additionalProperties")
+    for field in fields:
+        old_field = old_fields_by_name.get(field.name)
         if old_field is not None and old_field.equals(field, check_metadata=True):
             yield field
             continue
-        field_schemas = _alternatives(properties.get(column_name(field.name).lower(), other_properties))
+        field_schemas = _expand_alternatives(properties.get(column_name(field.name).lower(), other_properties))
         values = [parent.get(field.name) for parent in objects if type(parent) is dict]
         if old_field is not None and not is_placeholder(old_field):
             yield field.with_type(_correct_type(field.type, old_field.type, field_schemas, values))
             continue
-        corrected = inferred_field(field.name, _correct_type(known_type(field), None, field_schemas, values))
-        can_change = old_field is None or replacements([old_field], [corrected])
-        yield corrected if can_change else field
+        new_field = inferred_field(field.name, _correct_type(known_type(field), None, field_schemas, values))
+        can_change = old_field is None or replacements([old_field], [new_field])
+        yield new_field if can_change else field
 
 
 def _correct_type(
-    inferred: pa.DataType, present: pa.DataType | None, schemas: Sequence[Subschema], values: Sequence[Any]
+    new_type: pa.DataType, old_type: pa.DataType | None, schemas: Sequence[Subschema], values: Sequence[Any]
 ) -> pa.DataType:
-    """Return the type for some values. Within a `present` type, only new fields change."""
+    """Return the type for some values. Within an `old_type`, only new fields change."""
     json_types = set[str]().union(*(schema.json_types() for schema in schemas))
     if "number" in json_types:
         json_types.discard("integer")
-    if present is None and len(json_types) > 1:
+    if old_type is None and len(json_types) > 1:
         return pa.string()  # it takes the other values as JSON
-    if present is None and json_types - {"object", "array"}:
-        return _scalar_type(json_types.pop(), inferred, schemas, values)
-    if pa.types.is_struct(inferred):
-        return pa.struct(_correct_fields(inferred, present or (), schemas, values))
-    if pa.types.is_list(inferred):
+    if old_type is None and json_types - {"object", "array"}:
+        return _scalar_type(json_types.pop(), new_type, schemas, values)
+    if pa.types.is_struct(new_type):
+        return pa.struct(_correct_fields(new_type, old_type or (), schemas, values))
+    if pa.types.is_list(new_type):
         items = [item for value in values if type(value) is list for item in value]
-        present_items = None if present is None else present.value_type
-        item_type = _correct_type(inferred.value_type, present_items, _children(schemas, "items", "prefixItems"), items)
-        return pa.list_(inferred.value_field.with_type(item_type))
-    if pa.types.is_map(inferred) and not _properties(schemas):
+        old_items = None if old_type is None else old_type.value_type
+        item_type = _correct_type(
+            new_type.value_type, old_items, _child_schemas(schemas, "items", "prefixItems"), items
+        )
+        return pa.list_(new_type.value_field.with_type(item_type))
+    if pa.types.is_map(new_type) and not _property_schemas(schemas):
         items = [item for value in values if type(value) is dict for item in value.values()]
-        present_items = None if present is None else present.item_type
-        item_type = _correct_type(inferred.item_type, present_items, _children(schemas, "additionalProperties"), items)
-        return pa.map_(inferred.key_field, inferred.item_field.with_type(item_type))
-    return inferred
+        old_items = None if old_type is None else old_type.item_type
+        item_type = _correct_type(new_type.item_type, old_items, _child_schemas(schemas, "additionalProperties"), items)
+        return pa.map_(new_type.key_field, new_type.item_field.with_type(item_type))
+    return new_type
 
 
 def _scalar_type(
-    json_type: str, inferred: pa.DataType, schemas: Sequence[Subschema], values: Sequence[Any]
+    json_type: str, inferred_type: pa.DataType, schemas: Sequence[Subschema], values: Sequence[Any]
 ) -> pa.DataType:
     if json_type == "string":
         formats = [schema.keywords.get("format") for schema in schemas if schema.json_types()]
         is_time = all(name in _TIME_FORMATS for name in formats)
-        return inferred if is_time else pa.string()  # only the values show whether times have a zone
-    if json_type == "number" and inferred == pa.int64():
+        return inferred_type if is_time else pa.string()  # only the values show whether times have a zone
+    if json_type == "number" and inferred_type == pa.int64():
         fits_double = all(abs(value) <= 1 << 53 for value in values if type(value) is int)
-        return pa.float64() if fits_double else inferred
-    return inferred
+        return pa.float64() if fits_double else inferred_type
+    return inferred_type

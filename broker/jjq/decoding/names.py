@@ -21,12 +21,15 @@ def as_declared(field: pa.Field) -> pa.Field:
     return field.with_metadata({**(field.metadata or {}), DECLARED: b"true"})
 
 
-def with_declarations(old: pa.Schema, new: pa.Schema) -> pa.Schema:
+def with_declarations(old_schema: pa.Schema, new_schema: pa.Schema) -> pa.Schema:
     """Marks the columns that a user adds to a pipe's table, or widens, so that a rebuild keeps them."""
-    if not set(SOURCE.names) <= set(old.names):
-        return new
-    known = {(field.name, field.type) for field in old}
-    return pa.schema((each if (each.name, each.type) in known else as_declared(each) for each in new), new.metadata)
+    if not set(SOURCE.names) <= set(old_schema.names):
+        return new_schema
+    old_columns = {(field.name, field.type) for field in old_schema}
+    return pa.schema(
+        (field if (field.name, field.type) in old_columns else as_declared(field) for field in new_schema),
+        new_schema.metadata,
+    )
 
 
 @functools.lru_cache(4096)

@@ -7,38 +7,38 @@ import pyarrow as pa
 from jjq.columns.evolution import holds
 
 
-def with_declared_integers(given: pa.Schema, table: pa.Schema, declared: pa.Schema) -> pa.Schema:
-    """Return the `given` columns with the table's types for the narrower integers that a user has `declared`."""
+def with_declared_integers(columns: pa.Schema, table: pa.Schema, declared: pa.Schema) -> pa.Schema:
+    """Return the `columns` with the table's types for the narrower integers that a user has `declared`."""
     if not len(declared):
-        return given
-    return pa.schema(_narrowed(pa.struct(given), pa.struct(table), pa.struct(declared)))
+        return columns
+    return pa.schema(_narrow_type(pa.struct(columns), pa.struct(table), pa.struct(declared)))
 
 
-def _narrowed(given: pa.DataType, stored: pa.DataType, declared: pa.DataType) -> pa.DataType:
-    kinds = (given, stored, declared)
+def _narrow_type(sent_type: pa.DataType, stored_type: pa.DataType, declared_type: pa.DataType) -> pa.DataType:
+    kinds = (sent_type, stored_type, declared_type)
     if all(map(pa.types.is_struct, kinds)):
-        return _narrowed_struct(given, stored, declared)
+        return _narrow_struct(sent_type, stored_type, declared_type)
     if all(map(pa.types.is_list, kinds)):
-        item = _narrowed(given.value_type, stored.value_type, declared.value_type)
-        return pa.list_(given.value_field.with_type(item))
+        item = _narrow_type(sent_type.value_type, stored_type.value_type, declared_type.value_type)
+        return pa.list_(sent_type.value_field.with_type(item))
     if all(map(pa.types.is_map, kinds)):
-        key = _narrowed(given.key_type, stored.key_type, declared.key_type)
-        item = _narrowed(given.item_type, stored.item_type, declared.item_type)
-        return pa.map_(given.key_field.with_type(key), given.item_field.with_type(item))
-    is_whole = pa.types.is_integer(given) or (pa.types.is_decimal(given) and given.scale == 0)
-    if is_whole and pa.types.is_integer(stored) and holds(given, stored):
-        return stored
-    return given
+        key = _narrow_type(sent_type.key_type, stored_type.key_type, declared_type.key_type)
+        item = _narrow_type(sent_type.item_type, stored_type.item_type, declared_type.item_type)
+        return pa.map_(sent_type.key_field.with_type(key), sent_type.item_field.with_type(item))
+    is_integral = pa.types.is_integer(sent_type) or (pa.types.is_decimal(sent_type) and sent_type.scale == 0)
+    if is_integral and pa.types.is_integer(stored_type) and holds(sent_type, stored_type):
+        return stored_type
+    return sent_type
 
 
-def _narrowed_struct(given: pa.StructType, stored: pa.StructType, declared: pa.StructType) -> pa.StructType:
-    stored_types = {field.name.lower(): field.type for field in stored}
-    declared_types = {field.name.lower(): field.type for field in declared}
+def _narrow_struct(sent_type: pa.StructType, stored_type: pa.StructType, declared_type: pa.StructType) -> pa.StructType:
+    stored_types = {field.name.lower(): field.type for field in stored_type}
+    declared_types = {field.name.lower(): field.type for field in declared_type}
     fields = []
-    for field in given:
+    for field in sent_type:
         name = field.name.lower()
         kind = field.type
         if name in stored_types and name in declared_types:
-            kind = _narrowed(kind, stored_types[name], declared_types[name])
+            kind = _narrow_type(kind, stored_types[name], declared_types[name])
         fields.append(field.with_type(kind))
     return pa.struct(fields)

@@ -49,7 +49,11 @@ _SCALARS = {
     Field.CPPTYPE_BOOL: pa.bool_(),
     Field.CPPTYPE_STRING: pa.binary(),
 }
-_PLAIN = {Field.TYPE_MESSAGE: Field.TYPE_BYTES, Field.TYPE_STRING: Field.TYPE_BYTES, Field.TYPE_ENUM: Field.TYPE_INT32}
+_PLAIN_TYPES = {
+    Field.TYPE_MESSAGE: Field.TYPE_BYTES,
+    Field.TYPE_STRING: Field.TYPE_BYTES,
+    Field.TYPE_ENUM: Field.TYPE_INT32,
+}
 # The letter for a field's kind in its tag. Integers, booleans and enums have none.
 _FAMILIES = {Field.CPPTYPE_MESSAGE: "m", Field.CPPTYPE_STRING: "s", Field.CPPTYPE_FLOAT: "f", Field.CPPTYPE_DOUBLE: "f"}
 
@@ -72,7 +76,7 @@ class _Column(NamedTuple):
     convert: Callable[[pa.Array], pa.Array]
 
 
-class _PlacedField(NamedTuple):
+class _MappedField(NamedTuple):
     tag: str
     full_name: str
     column: str
@@ -91,18 +95,19 @@ class Layout:
         self, message: Any, table: pa.Schema, names: dict[str, str], history: FieldHistory, unasked: Unasked
     ) -> None:
         self._history = history
-        self._unasked = unasked
-        self._names = dict(names)
-        self._enclosing: list[Any] = []  # the message types around the current field
+        self._new_field_mode = unasked
+        self._names_by_tag = dict(names)
+        self._enclosing_types: list[Any] = []  # the message types around the current field
         self._field_count = 0
         self._item_bytes = 0
         self.warnings: list[str] = []
-        self._absent: dict[str, list[str]] = {}  # by `_numbers`, the tags of the columns that this type does not fill
-        self._placed: list[_PlacedField] = []
-        if not _fields(message):
+        # These are the tags of the columns that this type does not fill, by `_number_path`.
+        self._absent_tags: dict[str, list[str]] = {}
+        self._mapped_fields: list[_MappedField] = []
+        if not _all_fields(message):
             raise ValueError(f"the message {message.full_name} has no fields")
-        self.type, self._convert = self._struct(message, pa.struct(table), message.full_name)
-        names.update(self._names)
+        self.type, self._convert = self._lay_out_struct(message, pa.struct(table), message.full_name)
+        names.update(self._names_by_tag)
         self._report_splits(message)
 
     def _report_splits(self, message: Any) -> None:
@@ -111,22 +116,22 @@ class Layout:
         The latter gets one warning, since a topic may mix many unrelated types.
         """
         type_warnings: list[str] = []
-        other_types = {_root_type(tag) for tag in self._names} - {message.full_name}
-        for other in sorted(other_types):
-            _, _, short_name = other.rpartition(".")
+        other_types = {_root_type(tag) for tag in self._names_by_tag} - {message.full_name}
+        for other_type in sorted(other_types):
+            _, _, short_name = other_type.rpartition(".")
             if short_name == message.name:
-                both = " and ".join(sorted([other, message.full_name]))
-                type_warnings.append(f"{both} are different types, so a renamed field may have two columns")
-        for tag, field, name in self._placed:
-            for old in self._absent.get(_numbers(tag), ()):
-                other = _root_type(old)
-                start = f"{field} has the number that {self._names[old]!r} had"
-                differs_beyond_generation = old.replace("+", "") != tag.replace("+", "")
-                if other == message.full_name and differs_beyond_generation:
-                    self.warnings.append(f"{start} with another type; its values are in {name!r}")
-                elif not type_warnings and not _has_type(message.file.pool, other):
+                type_names = " and ".join(sorted([other_type, message.full_name]))
+                type_warnings.append(f"{type_names} are different types, so a renamed field may have two columns")
+        for tag, field, name in self._mapped_fields:
+            for old_tag in self._absent_tags.get(_number_path(tag), ()):
+                other_type = _root_type(old_tag)
+                prefix = f"{field} has the number that {self._names_by_tag[old_tag]!r} had"
+                differs_beyond_generation = old_tag.replace("+", "") != tag.replace("+", "")
+                if other_type == message.full_name and differs_beyond_generation:
+                    self.warnings.append(f"{prefix} with another type; its values are in {name!r}")
+                elif not type_warnings and not _has_type(message.file.pool, other_type):
                     type_warnings.append(
-                        f"{start} in {other}; if that type was renamed, each renamed field has two columns"
+                        f"{prefix} in {other_type}; if that type was renamed, each renamed field has two columns"
                     )
         self.warnings += type_warnings
 
@@ -134,98 +139,100 @@ class Layout:
         self._item_bytes = 0
         return self._convert(messages)
 
-    def _struct(self, message: Any, column: pa.DataType, parent: str) -> _Column:
+    def _lay_out_struct(self, message: Any, column: pa.DataType, parent: str) -> _Column:
         """Lay out a message as a struct. `parent` is the tag that leads to it."""
-        fields = _fields(message)
-        read = []
-        parts = []
-        named: list[pa.Field] = []
-        given_names: set[str] = set()
-        taken = {field.name.lower() for field in fields}
+        fields = _all_fields(message)
+        read_fields = []
+        child_columns = []
+        arrow_fields: list[pa.Field] = []
+        assigned_names: set[str] = set()
+        taken_names = {field.name.lower() for field in fields}
         self._learn_stored_names(column)
-        self._enclosing.append(message)
+        self._enclosing_types.append(message)
         for field in fields:
-            tag = self._tag(field, parent)
-            wanted = self._name(field, tag, column, taken)
-            name = wanted
-            while name.lower() in given_names:
+            tag = self._build_tag(field, parent)
+            preferred_name = self._choose_column_name(field, tag, column, taken_names)
+            name = preferred_name
+            while name.lower() in assigned_names:
                 name += f"_{field.number}"
-            taken.add(name.lower())
-            given_names.add(name.lower())
-            self._placed.append(_PlacedField(tag, field.full_name, name))
-            if self._unasked is Unasked.IGNORED and field_type(column, name) == NEW:
+            taken_names.add(name.lower())
+            assigned_names.add(name.lower())
+            self._mapped_fields.append(_MappedField(tag, field.full_name, name))
+            if self._new_field_mode is Unasked.IGNORED and field_type(column, name) == NEW:
                 continue
-            read.append(field)
-            part = self._field(field, innermost(field_type(column, name)), tag)
-            parts.append(part)
-            metadata = {_TAG: tag} if name == wanted else None
-            named.append(pa.field(name, part.type, metadata=metadata))
-        self._enclosing.pop()
-        self._note_absent(column, parent, taken)
-        if not read:
-            return _without_values(column)
-        split = _splitter(read)
+            read_fields.append(field)
+            child_column = self._lay_out_field(field, innermost(field_type(column, name)), tag)
+            child_columns.append(child_column)
+            metadata = {_TAG: tag} if name == preferred_name else None
+            arrow_fields.append(pa.field(name, child_column.type, metadata=metadata))
+        self._enclosing_types.pop()
+        self._record_absent_fields(column, parent, taken_names)
+        if not read_fields:
+            return _empty_struct_column(column)
+        split = _build_splitter(read_fields)
 
         def convert(messages: pa.Array) -> pa.Array:
-            children = list(map(_with_nulls, parts, split(messages)))
-            return pa.StructArray.from_arrays(children, fields=named)
+            children = list(map(_convert_nullable, child_columns, split(messages)))
+            return pa.StructArray.from_arrays(children, fields=arrow_fields)
 
-        return _Column(pa.struct(named), convert)
+        return _Column(pa.struct(arrow_fields), convert)
 
     def _learn_stored_names(self, column: pa.DataType) -> None:
         """Add the tags of a stored struct's fields, since another pipe may have created the table."""
         if not pa.types.is_struct(column):
             return
-        for stored in column:
-            if stored.metadata and _TAG in stored.metadata:
-                self._names.setdefault(stored.metadata[_TAG].decode(), stored.name)
+        for field in column:
+            if field.metadata and _TAG in field.metadata:
+                self._names_by_tag.setdefault(field.metadata[_TAG].decode(), field.name)
 
-    def _tag(self, field: Any, parent: str) -> str:
+    def _build_tag(self, field: Any, parent: str) -> str:
         kind = _FAMILIES.get(field.cpp_type, "")
         generations = "+" * self._history.generation(field)
         repeated = "*" if field.is_repeated else ""
         return f"{parent}/{field.number}{kind}{generations}{repeated}"
 
-    def _note_absent(self, column: pa.DataType, parent: str, taken: set[str]) -> None:
+    def _record_absent_fields(self, column: pa.DataType, parent: str, taken_names: set[str]) -> None:
         """Record the tags of a stored struct's fields that the message does not fill."""
         if not pa.types.is_struct(column):
             return
-        stored = {field.name.lower() for field in column}
-        absent = stored - taken - {column_name(name).lower() for name in taken}
-        if not absent:
+        stored_names = {field.name.lower() for field in column}
+        absent_names = stored_names - taken_names - {column_name(name).lower() for name in taken_names}
+        if not absent_names:
             return
-        for tag, name in self._names.items():
-            if name.lower() in absent and _numbers(_parent_tag(tag)) == _numbers(parent):
-                self._absent.setdefault(_numbers(tag), []).append(tag)
+        for tag, name in self._names_by_tag.items():
+            if name.lower() in absent_names and _number_path(_parent_tag(tag)) == _number_path(parent):
+                self._absent_tags.setdefault(_number_path(tag), []).append(tag)
 
-    def _name(self, field: Any, tag: str, column: pa.DataType, taken: set[str]) -> str:
+    def _choose_column_name(self, field: Any, tag: str, column: pa.DataType, taken_names: set[str]) -> str:
         """Choose a field's column. A renamed field keeps the column of its earlier name.
 
         If either name is otherwise in use, the fields were renumbered, as Kafka Connect does. Then the name decides.
         """
         name: str = field.name
-        earlier = self._names.setdefault(tag, name)
+        old_name = self._names_by_tag.setdefault(tag, name)
         has_column = field_type(column, name) != NEW
-        if earlier.lower() == name.lower() or earlier == column_name(name):
+        if old_name.lower() == name.lower() or old_name == column_name(name):
             return name
         tag_with_other_label = tag.removesuffix("*") if field.is_repeated else f"{tag}*"
-        if has_column and field_type(column, earlier) == NEW:
-            self._names[tag] = name
-        elif self._names.get(tag_with_other_label) == name:
+        if has_column and field_type(column, old_name) == NEW:
+            self._names_by_tag[tag] = name
+        elif self._names_by_tag.get(tag_with_other_label) == name:
             has_column = False  # that column is for the versions that differ in `repeated`
-        is_renumbered = has_column or earlier.lower() in taken or self._had_another_number(name, tag)
-        chosen = name if is_renumbered else earlier
-        self.warnings.append(f"{field.full_name} has the number that {earlier!r} had; its values are in {chosen!r}")
-        return chosen
+        is_renumbered = has_column or old_name.lower() in taken_names or self._had_another_number(name, tag)
+        new_name = name if is_renumbered else old_name
+        self.warnings.append(f"{field.full_name} has the number that {old_name!r} had; its values are in {new_name!r}")
+        return new_name
 
     def _had_another_number(self, name: str, tag: str) -> bool:
         parent = _parent_tag(tag)
-        namesakes = [other for other, known in self._names.items() if known.lower() == name.lower()]
-        return any(_parent_tag(other) == parent and _numbers(other) != _numbers(tag) for other in namesakes)
+        namesakes = [old_tag for old_tag, old_name in self._names_by_tag.items() if old_name.lower() == name.lower()]
+        return any(
+            _parent_tag(old_tag) == parent and _number_path(old_tag) != _number_path(tag) for old_tag in namesakes
+        )
 
-    def _field(self, field: Any, column: pa.DataType, tag: str) -> _Column:
+    def _lay_out_field(self, field: Any, column: pa.DataType, tag: str) -> _Column:
         self._field_count += 1
-        if self._field_count > MAX_COLUMNS or len(self._enclosing) > MAX_DEPTH // 2:
+        if self._field_count > MAX_COLUMNS or len(self._enclosing_types) > MAX_DEPTH // 2:
             raise ValueError(
                 f"at {field.full_name}, it exceeds {MAX_COLUMNS:,} fields or {MAX_DEPTH // 2} levels; "
                 "declare a large message's column as string, to get it as JSON"
@@ -233,16 +240,18 @@ class Layout:
         if field.type == Field.TYPE_GROUP or field.containing_type.GetOptions().message_set_wire_format:
             raise ValueError(f"the field {field.full_name} is encoded as a group, which is not supported")
         if not field.is_repeated:
-            return self._value(field, column, tag)
+            return self._lay_out_value(field, column, tag)
         if not is_entry(field.message_type):
-            return self._repeated([self._value(field, column, tag)], lambda items: [items])
-        pair = sorted(field.message_type.fields, key=lambda part: part.number)
-        return self._repeated([self._field(part, column, tag) for part in pair], _splitter(pair))
+            return self._lay_out_repeated([self._lay_out_value(field, column, tag)], lambda items: [items])
+        pair = sorted(field.message_type.fields, key=lambda child: child.number)
+        return self._lay_out_repeated(
+            [self._lay_out_field(child, column, tag) for child in pair], _build_splitter(pair)
+        )
 
-    def _repeated(self, parts: list[_Column], split: Callable[[pa.Array], list[pa.Array]]) -> _Column:
-        """A list of one part, or a map of two. Maps are sorted, because Google's order differs between processes."""
-        is_list = len(parts) == 1
-        types = [part.type for part in parts]
+    def _lay_out_repeated(self, children: list[_Column], split: Callable[[pa.Array], list[pa.Array]]) -> _Column:
+        """A list has one child, and a map two. Maps are sorted, because Google's order differs between processes."""
+        is_list = len(children) == 1
+        types = [child.type for child in children]
         kind = pa.list_(*types) if is_list else pa.map_(*types)
         item_bytes, _ = fixed_bytes([kind.field(0)])
 
@@ -251,7 +260,10 @@ class Layout:
             self._item_bytes += item_bytes * len(owners)
             if self._item_bytes > _MAX_ITEM_BYTES:
                 raise TooManyItems(f"its lists would take more than {_MAX_ITEM_BYTES >> 20} MiB as columns")
-            items = [_owned(part, values, owners) for part, values in zip(parts, split(lists.values), strict=True)]
+            items = [
+                _convert_children(child, values, owners)
+                for child, values in zip(children, split(lists.values), strict=True)
+            ]
             if is_list:
                 return pa.ListArray.from_arrays(lists.offsets, *items, kind)
             keys, values = items
@@ -261,25 +273,25 @@ class Layout:
 
         return _Column(kind, convert)
 
-    def _value(self, field: Any, column: pa.DataType, tag: str) -> _Column:
+    def _lay_out_value(self, field: Any, column: pa.DataType, tag: str) -> _Column:
         """Lay out a single value of a field: a scalar, a well-known type, JSON text or a struct."""
         message = field.message_type
         if message is None:
-            return _scalar(field, column)
-        keeps_fields = pa.types.is_struct(column) or (column == NEW and self._unasked is Unasked.PLAIN)
-        if not keeps_fields and (known := _well_known(field, column)):
-            return known
+            return _scalar_column(field, column)
+        keeps_fields = pa.types.is_struct(column) or (column == NEW and self._new_field_mode is Unasked.PLAIN)
+        if not keeps_fields and (value_column := _well_known_column(field, column)):
+            return value_column
         is_json = message.file.name == "google/protobuf/struct.proto" or column == pa.string()
-        is_recursive = message in self._enclosing
-        if is_json or is_recursive or not _fields(message):
-            return _per_message(field, pa.string(), lambda value: _to_json(as_dict(value)))
-        return self._struct(message, column, tag)
+        is_recursive = message in self._enclosing_types
+        if is_json or is_recursive or not _all_fields(message):
+            return _map_messages(field, pa.string(), lambda value: _to_json(as_dict(value)))
+        return self._lay_out_struct(message, column, tag)
 
 
 _to_json = json.JSONEncoder(ensure_ascii=False, sort_keys=True, separators=(",", ":")).encode
 
 
-def _without_values(column: pa.StructType) -> _Column:
+def _empty_struct_column(column: pa.StructType) -> _Column:
     """Return the form of a message that has none of a struct column's fields."""
     fields = [column.field(0)]  # a struct needs one
 
@@ -299,7 +311,7 @@ def _parent_tag(tag: str) -> str:
     return tag.rpartition("/")[0]
 
 
-def _numbers(tag: str) -> str:
+def _number_path(tag: str) -> str:
     """A tag without its message type and kinds, such as `/2/1`."""
     return "".join(re.findall(r"/\d+", tag))
 
@@ -312,13 +324,13 @@ def _has_type(pool: Any, name: str) -> bool:
     return True
 
 
-def _fields(message: Any) -> list[Any]:
+def _all_fields(message: Any) -> list[Any]:
     extensions = sorted(message.file.pool.FindAllExtensions(message), key=lambda field: field.number)
     return [*message.fields, *extensions]
 
 
 @functools.lru_cache(1024)
-def _handler(shape: tuple[tuple[int, int, bool], ...]) -> Any:
+def _build_flat_reader(shape: tuple[tuple[int, int, bool], ...]) -> Any:
     """Return the ptars reader of a flat message. `shape` has each field's number, type and whether it is repeated."""
     file = descriptor_pb2.FileDescriptorProto(name="flat.proto")
     pool = descriptor_pool.DescriptorPool()
@@ -327,15 +339,15 @@ def _handler(shape: tuple[tuple[int, int, bool], ...]) -> Any:
         label = Field.LABEL_REPEATED if is_repeated else Field.LABEL_OPTIONAL
         fields.add(name=f"f{number}", number=number, type=kind, label=label)
     pool.Add(file)
-    flat = pool.FindMessageTypeByName("Flat")
-    return ptars.HandlerPool([flat.file]).get_for_message(flat)
+    flat_message = pool.FindMessageTypeByName("Flat")
+    return ptars.HandlerPool([flat_message.file]).get_for_message(flat_message)
 
 
-def _splitter(fields: Sequence[Any]) -> Callable[[pa.Array], list[pa.Array]]:
+def _build_splitter(fields: Sequence[Any]) -> Callable[[pa.Array], list[pa.Array]]:
     """Builds a function that returns the plain values of each field of some messages."""
-    shape = tuple((field.number, _PLAIN.get(field.type, field.type), field.is_repeated) for field in fields)
-    handler = _handler(shape)
-    defaults = {f"f{field.number}": _default(field) for field in fields}
+    shape = tuple((field.number, _PLAIN_TYPES.get(field.type, field.type), field.is_repeated) for field in fields)
+    handler = _build_flat_reader(shape)
+    defaults = {f"f{field.number}": _default_value(field) for field in fields}
 
     def split(messages: pa.Array) -> list[pa.Array]:
         try:
@@ -355,7 +367,7 @@ def _splitter(fields: Sequence[Any]) -> Callable[[pa.Array], list[pa.Array]]:
     return split
 
 
-def _default(field: Any) -> Any:
+def _default_value(field: Any) -> Any:
     """Return the value of an absent field. That is null if the field tracks its presence and declares no default."""
     if is_entry(field.containing_type):
         return b"" if field.message_type else field.default_value
@@ -363,48 +375,52 @@ def _default(field: Any) -> Any:
     return None if is_null else field.default_value
 
 
-def _owned(column: _Column, values: pa.Array, owners: pa.Array) -> pa.Array:
+def _convert_children(column: _Column, values: pa.Array, owners: pa.Array) -> pa.Array:
     """Converts values, and reports a misfit at its owner's position."""
     try:
         return column.convert(values) if len(values) else pa.array([], column.type)
     except Misfits as error:
-        raise Misfits({owners[at].as_py(): reason for at, reason in error.reasons.items()}) from None
+        raise Misfits({owners[index].as_py(): reason for index, reason in error.reasons.items()}) from None
 
 
-def _with_nulls(column: _Column, values: pa.Array) -> pa.Array:
+def _convert_nullable(column: _Column, values: pa.Array) -> pa.Array:
     """Convert the values that are present, and keep the nulls between them."""
     if not values.null_count:
         return column.convert(values)
     is_valid = values.is_valid()
-    present = _owned(column, values.filter(is_valid), pc.indices_nonzero(is_valid))
-    positions = pc.replace_with_mask(pa.nulls(len(values), pa.int64()), is_valid, pc.arange(0, len(present)))
-    return present.take(positions)
+    valid_values = _convert_children(column, values.filter(is_valid), pc.indices_nonzero(is_valid))
+    positions = pc.replace_with_mask(pa.nulls(len(values), pa.int64()), is_valid, pc.arange(0, len(valid_values)))
+    return valid_values.take(positions)
 
 
-def _per_value(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
+def _map_values(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
     """Calls a function once for each distinct value."""
 
     def convert(values: pa.Array) -> pa.Array:
-        distinct = values.dictionary_encode()
-        results = []
+        dictionary_array = values.dictionary_encode()
+        converted_values = []
         reasons = {}
-        for code, value in enumerate(distinct.dictionary.to_pylist()):
+        for code, value in enumerate(dictionary_array.dictionary.to_pylist()):
             try:
-                results.append(function(value))
+                converted_values.append(function(value))
             except (*RECORD_ERRORS, AttributeError, TypeError) as error:
                 reasons[code] = f"field {field.full_name} does not fit {kind}: {error}"
         if reasons:
             raise Misfits(
-                {at: reasons[code] for at, code in enumerate(distinct.indices.to_pylist()) if code in reasons}
+                {
+                    index: reasons[code]
+                    for index, code in enumerate(dictionary_array.indices.to_pylist())
+                    if code in reasons
+                }
             )
-        return pa.array(results, kind).take(distinct.indices)
+        return pa.array(converted_values, kind).take(dictionary_array.indices)
 
     return _Column(kind, convert)
 
 
-def _per_message(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
+def _map_messages(field: Any, kind: pa.DataType, function: Callable[[Any], Any]) -> _Column:
     parse = GetMessageClass(field.message_type).FromString
-    return _per_value(field, kind, lambda data: function(parse(data)))
+    return _map_values(field, kind, lambda data: function(parse(data)))
 
 
 def bytes_text(data: bytes) -> str:
@@ -414,67 +430,69 @@ def bytes_text(data: bytes) -> str:
         return json_text(data)
 
 
-def _scalar(field: Any, column: pa.DataType) -> _Column:
+def _scalar_column(field: Any, column: pa.DataType) -> _Column:
     if field.type == Field.TYPE_BYTES and column == pa.string():
-        return _per_value(field, column, bytes_text)
+        return _map_values(field, column, bytes_text)
     if field.enum_type:
         names = {value.number: value.name for value in reversed(field.enum_type.values)}
-        return _per_value(field, pa.string(), lambda number: names.get(number) or str(number))
+        return _map_values(field, pa.string(), lambda number: names.get(number) or str(number))
     kind = pa.string() if field.type == Field.TYPE_STRING else _SCALARS[field.cpp_type]
 
     def convert(values: pa.Array) -> pa.Array:
         try:
             return values.cast(kind)
         except pa.ArrowInvalid:  # proto2's parser lets invalid UTF-8 pass
-            return _per_value(field, kind, bytes.decode).convert(values)
+            return _map_values(field, kind, bytes.decode).convert(values)
 
     return _Column(kind, convert)
 
 
-def _well_known(field: Any, column: pa.DataType) -> _Column | None:
+def _well_known_column(field: Any, column: pa.DataType) -> _Column | None:
     """Return the column for a message that stands for one value, such as a timestamp, or None for any other."""
     message = field.message_type
     name = message.full_name if message.full_name == "confluent.type.Decimal" else message.file.name
     match name:
         case "google/protobuf/timestamp.proto":
-            return _time(field, TIMESTAMP, (EARLIEST_US // 10**6, LATEST_US // 10**6), (0, _NANOS))
+            return _time_column(field, TIMESTAMP, (EARLIEST_US // 10**6, LATEST_US // 10**6), (0, _NANOS))
         case "google/protobuf/duration.proto":
-            return _time(field, pa.duration("us"), (-_MAX_DURATION_S, _MAX_DURATION_S), (-_NANOS, _NANOS))
+            return _time_column(field, pa.duration("us"), (-_MAX_DURATION_S, _MAX_DURATION_S), (-_NANOS, _NANOS))
         case "google/protobuf/wrappers.proto":
-            inner = _scalar(message.fields[0], column)
-            split = _splitter(message.fields)
-            return _Column(inner.type, lambda messages: inner.convert(*split(messages)))
+            wrapped_column = _scalar_column(message.fields[0], column)
+            split = _build_splitter(message.fields)
+            return _Column(wrapped_column.type, lambda messages: wrapped_column.convert(*split(messages)))
         case "google/type/date.proto":
-            return _per_message(field, pa.date32(), lambda day: date(day.year, day.month, day.day))
+            return _map_messages(field, pa.date32(), lambda day: date(day.year, day.month, day.day))
         case "google/type/timeofday.proto":
-            return _per_message(field, TIME, lambda at: time(at.hours, at.minutes, at.seconds, at.nanos // 1000))
+            return _map_messages(field, TIME, lambda t: time(t.hours, t.minutes, t.seconds, t.nanos // 1000))
         case "google/type/decimal.proto":
-            return _decimal(field, column, lambda number: Decimal(number.value or 0))
+            return _decimal_column(field, column, lambda number: Decimal(number.value or 0))
         case "confluent.type.Decimal":
-            return _decimal(field, column, lambda number: unscaled(number.value, number.scale))
+            return _decimal_column(field, column, lambda number: unscaled(number.value, number.scale))
     return None
 
 
-def _time(field: Any, kind: pa.DataType, *ranges: tuple[int, int]) -> _Column:
+def _time_column(field: Any, kind: pa.DataType, *ranges: tuple[int, int]) -> _Column:
     """Convert seconds and nanoseconds to microseconds. `ranges` has the lowest and highest value of both."""
-    split = _splitter(field.message_type.fields)
+    split = _build_splitter(field.message_type.fields)
     million, thousand = pa.array([10**6, 1000], pa.int64())
 
     def convert(messages: pa.Array) -> pa.Array:
-        parts = split(messages)
-        seconds, nanos = parts
-        for part, limits in zip(parts, ranges, strict=True):
-            low, high = pa.array(limits, part.type)
-            is_outside = pc.or_(pc.less(part, low), pc.greater(part, high))
-            outside = pc.indices_nonzero(is_outside).to_pylist()
-            if outside:
-                raise Misfits(dict.fromkeys(outside, f"field {field.full_name} is outside the range of its type"))
+        components = split(messages)
+        seconds, nanos = components
+        for component, limits in zip(components, ranges, strict=True):
+            low, high = pa.array(limits, component.type)
+            is_outside = pc.or_(pc.less(component, low), pc.greater(component, high))
+            misfit_indices = pc.indices_nonzero(is_outside).to_pylist()
+            if misfit_indices:
+                raise Misfits(
+                    dict.fromkeys(misfit_indices, f"field {field.full_name} is outside the range of its type")
+                )
         return pc.add(pc.multiply(seconds, million), pc.divide(nanos, thousand)).cast(kind)
 
     return _Column(kind, convert)
 
 
-def _decimal(field: Any, column: pa.DataType, number_of: Callable[[Any], Decimal]) -> _Column:
+def _decimal_column(field: Any, column: pa.DataType, number_of: Callable[[Any], Decimal]) -> _Column:
     """Convert decimals. Each has its own scale, so the type comes from the table or from Confluent's field option."""
     kind = _declared_decimal(field)
     fits_column = pa.types.is_decimal(column) and (kind is None or holds(column, kind))
@@ -483,16 +501,16 @@ def _decimal(field: Any, column: pa.DataType, number_of: Callable[[Any], Decimal
     elif kind is None:
         kind = pa.decimal128(MAX_DIGITS, 18)
     fit: Callable[[Decimal], Any] = str if kind == pa.string() else exact_decimal(kind)
-    return _per_message(field, kind, lambda message: fit(number_of(message)))
+    return _map_messages(field, kind, lambda message: fit(number_of(message)))
 
 
 def _declared_decimal(field: Any) -> pa.DataType | None:
     try:
         meta = field.file.pool.FindExtensionByName("confluent.field_meta")
         options = GetMessageClass(meta.containing_type).FromString(field.GetOptions().SerializeToString())
-        given = dict(options.Extensions[meta].params)
-        digits = int(given.get("precision", MAX_DIGITS))
-        scale = int(given["scale"])
+        parameters = dict(options.Extensions[meta].params)
+        digits = int(parameters.get("precision", MAX_DIGITS))
+        scale = int(parameters["scale"])
         return pa.decimal128(digits, scale) if 0 <= scale <= digits <= MAX_DIGITS else pa.string()
     except Exception:  # noqa: BLE001 - the option is missing, or has another form than Confluent's
         return None

@@ -53,21 +53,21 @@ class Reader:
 
     def normalised(self, records: dict[int, bytes]) -> tuple[dict[int, bytes], list[int], dict[int, str]]:
         """The valid messages, the indices of those with unknown fields, and the reasons for the invalid ones."""
-        valid = {}
-        unknown = []
-        invalid = {}
+        messages = {}
+        lossy_indices = []
+        errors = {}
         parse = self.parse
         for index, data in records.items():
             try:
                 message = parse(data)
                 message.DiscardUnknownFields()
-                known = valid[index] = message.SerializeToString()  # fails if a required field is missing
+                known_bytes = messages[index] = message.SerializeToString()  # fails if a required field is missing
             except (DecodeError, EncodeError, ValueError) as error:
-                invalid[index] = f"invalid Protobuf: {error}{_HAS_ID * (data[:1] == bytes(1))}"
+                errors[index] = f"invalid Protobuf: {error}{_HAS_ID * (data[:1] == bytes(1))}"
             else:
-                if known != data and parse(data).ByteSize() != len(known):
-                    unknown.append(index)
-        return valid, unknown, invalid
+                if known_bytes != data and parse(data).ByteSize() != len(known_bytes):
+                    lossy_indices.append(index)
+        return messages, lossy_indices, errors
 
 
 class ProtobufFormat:
@@ -83,29 +83,29 @@ class ProtobufFormat:
     ) -> None:
         self._settings = settings
         self._registry = registry
-        self._names = names
+        self._names_by_tag = names
         self._ignore_new = ignore_new
         self._history = history
-        self._unasked = Unasked.IGNORED if ignore_new else Unasked.TYPED
+        self._new_field_mode = Unasked.IGNORED if ignore_new else Unasked.TYPED
         self._readers: dict[tuple[Any, bool, Unasked], Reader] = {}
 
-    def _message(self, frame: bytes, subject: str | None) -> Any:
+    def _find_message_type(self, frame: bytes, subject: str | None) -> Any:
         """The type that a frame names. Without indexes, that is the pipe's `message`, or else the first."""
-        wanted = self._settings.message
+        message_name = self._settings.message
         if self._registry is None:
-            return _stored(str(self._settings.proto), wanted)
-        schema = self._schema(frame, subject)
-        with _unusable():
+            return _load_stored_message(str(self._settings.proto), message_name)
+        schema = self._fetch_schema(frame, subject)
+        with _reporting_unusable_schema():
             if frame == prefix_of(frame):
-                return schema.named(wanted) if wanted else schema.indexed([0], None)
-            return schema.indexed(_indexes(frame)[0], wanted)
+                return schema.named(message_name) if message_name else schema.indexed([0], None)
+            return schema.indexed(_parse_indexes(frame)[0], message_name)
 
-    def _schema(self, frame: bytes, subject: str | None) -> schemas.Schema:
+    def _fetch_schema(self, frame: bytes, subject: str | None) -> schemas.Schema:
         assert self._registry is not None
         if (name := schema_name(frame, subject)) is None:
             raise ValueError(_NO_ID)
-        schema = _registered(self._registry.sources(name, "PROTOBUF"))
-        with _unusable():
+        schema = _compile_registered_schema(self._registry.sources(name, "PROTOBUF"))
+        with _reporting_unusable_schema():
             if isinstance(schema, str):
                 raise ValueError(schema)  # noqa: TRY004 - a cached failure
         return schema
@@ -117,7 +117,7 @@ class ProtobufFormat:
             prefix = schema_id.to_bytes(PREFIX_BYTES)
             if prefix not in self._history.prefixes:
                 with contextlib.suppress(ValueError):  # a record of this version is rejected when it is read
-                    self._history.add_version(self._schema(prefix, subject).all_messages())
+                    self._history.add_version(self._fetch_schema(prefix, subject).all_messages())
                 self._history.prefixes.add(prefix)
 
     def _update_history(self, frame: bytes) -> None:
@@ -129,55 +129,55 @@ class ProtobufFormat:
             self.learn_versions(subject, self._registry.subject_ids(subject))
         self._history.prefixes.add(prefix_of(frame))
 
-    def _note_changes(self, layout: Layout) -> None:
+    def _record_changes(self, layout: Layout) -> None:
         self._history.changes += [warning for warning in layout.warnings if warning not in self._history.changes]
 
     def learn_names(self, frame: bytes, subject: str | None, table: pa.Schema) -> None:
         """Notes the field names of all types in a schema, since records may have any of them. Raises ValueError."""
-        for message in self._schema(frame, subject).main_messages():
+        for message in self._fetch_schema(frame, subject).main_messages():
             with contextlib.suppress(ValueError):  # a record of this type is rejected when it is read
-                self._note_changes(Layout(message, table, self._names, self._history, self._unasked))
+                self._record_changes(Layout(message, table, self._names_by_tag, self._history, self._new_field_mode))
 
-    def _reader(
+    def _get_reader(
         self, frame: bytes, subject: str | None, table: pa.Schema, unasked: Unasked, is_key: bool = False
     ) -> Reader:
-        message = self._message(frame, subject)
+        message = self._find_message_type(frame, subject)
         if (reader := self._readers.get((message, is_key, unasked))) is None or reader.table != table:
             if len(self._readers) >= _MAX_READERS:
                 self._readers.clear()
             if not is_key:
                 self._update_history(frame)
-            with _unusable():
-                reader = Reader(message, table, self._names, self._history, unasked)
+            with _reporting_unusable_schema():
+                reader = Reader(message, table, self._names_by_tag, self._history, unasked)
             self._readers[message, is_key, unasked] = reader
-            self._note_changes(reader.layout)
+            self._record_changes(reader.layout)
         return reader
 
     def frame_of(self, data: bytes) -> bytes:
         """What precedes the message. Raises ValueError."""
-        return b"" if self._registry is None else data[: _indexes(data)[1]]
+        return b"" if self._registry is None else data[: _parse_indexes(data)[1]]
 
     def columns(self, frame: bytes, subject: str | None, table: pa.Schema) -> pa.Schema:
-        return self._reader(frame, subject, table, self._unasked).columns
+        return self._get_reader(frame, subject, table, self._new_field_mode).columns
 
     def value(self, data: bytes, subject: str | None) -> Any:
         """A value in Protobuf's JSON form. Raises ValueError."""
         frame = self.frame_of(data)
         try:
-            message = GetMessageClass(self._message(frame, subject)).FromString(data[len(frame) :])
+            message = GetMessageClass(self._find_message_type(frame, subject)).FromString(data[len(frame) :])
         except DecodeError as error:
             raise ValueError(str(error)) from None
-        shown = as_dict(message)
-        return shown | _unknown(message) if isinstance(shown, dict) else shown
+        json_form = as_dict(message)
+        return json_form | _unknown_fields(message) if isinstance(json_form, dict) else json_form
 
     def key(self, data: bytes, subject: str | None, columns: Sequence[pa.Field]) -> Any:
         """The value of a key that has this format. Raises ValueError."""
-        reader = self._reader(frame := self.frame_of(data), subject, pa.schema(columns), Unasked.TYPED, is_key=True)
-        valid, _, invalid = reader.normalised({0: data[len(frame) :]})
-        if invalid:
-            raise ValueError(invalid[0])
+        reader = self._get_reader(frame := self.frame_of(data), subject, pa.schema(columns), Unasked.TYPED, is_key=True)
+        messages, _, errors = reader.normalised({0: data[len(frame) :]})
+        if errors:
+            raise ValueError(errors[0])
         try:
-            value = reader.layout.convert(pa.array([valid[0]], pa.binary()))[0].as_py()
+            value = reader.layout.convert(pa.array([messages[0]], pa.binary()))[0].as_py()
         except Misfits as error:
             raise ValueError(error.reasons[0]) from None
         value = value["value"] if list(value) == ["value"] else value
@@ -200,7 +200,7 @@ class ProtobufFormat:
         if self._registry is not None:
             self._registry.expect(by_type)
         for name, records in by_type.items():
-            self._read_type(*name, records, rows, self._unasked)
+            self._read_type(*name, records, rows, self._new_field_mode)
             if rows.rescues_new_fields and (misfits := rows.take_rejected(records)):
                 self._read_type(*name, misfits, rows, Unasked.PLAIN)
 
@@ -208,62 +208,67 @@ class ProtobufFormat:
         self, frame: bytes, subject: str | None, records: dict[int, bytes], rows: Rows, unasked: Unasked
     ) -> None:
         try:
-            reader = self._reader(frame, subject, rows.schema, unasked)
+            reader = self._get_reader(frame, subject, rows.schema, unasked)
         except ValueError as error:
             for index in records:
                 rows.reject(index, error)
             return
-        valid, unknown, invalid = reader.normalised(records)
+        messages, lossy_indices, errors = reader.normalised(records)
         if rows.rescue:
-            rows.set_aside |= {index: _unknown(reader.parse(records[index])) for index in unknown}
+            rows.set_aside |= {index: _unknown_fields(reader.parse(records[index])) for index in lossy_indices}
         elif not self._settings.max_columns and not self._ignore_new:
-            for index in unknown:
-                invalid[index] = _lacks(reader, next(iter(_unknown(reader.parse(records[index]))), ""))
-                del valid[index]
-        by_size = {len(records[index]) - len(valid[index]): index for index in unknown if index in valid}
+            for index in lossy_indices:
+                errors[index] = _unknown_field_text(
+                    reader, next(iter(_unknown_fields(reader.parse(records[index]))), "")
+                )
+                del messages[index]
+        by_size = {len(records[index]) - len(messages[index]): index for index in lossy_indices if index in messages}
         for index in itertools.islice(by_size.values(), _SAMPLES):
             advice = ", so the table lacks its values; rebuild the pipe with the producer's schema"
-            rows.warnings += [_lacks(reader, path) + advice for path in _unknown(reader.parse(records[index]), False)]
-        for index, reason in invalid.items():
+            rows.warnings += [
+                _unknown_field_text(reader, path) + advice
+                for path in _unknown_fields(reader.parse(records[index]), False)
+            ]
+        for index, reason in errors.items():
             rows.reject(index, ValueError(reason))
-        if valid:
+        if messages:
             rows.warnings += reader.layout.warnings
             columns = with_declared_integers(reader.columns, rows.schema, rows.declared)
             if not rows.declare_first(columns):
                 rows.warnings.append(f"some fields of {reader.name} have no column; raise max_columns")
-            _add(reader, valid, rows)
+            _add_messages(reader, messages, rows)
 
 
-def _add(reader: Reader, messages: dict[int, bytes], rows: Rows) -> None:
-    waiting = [messages]
-    while waiting:
-        if not (messages := waiting.pop()):
+def _add_messages(reader: Reader, messages: dict[int, bytes], rows: Rows) -> None:
+    batches = [messages]
+    while batches:
+        if not (messages := batches.pop()):
             continue
         indices = list(messages)
         try:
-            found = reader.layout.convert(pa.array(list(messages.values()), pa.binary()))
+            structs = reader.layout.convert(pa.array(list(messages.values()), pa.binary()))
         except Misfits as error:
-            for at, reason in error.reasons.items():
-                rows.reject(indices[at], ValueError(reason))
-                del messages[indices[at]]
-            waiting.append(messages)
+            for position, reason in error.reasons.items():
+                rows.reject(indices[position], ValueError(reason))
+                del messages[indices[position]]
+            batches.append(messages)
         except ValueError as error:
             if not (half := len(indices) // 2):
                 rows.reject(indices[0], error)
                 continue
             if isinstance(error, TooManyItems):
                 rows.end_before(indices[half])
-            waiting += [{index: messages[index] for index in part} for part in (indices[half:], indices[:half])]
+            batches += [{index: messages[index] for index in subset} for subset in (indices[half:], indices[:half])]
         else:
-            table = pa.Table.from_arrays(found.flatten(), names=reader.columns.names)
+            table = pa.Table.from_arrays(structs.flatten(), names=reader.columns.names)
             try:
                 rows.add_table(indices, table)
             except CONVERSION_ERRORS:  # the table has other types
-                rows.add_objects(dict(zip(indices, found.to_pylist(), strict=True)), infers=False)
+                rows.add_objects(dict(zip(indices, structs.to_pylist(), strict=True)), infers=False)
 
 
 @contextlib.contextmanager
-def _unusable() -> Iterator[None]:
+def _reporting_unusable_schema() -> Iterator[None]:
     try:
         yield
     except ValueError as error:
@@ -271,7 +276,7 @@ def _unusable() -> Iterator[None]:
 
 
 @functools.lru_cache(256)
-def _registered(sources: tuple[tuple[str, str], ...]) -> schemas.Schema | str:
+def _compile_registered_schema(sources: tuple[tuple[str, str], ...]) -> schemas.Schema | str:
     """A schema or the reason why it is unusable, so that neither is compiled for every batch."""
     try:
         return schemas.from_registry(sources)
@@ -280,7 +285,7 @@ def _registered(sources: tuple[tuple[str, str], ...]) -> schemas.Schema | str:
 
 
 @functools.lru_cache(256)
-def _stored(proto: str, message: str | None) -> Any:
+def _load_stored_message(proto: str, message: str | None) -> Any:
     """Raises StoreError, which delays the pipe: the schema was checked when it was stored, so no record is at fault."""
     try:
         return schemas.from_text(proto).named(message)
@@ -288,7 +293,7 @@ def _stored(proto: str, message: str | None) -> Any:
         raise StoreError(f"this process cannot load the Protobuf schema ({error}); upgrade protobuf") from None
 
 
-def _indexes(data: bytes) -> tuple[list[int], int]:
+def _parse_indexes(data: bytes) -> tuple[list[int], int]:
     """The message indexes and their end. They are zigzag varints after their count, and no index stands for [0]."""
     if (start := len(prefix_of(data))) < PREFIX_BYTES or data[0]:
         raise ValueError(_NO_ID)
@@ -308,13 +313,13 @@ def _indexes(data: bytes) -> tuple[list[int], int]:
     raise ValueError("invalid Protobuf: no valid message indexes follow the schema ID")
 
 
-def _lacks(reader: Reader, path: str) -> str:
+def _unknown_field_text(reader: Reader, path: str) -> str:
     return f"the schema of {reader.name} does not describe the field {path}"
 
 
-def _unknown(message: Any, with_positions: bool = True, path: str = "") -> dict[str, Any]:
+def _unknown_fields(message: Any, with_positions: bool = True, path: str = "") -> dict[str, Any]:
     """The plain values of unknown fields by their path, such as `stops[0].#7`."""
-    found = _by_number(UnknownFieldSet(message), path)
+    values_by_path = _values_by_number(UnknownFieldSet(message), path)
     for field, value in message.ListFields():
         items: Any = enumerate(value) if field.is_repeated else [(None, value)]
         if schemas.is_entry(kind := field.message_type):
@@ -322,13 +327,13 @@ def _unknown(message: Any, with_positions: bool = True, path: str = "") -> dict[
             items = sorted(value.items())
         for position, item in items if kind else ():
             step = f"[{json_text(position)}]" if with_positions and field.is_repeated else ""
-            found |= _unknown(item, with_positions, f"{path}{field.name}{step}.")
-    return found
+            values_by_path |= _unknown_fields(item, with_positions, f"{path}{field.name}{step}.")
+    return values_by_path
 
 
-def _by_number(fields: Any, path: str = "") -> dict[str, Any]:
-    found: dict[str, Any] = {}
+def _values_by_number(fields: Any, path: str = "") -> dict[str, Any]:
+    values_by_path: dict[str, Any] = {}
     for field in fields:
-        value = field.data if isinstance(field.data, int | bytes) else _by_number(field.data)
-        found.setdefault(f"{path}#{field.field_number}", []).append(value)
-    return found
+        value = field.data if isinstance(field.data, int | bytes) else _values_by_number(field.data)
+        values_by_path.setdefault(f"{path}#{field.field_number}", []).append(value)
+    return values_by_path

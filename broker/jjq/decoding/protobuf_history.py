@@ -25,14 +25,14 @@ class FieldHistory:
     def add_version(self, messages: Iterable[Any]) -> None:
         """Record the message types of the subject's next version."""
         for message in messages:
-            previous = self._latest.get(message.full_name, {})
+            previous_names = self._latest.get(message.full_name, {})
             for member in message.fields:
                 by_name = self._generations.setdefault((message.full_name, member.number), {})
-                earlier = previous.get(member.number)
-                if earlier is None or earlier in message.fields_by_name:
+                previous_name = previous_names.get(member.number)
+                if previous_name is None or previous_name in message.fields_by_name:
                     generation = max(by_name.values(), default=-1) + 1
                 else:
-                    generation = by_name[earlier]
+                    generation = by_name[previous_name]
                 by_name.setdefault(member.name, generation)
             self._latest[message.full_name] = {member.number: member.name for member in message.fields}
 

@@ -14,12 +14,12 @@ from jjq.decoding.protobuf_schemas import is_entry
 def as_dict(message: Any) -> Any:
     """Return a message's JSON form as Python values. Only the parts that have no such form differ from it."""
     try:
-        return _standard(message)
+        return _to_standard_json(message)
     except ValueError:
-        return _extended(message)
+        return _to_extended_json(message)
 
 
-def _standard(message: Any) -> Any:
+def _to_standard_json(message: Any) -> Any:
     pool = message.DESCRIPTOR.file.pool
     try:
         return json_format.MessageToDict(message, True, preserving_proto_field_name=True, descriptor_pool=pool)
@@ -27,7 +27,7 @@ def _standard(message: Any) -> Any:
         raise ValueError(str(error)) from None
 
 
-def _extended(message: Any) -> Any:
+def _to_extended_json(message: Any) -> Any:
     match message.DESCRIPTOR.full_name:
         case "google.protobuf.Any":
             return {"@type": message.type_url, "@bytes": base64.b64encode(message.value).decode()}
@@ -43,24 +43,24 @@ def _extended(message: Any) -> Any:
             return json.dumps(message.number_value)  # "NaN" or an infinity, as in a double field
         case "google.protobuf.Value":
             return as_dict(getattr(message, message.WhichOneof("kind")))
-    return _field_by_field(message)
+    return _convert_field_by_field(message)
 
 
-def _field_by_field(message: Any) -> dict[str, Any]:
+def _convert_field_by_field(message: Any) -> dict[str, Any]:
     """Convert the nested messages separately from the other fields."""
-    others = type(message)()
-    others.CopyFrom(message)
-    nested = {}
+    scalar_fields = type(message)()
+    scalar_fields.CopyFrom(message)
+    nested_values = {}
     for field, value in message.ListFields():
         if not _holds_messages(field):
             continue
         if field.is_extension:
-            others.ClearExtension(field)
-            nested[f"[{field.full_name}]"] = _messages(field, value)
+            scalar_fields.ClearExtension(field)
+            nested_values[f"[{field.full_name}]"] = _convert_message_field(field, value)
         else:
-            others.ClearField(field.name)
-            nested[field.name] = _messages(field, value)
-    return {**_standard(others), **nested}
+            scalar_fields.ClearField(field.name)
+            nested_values[field.name] = _convert_message_field(field, value)
+    return {**_to_standard_json(scalar_fields), **nested_values}
 
 
 def _holds_messages(field: Any) -> bool:
@@ -69,7 +69,7 @@ def _holds_messages(field: Any) -> bool:
     return field.message_type is not None
 
 
-def _messages(field: Any, value: Any) -> Any:
+def _convert_message_field(field: Any, value: Any) -> Any:
     if is_entry(field.message_type):
         return {_key_text(key): as_dict(item) for key, item in value.items()}
     if field.is_repeated:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 _MODERN_SYNTAX = re.compile(r"""\bsyntax\s*=\s*["']proto3|\bedition\s*=\s*["']""")
 # Karapace mixes reserved numbers and names, prints `optimize_for` as a number, and leaves the backslashes of options
 # such as `php_namespace` unescaped. Decoding needs none of these statements.
-_UNNEEDED = re.compile(r'\s*reserved [\d"][^;]*;|option optimize_for = \d+;|option \w+ = "[^"]*\\[^"]*";')
+_UNNEEDED_STATEMENT = re.compile(r'\s*reserved [\d"][^;]*;|option optimize_for = \d+;|option \w+ = "[^"]*\\[^"]*";')
 _BLOCK_START = re.compile(r"\s*(\w+) .*\{")
 _FIELD_WITHOUT_LABEL = re.compile(r"\s*(?!option )[\w.]+ \w+ = \d+;")
 _ENUM_VALUE = re.compile(r"\s*\w+ = (-?\d+)\b.*")
@@ -31,7 +31,7 @@ def repair_text(text: str) -> str:
     lines = []
     for line in text.split("\n"):
         block = blocks[-1]
-        if _UNNEEDED.fullmatch(line):
+        if _UNNEEDED_STATEMENT.fullmatch(line):
             line = ""
         elif block_start := _BLOCK_START.fullmatch(line):
             blocks.append(_Block(keyword=block_start[1]))

@@ -55,23 +55,25 @@ class Schema:
     def __init__(self, files: Sequence[Any], was_text: bool = False) -> None:
         if not 0 < len(files) <= MAX_FILES:
             raise ValueError(f"it has {len(files)} files, and must have 1 to {MAX_FILES}")
-        self._main = files[-1].name
+        self._main_file = files[-1].name
         self._was_text = was_text
         self._pool = descriptor_pool.DescriptorPool()
         names = {file.name for file in files}
-        if not all(name in names or _bundled(name) for file in files for name in file.dependency):
+        if not all(name in names or _bundled_file(name) for file in files for name in file.dependency):
             files = _compile({}, files)
-        self._files = {file.name: file for file in files if file.name == self._main or not _bundled(file.name)}
-        self._added: set[str] = set()
+        self._files = {
+            file.name: file for file in files if file.name == self._main_file or not _bundled_file(file.name)
+        }
+        self._added_files: set[str] = set()
         for name in self._files:
-            self._add(name)
+            self._add_file(name)
 
-    def _add(self, name: str) -> None:
-        if name not in self._added:
-            self._added.add(name)
-            file = self._files.get(name) or _bundled(name)
+    def _add_file(self, name: str) -> None:
+        if name not in self._added_files:
+            self._added_files.add(name)
+            file = self._files.get(name) or _bundled_file(name)
             for dependency in file.dependency:
-                self._add(dependency)
+                self._add_file(dependency)
             try:
                 self._pool.Add(file)
             except TypeError as error:
@@ -82,55 +84,64 @@ class Schema:
         files = descriptor_pb2.FileDescriptorSet(file=self._files.values())
         for file in files.file:
             file.ClearField("source_code_info")
-        return _limited(base64.b64encode(files.SerializeToString(deterministic=True)).decode())
+        return _check_size(base64.b64encode(files.SerializeToString(deterministic=True)).decode())
 
     def named(self, name: str | None) -> Any:
         """The message type with a full or unique short name, or without a name the main file's only one."""
-        known = list(self._messages(self._files))
+        messages = list(self._list_messages(self._files))
         if name is None:
-            found = self._top_level(self._main)
+            matches = self._top_level_messages(self._main_file)
         else:
-            found = [message for message in known if message.full_name == name]
-            if not found:
-                found = [message for message in known if message.name == name]
-        if len(found) != 1:
+            matches = [message for message in messages if message.full_name == name]
+            if not matches:
+                matches = [message for message in messages if message.name == name]
+        if len(matches) != 1:
             problem = "choose a message" if name is None else f"it has no single message {short_repr(name)}"
-            candidates = found or self._messages(reversed(self._files))
-            listed = [message.full_name for message in candidates]
-            raise ValueError(f"{problem}; set message to one of: {', '.join(listed[:20])}")
-        return found[0]
+            candidates = matches or self._list_messages(reversed(self._files))
+            names = [message.full_name for message in candidates]
+            raise ValueError(f"{problem}; set message to one of: {', '.join(names[:20])}")
+        return matches[0]
 
     def indexed(self, indexes: Sequence[int], preferred: str | None) -> Any:
         """The message type at Confluent's indexes. Serializers disagree on whether these count the entries of maps."""
-        found = {}
+        candidates = {}
         for skips_maps in {False, self._was_text}:
             with contextlib.suppress(IndexError):
-                message = self._top_level(self._main)[indexes[0]]
+                message = self._top_level_messages(self._main_file)[indexes[0]]
                 for index in indexes[1:]:
-                    message = [each for each in message.nested_types if not (skips_maps and is_entry(each))][index]
+                    message = [child for child in message.nested_types if not (skips_maps and is_entry(child))][index]
                 if not is_entry(message):
-                    found[message.full_name] = message
-        if not found:
+                    candidates[message.full_name] = message
+        if not candidates:
             raise ValueError(f"it has no message at the indexes {list(indexes)}")
-        chosen = [each for each in found.values() if len(found) == 1 or preferred in (each.full_name, each.name)]
-        if len(chosen) != 1:
-            raise ValueError(f"the record may be {' or '.join(found)}; set message to the right one")
-        return chosen[0]
+        matches = [
+            message
+            for message in candidates.values()
+            if len(candidates) == 1 or preferred in (message.full_name, message.name)
+        ]
+        if len(matches) != 1:
+            raise ValueError(f"the record may be {' or '.join(candidates)}; set message to the right one")
+        return matches[0]
 
     def main_messages(self) -> Iterator[Any]:
         """The types that message indexes can name."""
-        return self._messages([self._main])
+        return self._list_messages([self._main_file])
 
     def all_messages(self) -> Iterator[Any]:
         """The types of the main file and its imports, except Google's."""
-        return self._messages(self._files)
+        return self._list_messages(self._files)
 
-    def _top_level(self, file: str) -> list[Any]:
+    def _top_level_messages(self, file: str) -> list[Any]:
         by_name = self._pool.FindFileByName(file).message_types_by_name
         return [by_name[message.name] for message in self._files[file].message_type]
 
-    def _messages(self, files: Iterable[str]) -> Iterator[Any]:
-        return (each for file in files for each in _nested(self._top_level(file), "nested_types") if not is_entry(each))
+    def _list_messages(self, files: Iterable[str]) -> Iterator[Any]:
+        return (
+            message
+            for file in files
+            for message in _walk_messages(self._top_level_messages(file), "nested_types")
+            if not is_entry(message)
+        )
 
 
 def is_entry(message: Any) -> bool:
@@ -142,7 +153,7 @@ def from_registry(sources: Sequence[tuple[str, str]]) -> Schema:
     texts = {}
     files = []
     for name, source in sources:
-        if (file := _parsed(descriptor_pb2.FileDescriptorProto, source)) is None:
+        if (file := _parse_descriptor(descriptor_pb2.FileDescriptorProto, source)) is None:
             texts[name] = source
         else:
             file.name = name
@@ -161,7 +172,7 @@ def from_registry(sources: Sequence[tuple[str, str]]) -> Schema:
 
 def from_text(source: str) -> Schema:
     """Takes the text of a .proto file, or a descriptor set in base64."""
-    files = _parsed(descriptor_pb2.FileDescriptorSet, _limited(source))
+    files = _parse_descriptor(descriptor_pb2.FileDescriptorSet, _check_size(source))
     return Schema(_compile({ROOT_FILE: source}) if files is None else files.file)
 
 
@@ -169,16 +180,16 @@ def from_file(path: Path, folders: Sequence[Path]) -> Schema:
     """Compiles a .proto file, whose imports are in `folders` or beside it."""
     text = path.read_text("utf-8", "replace")
     folders = [folder.resolve() for folder in (*folders, path.parent)]
-    return Schema(_compile({ROOT_FILE: _limited(text)}, folders=folders, shown=path.name))
+    return Schema(_compile({ROOT_FILE: _check_size(text)}, folders=folders, shown=path.name))
 
 
-def _limited(source: str) -> str:
+def _check_size(source: str) -> str:
     if len(source) > MAX_SCHEMA_BYTES:
         raise ValueError(f"it exceeds {MAX_SCHEMA_BYTES:,} bytes")
     return source
 
 
-def _parsed(kind: Any, source: str) -> Any:
+def _parse_descriptor(kind: Any, source: str) -> Any:
     try:
         return kind.FromString(base64.b64decode("".join(source.split()), validate=True))
     except DecodeError:
@@ -187,13 +198,13 @@ def _parsed(kind: Any, source: str) -> Any:
         return None
 
 
-def _nested(messages: Iterable[Any], attribute: str) -> Iterator[Any]:
+def _walk_messages(messages: Iterable[Any], attribute: str) -> Iterator[Any]:
     for message in messages:
         yield message
-        yield from _nested(getattr(message, attribute), attribute)
+        yield from _walk_messages(getattr(message, attribute), attribute)
 
 
-def _bundled(name: str) -> Any:
+def _bundled_file(name: str) -> Any:
     """One of Google's files from the installed packages, or None."""
     if match := _BUNDLED.fullmatch(str(name)):
         with contextlib.suppress(ImportError):
@@ -212,10 +223,10 @@ def _compile(
     try:
         return _compile_as_given(texts, files, folders, shown)
     except ValueError:
-        completed = {name: _with_meta_import(text) for name, text in texts.items()}
-        if completed == texts:
+        amended_texts = {name: _with_meta_import(text) for name, text in texts.items()}
+        if amended_texts == texts:
             raise
-        return _compile_as_given(completed, files, folders, shown)
+        return _compile_as_given(amended_texts, files, folders, shown)
 
 
 def _with_meta_import(text: str) -> str:
@@ -231,7 +242,7 @@ def _compile_as_given(texts: Mapping[str, str], files: Sequence[Any], folders: S
         if not _SAFE_NAME.fullmatch(str(name)):
             raise ValueError(f"the import {short_repr(name)} is not a plain relative path")
     sources = {name: f'syntax = "proto3"; {text}' for name, text in _CONFLUENT.items() if name not in names}
-    sources |= {name: _MAP_ENTRY.sub(_STAND_IN, text) for name, text in texts.items() if not _bundled(name)}
+    sources |= {name: _MAP_ENTRY.sub(_STAND_IN, text) for name, text in texts.items() if not _bundled_file(name)}
     sources["+all.proto"] = 'syntax = "proto3";' + "".join(f'import "{name}";' for name in names)
     google = Path(str(importlib.import_module("google.type.date_pb2").__file__)).parents[1]
     with tempfile.TemporaryDirectory(prefix="jjq-protoc-") as folder:
@@ -242,31 +253,31 @@ def _compile_as_given(texts: Mapping[str, str], files: Sequence[Any], folders: S
             except (FileExistsError, IsADirectoryError, NotADirectoryError):
                 raise ValueError(f"the import {name!r} conflicts with another one's path") from None
         Path(folder, "in").write_bytes(descriptor_pb2.FileDescriptorSet(file=files).SerializeToString())
-        includes = ["src", *folders, *(f"google/{part}={google / part}" for part in ("type", "api", "rpc"))]
-        if problem := _protoc(folder, [f"-I{include}" for include in includes]):
+        includes = ["src", *folders, *(f"google/{package}={google / package}" for package in ("type", "api", "rpc"))]
+        if problem := _run_protoc(folder, [f"-I{include}" for include in includes]):
             raise ValueError(re.sub(f"(src/)?{ROOT_FILE}", lambda _: shown, problem))
-        *compiled, _ = descriptor_pb2.FileDescriptorSet.FromString(Path(folder, "out").read_bytes()).file
-    for file in (file for file in compiled if _MAP_ENTRY.search(texts.get(file.name, ""))):
-        for message in _nested(file.message_type, "nested_type"):
+        *compiled_files, _ = descriptor_pb2.FileDescriptorSet.FromString(Path(folder, "out").read_bytes()).file
+    for file in (file for file in compiled_files if _MAP_ENTRY.search(texts.get(file.name, ""))):
+        for message in _walk_messages(file.message_type, "nested_type"):
             message.options.map_entry |= message.options.no_standard_descriptor_accessor
-    return list(compiled)
+    return list(compiled_files)
 
 
-def _protoc(folder: str, includes: Sequence[str]) -> str | None:
+def _run_protoc(folder: str, includes: Sequence[str]) -> str | None:
     """Returns what is wrong with the schema. Raises StoreError if the machine is at fault, so that no record is rejected."""
     command = [sys.executable, "-P", "-m", "grpc_tools.protoc", *includes]
     command += ["--descriptor_set_in=in", "--descriptor_set_out=out", "--include_imports", "+all.proto"]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command, cwd=folder, env=environment, capture_output=True, timeout=_COMPILE_S, check=False
         )
     except subprocess.TimeoutExpired:
         raise StoreError(f"protoc did not compile a schema in {_COMPILE_S} s") from None
-    if not done.returncode:
+    if not process.returncode:
         return None
-    output = done.stderr.decode(errors="replace")
-    if "+all.proto" not in output and -done.returncode not in (signal.SIGSEGV, signal.SIGABRT):
-        raise StoreError(f"protoc failed with status {done.returncode}: {output[-300:]}")
+    output = process.stderr.decode(errors="replace")
+    if "+all.proto" not in output and -process.returncode not in (signal.SIGSEGV, signal.SIGABRT):
+        raise StoreError(f"protoc failed with status {process.returncode}: {output[-300:]}")
     lines = [line for line in output.splitlines() if not re.search(r"^\+all|warning|^W\d", line, re.IGNORECASE)]
     return " ".join(lines[:3]).rstrip(".") or "protoc cannot compile it"

@@ -24,7 +24,7 @@ from jjq.errors import RegistryUnavailable
 from jjq.pipe_settings import REGISTRY_TOKEN, REGISTRY_USER_INFO
 
 ROOT_FILE = "jjq-schema.proto"  # the import name of a schema that nothing refers to
-# of a Protobuf schema with its imports
+# These limit a Protobuf schema together with its imports
 MAX_FILES = 200
 MAX_SCHEMA_BYTES = 2 << 20
 _TIMEOUT_S = 10.0
@@ -33,7 +33,7 @@ _NOT_FOUND = (40401, 40402, 40403)  # subject, version, schema
 _CONTEXT = re.compile(r":\.[^:]*:")  # the start of a qualified subject
 _MAX_SCHEMAS = 10_000
 _LAG_S = 5.0  # how long a secondary node may take to learn of a new schema
-_TRANSIENT = (408, 429, 500, 502, 503, 504)
+_TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
 _CERT = "JJQ_REGISTRY_CERT"
 _KEY = "JJQ_REGISTRY_KEY"
 _KEY_PASSWORD = "JJQ_REGISTRY_KEY_PASSWORD"  # noqa: S105 - a name
@@ -41,7 +41,7 @@ _STRICT = "JJQ_REGISTRY_STRICT_X509"
 _STRICT_ERRORS = range(80, 95)  # OpenSSL's codes for the checks of X509_V_FLAG_X509_STRICT
 
 
-class _Fetched(NamedTuple):
+class _FetchedSchema(NamedTuple):
     """A schema's type, and the names and texts of its references followed by its own."""
 
     kind: str
@@ -78,7 +78,7 @@ class Registry:
         self._wait_s = wait_s
         self._retry_s = retry_s
         self._with_json_references = with_json_references
-        self._requests: dict[SchemaName, concurrent.futures.Future[_Fetched]] = {}
+        self._requests: dict[SchemaName, concurrent.futures.Future[_FetchedSchema]] = {}
         self._first_seen: dict[SchemaName, float] = {}
 
     def expect(self, values: Iterable[tuple[bytes, str | None]]) -> None:
@@ -91,115 +91,119 @@ class Registry:
         if len(self._first_seen) > _MAX_SCHEMAS:
             self._first_seen = {}
             self._requests = {}
-        self._requests = {name: each for name, each in self._requests.items() if not (each.done() and each.exception())}
+        self._requests = {
+            name: request for name, request in self._requests.items() if not (request.done() and request.exception())
+        }
 
     def schemas(self, name: SchemaName) -> list[Any]:
         """The parsed JSON of the Avro schemas that a schema refers to, followed by its own."""
         return [json.loads(text) for _, text in self.sources(name, "AVRO")]
 
     def sources(self, name: SchemaName, kind: str) -> tuple[tuple[str, str], ...]:
-        if (found := self.fetched(name)).kind != kind:
-            raise ValueError(f"the registry's schema {name[0]} is {found.kind}, not {kind.title()}")
-        return found.sources
+        if (schema := self.fetched(name)).kind != kind:
+            raise ValueError(f"the registry's schema {name[0]} is {schema.kind}, not {kind.title()}")
+        return schema.sources
 
-    def fetched(self, name: SchemaName) -> _Fetched:
+    def fetched(self, name: SchemaName) -> _FetchedSchema:
         """Raises ValueError if the registry keeps saying that it has no such schema, and otherwise RegistryUnavailable."""
         if (request := self._requests.get(name)) is None:
             request = self._requests[name] = concurrent.futures.Future()
-            until = self._first_seen.setdefault(name, time.monotonic()) + _LAG_S * bool(name[0])  # no ID is 0
-            threading.Thread(target=self._fetch, args=(name, until, request), name="jjq-registry", daemon=True).start()
+            deadline = self._first_seen.setdefault(name, time.monotonic()) + _LAG_S * bool(name[0])  # no ID is 0
+            threading.Thread(
+                target=self._run_fetch, args=(name, deadline, request), name="jjq-registry", daemon=True
+            ).start()
         if not concurrent.futures.wait([request], self._wait_s).done:
             raise SchemaPending(f"waiting for schema {name[0]} from the registry at {self.url}")
         if not isinstance(request.exception(), ValueError | None):
             del self._requests[name], self._first_seen[name]
         return request.result()
 
-    def _fetch(self, name: SchemaName, until: float, request: concurrent.futures.Future[_Fetched]) -> None:
+    def _run_fetch(self, name: SchemaName, deadline: float, request: concurrent.futures.Future[_FetchedSchema]) -> None:
         try:
-            request.set_result(self._by_id(*name, until))
+            request.set_result(self._fetch_by_id(*name, deadline))
         except Exception as error:  # noqa: BLE001 - raised by `fetched`
             request.set_exception(error)
 
-    def _by_id(self, schema_id: object, subject: str | None, until: float) -> _Fetched:
+    def _fetch_by_id(self, schema_id: object, subject: str | None, deadline: float) -> _FetchedSchema:
         """The last request has no subject, because producers may name subjects after something other than the topic."""
         path = f"schemas/{'ids' if isinstance(schema_id, int) else 'guids'}/{schema_id}"
         backoff = Backoff(0.1, 1.0)
         query = first_query = "" if subject is None else f"?subject={quote(subject, safe='')}"
         has_rights = not (schema_id and _authorization())
         while True:
-            left = until - time.monotonic()
+            remaining_s = deadline - time.monotonic()
             try:
-                return self._with_references(path + query, ROOT_FILE, {})
+                return self._fetch_with_references(path + query, ROOT_FILE, {})
             except _NotFound as error:
-                if left > 0:
-                    time.sleep(min(backoff.next(), left))
+                if remaining_s > 0:
+                    time.sleep(min(backoff.next(), remaining_s))
                 elif query and not isinstance(error, _MissingReference):
                     query = ""
                 elif has_rights and not (isinstance(error, _MissingReference) and _authorization()):
                     raise
                 else:
                     self._check_rights(error, subject)
-                    # ask again, since the rights may have just been granted
+                    # Ask again, since the rights may have just been granted.
                     has_rights = True
                     query = first_query
 
     def _check_rights(self, error: _NotFound, subject: str | None) -> None:
         """Raise RegistryUnavailable if missing rights could explain "not found", so that no valid record is rejected."""
         if isinstance(error, _MissingReference):  # a registry keeps every schema that another one refers to
-            raise self._unavailable(f"{error}, which a schema refers to; let the credentials read that subject")
+            raise self._unavailable_error(f"{error}, which a schema refers to; let the credentials read that subject")
         with contextlib.suppress(_NotFound):
-            if self._get("subjects?deleted=true" if subject is None else _version_path(subject, "")):
+            if self._get_json("subjects?deleted=true" if subject is None else _version_path(subject, "")):
                 return
-        which = "any subject" if subject is None else f"the subject {subject!r}"
-        raise self._unavailable(
-            f"{error}, and does not show {which} either, so rights may be missing; let the credentials read the "
-            f"records' subjects. If they already can, register a schema under {which} to have such records rejected"
+        scope = "any subject" if subject is None else f"the subject {subject!r}"
+        raise self._unavailable_error(
+            f"{error}, and does not show {scope} either, so rights may be missing; let the credentials read the "
+            f"records' subjects. If they already can, register a schema under {scope} to have such records rejected"
         )
 
-    def _with_references(self, path: str, name: str, seen: dict[str, int]) -> _Fetched:
-        """`seen` has the size of each schema so far."""
-        reply = self._get(path)
-        found = list[tuple[str, str]]()
+    def _fetch_with_references(self, path: str, name: str, sizes: dict[str, int]) -> _FetchedSchema:
+        """`sizes` has the size of each schema so far."""
+        reply = self._get_json(path)
+        sources = list[tuple[str, str]]()
         try:
             kind = reply.get("schemaType") or "AVRO"
-            seen[path] = len(reply["schema"].encode())
-            if kind != "AVRO" and (len(seen) > MAX_FILES or sum(seen.values()) > MAX_SCHEMA_BYTES):
+            sizes[path] = len(reply["schema"].encode())
+            if kind != "AVRO" and (len(sizes) > MAX_FILES or sum(sizes.values()) > MAX_SCHEMA_BYTES):
                 raise ValueError(
                     f"the schema and its references exceed {MAX_FILES} files or {MAX_SCHEMA_BYTES:,} bytes"
                 )
             if kind == "JSON" and not self._with_json_references:
-                return _Fetched(kind, ((name, reply["schema"]),))
+                return _FetchedSchema(kind, ((name, reply["schema"]),))
             context = _CONTEXT.match(reply.get("subject") or "")  # a reference is relative to its parent's context
-            for each in reply.get("references") or ():
-                prefix = context[0] if context and not _CONTEXT.match(each["subject"]) else ""
-                if (other := _version_path(prefix + each["subject"], each["version"])) not in seen:
+            for reference in reply.get("references") or ():
+                prefix = context[0] if context and not _CONTEXT.match(reference["subject"]) else ""
+                if (child_path := _version_path(prefix + reference["subject"], reference["version"])) not in sizes:
                     try:
-                        found += self._with_references(other, str(each.get("name")), seen).sources
+                        sources += self._fetch_with_references(child_path, str(reference.get("name")), sizes).sources
                     except _NotFound as error:
                         if kind != "JSON":  # which can be decoded without its schema
                             raise _MissingReference(str(error)) from None
-            return _Fetched(kind, (*found, (name, reply["schema"])))
+            return _FetchedSchema(kind, (*sources, (name, reply["schema"])))
         except (AttributeError, KeyError, TypeError):
-            raise self._unavailable("its reply has no schema") from None
+            raise self._unavailable_error("its reply has no schema") from None
 
     def subject_ids(self, subject: str) -> list[int]:
         """The IDs of a subject's schemas, oldest first."""
-        versions = sorted(self._get(_version_path(subject, "")))
-        return [self._get(_version_path(subject, each))["id"] for each in versions]
+        versions = sorted(self._get_json(_version_path(subject, "")))
+        return [self._get_json(_version_path(subject, version))["id"] for version in versions]
 
-    def _get(self, path: str) -> Any:
-        until = time.monotonic() + self._retry_s
+    def _get_json(self, path: str) -> Any:
+        deadline = time.monotonic() + self._retry_s
         backoff = Backoff(0.5, 8.0, jitter=True)
         while True:
             try:
-                return self._get_once(path)
+                return self._get_json_once(path)
             except RegistryUnavailable as error:
-                wait = error.details.get("retry_after")
-                if wait is None or time.monotonic() + (wait := wait + backoff.next()) > until:
+                delay_s = error.details.get("retry_after")
+                if delay_s is None or time.monotonic() + (delay_s := delay_s + backoff.next()) > deadline:
                     raise
-                time.sleep(wait)
+                time.sleep(delay_s)
 
-    def _opener(self) -> urllib.request.OpenerDirector:
+    def _build_opener(self) -> urllib.request.OpenerDirector:
         if not self.url.lower().startswith("https:"):
             return urllib.request.build_opener(_NoRedirects)
         tls = ssl.create_default_context()
@@ -209,17 +213,17 @@ class Registry:
             if certificate := os.environ.get(_CERT):
                 tls.load_cert_chain(certificate, os.environ.get(_KEY) or None, os.environ.get(_KEY_PASSWORD, ""))
         except OSError as error:
-            raise self._unavailable(
+            raise self._unavailable_error(
                 f"cannot load the client certificate ({error}); check {_CERT}, {_KEY} and {_KEY_PASSWORD}"
             ) from None
         return urllib.request.build_opener(_NoRedirects, urllib.request.HTTPSHandler(context=tls))
 
-    def _get_once(self, path: str) -> Any:
+    def _get_json_once(self, path: str) -> Any:
         headers = {"Accept": "application/vnd.schemaregistry.v1+json, application/json"}
         if authorization := _authorization():
             headers["Authorization"] = authorization
         request = urllib.request.Request(f"{self.url}/{path}", headers=headers)  # noqa: S310 - only http and https
-        opener = self._opener()
+        opener = self._build_opener()
         try:
             with opener.open(request, timeout=_TIMEOUT_S) as reply:
                 return json.loads(reply.read(_MAX_REPLY_BYTES))
@@ -232,18 +236,20 @@ class Registry:
             )
             if error.code == 403 and authorization:
                 advice = "; let the credentials read the records' subjects"
-            asked = error.headers.get("Retry-After", "")
-            wait = (float(asked) if asked.isdecimal() else 0) if error.code in _TRANSIENT else None
-            raise self._unavailable(f"it answered {path} with status {error.code}{advice}", wait) from None
+            retry_after = error.headers.get("Retry-After", "")
+            delay_s = (
+                (float(retry_after) if retry_after.isdecimal() else 0) if error.code in _TRANSIENT_STATUSES else None
+            )
+            raise self._unavailable_error(f"it answered {path} with status {error.code}{advice}", delay_s) from None
         except (OSError, http.client.HTTPException) as error:
             reason = getattr(error, "reason", type(error).__name__)
             if isinstance(reason, ssl.SSLCertVerificationError):
-                raise self._unavailable(_certificate_advice(reason)) from None
-            raise self._unavailable(str(reason), 0) from None
+                raise self._unavailable_error(_certificate_advice(reason)) from None
+            raise self._unavailable_error(str(reason), 0) from None
         except ValueError:
-            raise self._unavailable("its reply is not JSON") from None
+            raise self._unavailable_error("its reply is not JSON") from None
 
-    def _unavailable(self, reason: str, retry_after: float | None = None) -> RegistryUnavailable:
+    def _unavailable_error(self, reason: str, retry_after: float | None = None) -> RegistryUnavailable:
         return RegistryUnavailable(f"cannot use the schema registry at {self.url}: {reason}", retry_after=retry_after)
 
 

@@ -15,19 +15,19 @@ from jjq.decoding.names import RESCUED, column_name
 from jjq.decoding.values import Converters, Outgrown, Unfit, as_number, json_text
 
 NANOSECONDS = r":\d\d[.,]\d{6}0*[1-9]"  # matches a time with digits that no column can hold
-_Steps = tuple[str | int, ...]
-_Convert = Callable[[Any, _Steps], Any]
+_ValuePath = tuple[str | int, ...]
+_Convert = Callable[[Any, _ValuePath], Any]
 _PLAIN_NAME = re.compile(r"[^.\[\]]+")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
-def _spellings(value: dict[str, Any], folded: dict[str, str]) -> dict[str, str]:
-    """Maps an object's names to the declared fields that differ only in case. `folded` has the fields by lower case."""
-    found: dict[str, str] = {}
-    for name in value if folded else ():
-        if (known := folded.get(name.lower())) is not None and known not in value:
-            found.setdefault(known, name)
-    return {name: known for known, name in found.items()}
+def _match_spellings(value: dict[str, Any], folded_names: dict[str, str]) -> dict[str, str]:
+    """Maps an object's names to the declared fields that differ only in case. `folded_names` has the fields by lower case."""
+    spellings: dict[str, str] = {}
+    for name in value if folded_names else ():
+        if (field_name := folded_names.get(name.lower())) is not None and field_name not in value:
+            spellings.setdefault(field_name, name)
+    return {name: field_name for field_name, name in spellings.items()}
 
 
 class Rescuer:
@@ -41,19 +41,19 @@ class Rescuer:
     ) -> None:
         self._converters = converters
         self.is_outgrown = False
-        self._aside: list[tuple[_Steps, Any]] = []
-        self._row = self._struct(pa.struct(schema), declared, {name.lower() for name in required})
+        self._rescued_values: list[tuple[_ValuePath, Any]] = []
+        self._convert_row = self._struct_converter(pa.struct(schema), declared, {name.lower() for name in required})
 
     def __call__(self, value: dict[str, Any]) -> dict[str, Any]:
-        self._aside = []
+        self._rescued_values = []
         self.is_outgrown = False
-        row: dict[str, Any] = self._row(value, ())
-        if self._aside:
-            text = json_text({_path_text(path): each for path, each in self._aside})
+        row: dict[str, Any] = self._convert_row(value, ())
+        if self._rescued_values:
+            text = json_text({_path_text(path): misfit for path, misfit in self._rescued_values})
             row[RESCUED.name] = text.encode(errors="backslashreplace").decode()  # escapes lone surrogates
         return row
 
-    def _field(self, field: pa.Field, declared: pa.Field | None, is_required: bool) -> _Convert:
+    def _field_converter(self, field: pa.Field, declared: pa.Field | None, is_required: bool) -> _Convert:
         """A list or map is set aside as a whole, except that the objects in a list keep their other fields."""
         kind = field.type
         depth = 0
@@ -61,52 +61,58 @@ class Rescuer:
             kind = kind.value_type
             depth = depth + 1
         if is_required or not pa.types.is_struct(kind):
-            plain = self._converters.of_field(field)
-            check = None if is_required or declared is not None else _type_check(known_type(field))
+            convert_value = self._converters.of_field(field)
+            check = None if is_required or declared is not None else _build_type_check(known_type(field))
             has_times = pa.types.is_timestamp(innermost(kind)) or pa.types.is_date(innermost(kind))
 
-            def leaf(value: Any, path: _Steps) -> Any:
-                converted = plain(value if check is None else check(value))
+            def convert_leaf(value: Any, path: _ValuePath) -> Any:
+                typed_value = convert_value(value if check is None else check(value))
                 if has_times and has_inexact_time(value):
-                    self._aside.append((path, value))
-                return converted
+                    self._rescued_values.append((path, value))
+                return typed_value
 
-            return leaf
-        inner = pa.null() if declared is None else innermost(declared.type)
-        convert = self._struct(kind, inner if pa.types.is_struct(inner) else ())
+            return convert_leaf
+        declared_type = pa.null() if declared is None else innermost(declared.type)
+        convert = self._struct_converter(kind, declared_type if pa.types.is_struct(declared_type) else ())
         for _ in range(depth):
-            convert = _each_item(convert)
+            convert = _list_converter(convert)
         return convert
 
-    def _struct(self, kind: pa.StructType, declared: Iterable[pa.Field], required: Collection[str] = ()) -> _Convert:
-        given = {field.name.lower(): field for field in declared}
-        fields = {f.name: self._field(f, given.get(f.name.lower()), f.name.lower() in required) for f in kind}
-        folded = {name.lower(): name for name in fields}
-        strict = {lower: name for lower, name in folded.items() if lower in given or lower in required}
+    def _struct_converter(
+        self, kind: pa.StructType, declared: Iterable[pa.Field], required: Collection[str] = ()
+    ) -> _Convert:
+        user_fields = {field.name.lower(): field for field in declared}
+        fields = {
+            f.name: self._field_converter(f, user_fields.get(f.name.lower()), f.name.lower() in required) for f in kind
+        }
+        folded_names = {name.lower(): name for name in fields}
+        strict_names = {
+            lower: name for lower, name in folded_names.items() if lower in user_fields or lower in required
+        }
 
-        def convert(value: Any, path: _Steps) -> dict[str, Any]:
+        def convert(value: Any, path: _ValuePath) -> dict[str, Any]:
             if type(value) is not dict:
                 raise Unfit("it is not an object")
             row = {}
-            aside = self._aside
-            spellings = {} if value.keys() <= fields.keys() else _spellings(value, strict)
-            for name, each in value.items():
-                if each is None:
+            rescued_values = self._rescued_values
+            spellings = {} if value.keys() <= fields.keys() else _match_spellings(value, strict_names)
+            for name, field_value in value.items():
+                if field_value is None:
                     continue
-                known = spellings.get(name) or name
-                here = (*path, name)
-                before = len(aside)
-                if known not in fields:
-                    self.is_outgrown |= name.lower() not in folded
-                    aside.append((here, each))
+                field_name = spellings.get(name) or name
+                field_path = (*path, name)
+                rescued_count = len(rescued_values)
+                if field_name not in fields:
+                    self.is_outgrown |= name.lower() not in folded_names
+                    rescued_values.append((field_path, field_value))
                     continue
                 try:
-                    row[known] = fields[known](each, here)
+                    row[field_name] = fields[field_name](field_value, field_path)
                 except (ValueError, ArithmeticError) as error:
-                    if known.lower() in strict:
-                        raise Unfit.inside(known, error) from None
+                    if field_name.lower() in strict_names:
+                        raise Unfit.inside(field_name, error) from None
                     self.is_outgrown |= isinstance(error, Outgrown)
-                    aside[before:] = [(here, each)]
+                    rescued_values[rescued_count:] = [(field_path, field_value)]
             return row
 
         return convert
@@ -116,17 +122,17 @@ def has_inexact_time(value: Any) -> bool:
     """Whether the value has text with nanoseconds, or with a UTC offset that may be the end of a range of times."""
     if type(value) is str:
         return re.search(NANOSECONDS, value) is not None or may_be_range(value)
-    parts = value.values() if type(value) is dict else value if type(value) in (list, tuple) else ()
-    return any(map(has_inexact_time, parts))
+    children = value.values() if type(value) is dict else value if type(value) in (list, tuple) else ()
+    return any(map(has_inexact_time, children))
 
 
-def _type_check(kind: pa.DataType) -> Callable[[Any], Any]:
+def _build_type_check(kind: pa.DataType) -> Callable[[Any], Any]:
     """Refuses text for a number or boolean, and anything else for text, because the original could not be recovered."""
     check_item = None
     if pa.types.is_list(kind):
-        check_item = _type_check(kind.value_type)
+        check_item = _build_type_check(kind.value_type)
     elif pa.types.is_map(kind):
-        check_item = _type_check(kind.item_type)
+        check_item = _build_type_check(kind.item_type)
     container = list if pa.types.is_list(kind) else dict
     is_text = pa.types.is_string(kind)
     is_parsed = (
@@ -151,16 +157,16 @@ def _type_check(kind: pa.DataType) -> Callable[[Any], Any]:
     return check
 
 
-def _each_item(item: _Convert) -> _Convert:
-    def convert(value: Any, path: _Steps) -> list[Any]:
+def _list_converter(convert_item: _Convert) -> _Convert:
+    def convert(value: Any, path: _ValuePath) -> list[Any]:
         if type(value) is not list:
             raise Unfit("it is not a list")
-        return [None if each is None else item(each, (*path, index)) for index, each in enumerate(value)]
+        return [None if item is None else convert_item(item, (*path, index)) for index, item in enumerate(value)]
 
     return convert
 
 
-def _path_text(path: _Steps) -> str:
+def _path_text(path: _ValuePath) -> str:
     """As in `items[0].price`, or `labels["app.name"]` for a name that would be ambiguous."""
     steps = (
         f".{step}" if type(step) is str and _PLAIN_NAME.fullmatch(step) else f"[{json_text(step)}]" for step in path
@@ -168,13 +174,13 @@ def _path_text(path: _Steps) -> str:
     return "".join(steps).removeprefix(".")
 
 
-class _Names:
+class _FieldTree:
     """The fields that a column or nested field has been given, by lower case. None if its type can have none."""
 
     def __init__(self, name: str, field: pa.Field | None = None) -> None:
         self.name = name
         self.map_depths = set[int]()
-        self.fields: dict[str, _Names] | None = {}
+        self.fields: dict[str, _FieldTree] | None = {}
         if field is not None and not is_placeholder(field):
             kind = field.type
             depth = 0
@@ -183,7 +189,7 @@ class _Names:
                     self.map_depths.add(depth)
                 kind = kind.item_type if pa.types.is_map(kind) else kind.value_type
                 depth = depth + 1
-            self.fields = {f.name.lower(): _Names(f.name, f) for f in kind} if pa.types.is_struct(kind) else None
+            self.fields = {f.name.lower(): _FieldTree(f.name, f) for f in kind} if pa.types.is_struct(kind) else None
 
 
 def admitted(
@@ -193,12 +199,12 @@ def admitted(
 
     Fields are admitted in order of arrival, so that the result does not depend on how records are batched.
     """
-    root = _Names("", pa.field("", pa.struct(schema)))
-    needed = {name.lower(): name for name in required}
-    strict = needed | {name.lower(): name for name in declared}
+    root = _FieldTree("", pa.field("", pa.struct(schema)))
+    required_names = {name.lower(): name for name in required}
+    strict_names = required_names | {name.lower(): name for name in declared}
     in_declared = False
 
-    def part(value: Any, parent: _Names, depth: int, inside: int = 0) -> Any:
+    def prune(value: Any, parent: _FieldTree, depth: int, nesting: int = 0) -> Any:
         nonlocal room, in_declared
         if type(value) is str and not in_declared and as_number(value) is not None:
             return ""  # counts as text, and widens no number
@@ -207,17 +213,17 @@ def admitted(
         if depth > MAX_DEPTH - 4:  # leaves room for a placeholder
             return None
         if type(value) is list:
-            return [part(each, parent, depth + 1, inside + 1) for each in value]
-        if inside in parent.map_depths:
-            return {name: part(each, parent, depth + 2, inside + 1) for name, each in value.items()}
+            return [prune(element, parent, depth + 1, nesting + 1) for element in value]
+        if nesting in parent.map_depths:
+            return {name: prune(child, parent, depth + 2, nesting + 1) for name, child in value.items()}
         if parent.fields is None:
             return value
-        kept = {}
-        for name, each in value.items():
+        pruned_object = {}
+        for name, child in value.items():
             lower = name.lower()
-            is_strict = not depth and lower in strict
+            is_strict = not depth and lower in strict_names
             in_declared = in_declared if depth else is_strict
-            if each is None or (is_strict and name != strict[lower] and strict[lower] in value):
+            if child is None or (is_strict and name != strict_names[lower] and strict_names[lower] in value):
                 continue
             if lower not in parent.fields:
                 if _SURROGATE.search(name) or (not depth and (lower == RESCUED.name or column_name(name) != name)):
@@ -226,9 +232,11 @@ def admitted(
                     if room <= 0 and not is_strict:
                         continue
                     room -= 1
-                parent.fields[lower] = _Names(name)
+                parent.fields[lower] = _FieldTree(name)
             if is_strict or parent.fields[lower].name == name:
-                kept[name] = each if is_strict and lower in needed else part(each, parent.fields[lower], depth + 1)
-        return kept
+                pruned_object[name] = (
+                    child if is_strict and lower in required_names else prune(child, parent.fields[lower], depth + 1)
+                )
+        return pruned_object
 
-    return [part(each, root, 0) for each in objects]
+    return [prune(row, root, 0) for row in objects]

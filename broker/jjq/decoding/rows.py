@@ -53,7 +53,7 @@ class Decoded(NamedTuple):
         rejected = self.rejected
         if reason is not None:
             rejected = rejected | dict.fromkeys(self.indices.filter(pc.invert(keep)).to_pylist(), reason)
-        columns = [each.filter(keep) for each in self.columns]
+        columns = [column.filter(keep) for column in self.columns]
         return self._replace(columns=columns, indices=self.indices.filter(keep), rejected=rejected)
 
 
@@ -75,9 +75,9 @@ class Rows:
     ) -> None:
         self.converters = converters
         self._rules = rules
-        self._limit = max_columns
+        self._max_columns = max_columns
         self.rescue = rescue
-        self._size = size
+        self._size_limit = size
         self._key = [name for name in rules.key if name in schema.names]
         self.rejected: dict[int, str] = {}
         self.before_rebuild = rules.before_rebuild
@@ -86,17 +86,17 @@ class Rows:
         self.set_aside: dict[int, dict[str, Any]] = {}  # by record, the values to rescue that no column could hold
         self.find_json_schemas: Callable[[list[int]], list[Subschema]] = lambda _: []
         self._json_schemas: list[Subschema] = []
-        self._parts: list[tuple[pa.Array, pa.Table]] = []
-        self._adopt(pa.schema([each for each in schema if not (rescue and each.name == RESCUED.name)]))
+        self._tables: list[tuple[pa.Array, pa.Table]] = []
+        self._adopt_schema(pa.schema([field for field in schema if not (rescue and field.name == RESCUED.name)]))
 
-    def _adopt(self, schema: pa.Schema) -> None:
+    def _adopt_schema(self, schema: pa.Schema) -> None:
         """The integers of a key or a sequence must stay exact, so their types are never provisional."""
-        required = {name.lower() for name in self._rules.required}
-        found = leaves(each for each in schema if each.name.lower() in required)
-        final = [path for path, each in found.items() if pa.types.is_integer(innermost(each.type))]
-        self.schema: pa.Schema = replaced(schema, dict.fromkeys(final)) if final else schema
-        if self._size is not None:
-            self._size.check(schema)
+        required_names = {name.lower() for name in self._rules.required}
+        required_leaves = leaves(field for field in schema if field.name.lower() in required_names)
+        final_paths = [path for path, leaf in required_leaves.items() if pa.types.is_integer(innermost(leaf.type))]
+        self.schema: pa.Schema = replaced(schema, dict.fromkeys(final_paths)) if final_paths else schema
+        if self._size_limit is not None:
+            self._size_limit.check(schema)
 
     @property
     def declared(self) -> pa.Schema:
@@ -106,59 +106,64 @@ class Rows:
     @property
     def rescues_new_fields(self) -> bool:
         """Whether every field that has no column yet is set aside."""
-        return self.rescue and not self._limit
+        return self.rescue and not self._max_columns
 
     def reject(self, index: int, error: Exception) -> None:
         self.rejected[index] = reason_of(error)
 
     def take_rejected(self, records: Mapping[int, bytes]) -> dict[int, bytes]:
         """Returns the rejected ones of some records for another attempt, and forgets their reasons."""
-        found = {index: records[index] for index in sorted(self.rejected) if index in records}
-        for index in found:
+        rejected_records = {index: records[index] for index in sorted(self.rejected) if index in records}
+        for index in rejected_records:
             del self.rejected[index]
-        return found
+        return rejected_records
 
     def end_before(self, index: int) -> None:
         """Raises TooLarge, if the caller can decode a shorter batch."""
-        if self._size is not None:
+        if self._size_limit is not None:
             raise TooLarge(index)
 
-    def declare(self, given: pa.Schema) -> bool:
+    def declare(self, columns: pa.Schema) -> bool:
         """Adds the columns that a writer's schema declares. Returns False, and adds none, if they exceed a limit."""
-        given = pa.schema([each for each in given if not (self.rescue and each.name.lower() == RESCUED.name)])
-        if not len(given) or not self._limit:
+        columns = pa.schema([field for field in columns if not (self.rescue and field.name.lower() == RESCUED.name)])
+        if not len(columns) or not self._max_columns:
             return True
         with contextlib.suppress(SchemaMismatch):  # the values that need them do not fit
-            self._keep_used_types(given)
-            self._adopt(self._checked(merge_schemas(updated(self.schema, given), given), self._limit))
+            self._keep_used_types(columns)
+            self._adopt_schema(
+                self._check_schema(merge_schemas(updated(self.schema, columns), columns), self._max_columns)
+            )
             return True
         return False
 
-    def declare_first(self, given: pa.Schema) -> bool:
+    def declare_first(self, columns: pa.Schema) -> bool:
         """Like `declare`, but adds as many as fit, starting with the key."""
-        if self.declare(given):
+        if self.declare(columns):
             return True
-        present = leaves(self.schema)
-        required = {name.lower() for name in self._rules.required}
-        paths = sorted(leaves(given), key=lambda path: (path not in present, path[0].lower() not in required))
+        old_paths = leaves(self.schema)
+        key_names = {name.lower() for name in self._rules.required}
+        paths = sorted(leaves(columns), key=lambda path: (path not in old_paths, path[0].lower() not in key_names))
 
-        def exceeds(count: int) -> bool:
-            return not self.declare(pa.schema(only_leaves(given, set(paths[:count]))))
+        def exceeds_limit(count: int) -> bool:
+            return not self.declare(pa.schema(only_leaves(columns, set(paths[:count]))))
 
-        bisect.bisect_left(range(len(paths)), True, key=exceeds)  # the last count that fits stays declared
+        bisect.bisect_left(range(len(paths)), True, key=exceeds_limit)  # the last count that fits stays declared
         return False
 
-    def _keep_used_types(self, wanted: pa.Schema) -> bool:
-        """Makes final each provisional type that `wanted` replaces but earlier rows need. Returns whether it did."""
-        batches = [each for _, table in self._parts for each in table.to_batches()]
-        paths = replacements(self.schema, wanted)
-        if used := [path for path in paths if not all(can_replace(each.to_struct_array(), path) for each in batches)]:
-            self.schema = replaced(self.schema, dict.fromkeys(used))
-        return bool(used)
+    def _keep_used_types(self, schema: pa.Schema) -> bool:
+        """Makes final each provisional type that `schema` replaces but earlier rows need. Returns whether it did."""
+        batches = [batch for _, table in self._tables for batch in table.to_batches()]
+        paths = replacements(self.schema, schema)
+        used_paths = [
+            path for path in paths if not all(can_replace(batch.to_struct_array(), path) for batch in batches)
+        ]
+        if used_paths:
+            self.schema = replaced(self.schema, dict.fromkeys(used_paths))
+        return bool(used_paths)
 
-    def _checked(self, schema: pa.Schema, limit: int | None) -> pa.Schema:
+    def _check_schema(self, schema: pa.Schema, limit: int | None) -> pa.Schema:
         if limit is not None and width(schema) > max(limit, width(self.schema)):
-            raise self._too_wide()
+            raise self._too_wide_error()
         check_limits([*schema, *SOURCE, RESCUED, pa.field(DELETED, pa.bool_())])
         check_keeps_keys(self.schema, schema, self._key)
         return schema
@@ -166,62 +171,63 @@ class Rows:
     def add_table(self, indices: Sequence[int] | pa.Array, table: pa.Table) -> None:
         """Adds the rows of the records at ascending `indices`. Raises SchemaMismatch, and adds none, unless all fit."""
         table = table if table.schema == self.schema else conform(table, self.schema)
-        self._parts.append((indices if isinstance(indices, pa.Array) else integers(indices, pa.int64()), table))
+        self._tables.append((indices if isinstance(indices, pa.Array) else integers(indices, pa.int64()), table))
 
     def add_objects(self, objects: Mapping[int, dict[str, Any]], infers: bool = True) -> None:
         """Adds the objects that fit, and rejects the others. If it `infers`, it extends the schema for them."""
-        infers = infers and bool(self._limit)
+        infers = infers and bool(self._max_columns)
         names = set().union(*objects.values())
         if any(column_name(name) != name for name in names):
-            objects = self._renamed(objects)
-        rows, errors = self._converted(objects, self.schema, may_grow=infers)
+            objects = self._rename_reserved_fields(objects)
+        rows, errors = self._convert_objects(objects, self.schema, may_grow=infers)
         self._add_rows(rows)
-        if infers and (outgrown := {i: objects[i] for i in errors if isinstance(errors[i], Outgrown)}):
-            errors = {index: error for index, error in errors.items() if index not in outgrown} | self._grow(outgrown)
+        if infers and (misfits := {i: objects[i] for i in errors if isinstance(errors[i], Outgrown)}):
+            errors = {index: error for index, error in errors.items() if index not in misfits}
+            errors |= self._grow_schema(misfits)
         for index, error in errors.items():
             self.reject(index, error)
         if errors and not self.rescue:
-            rescuer = self._rescuer(self.schema)
-            required = {name.lower() for name in self._rules.required} - {DELETED}
+            rescuer = self._create_rescuer(self.schema)
+            required_names = {name.lower() for name in self._rules.required} - {DELETED}
             for index in errors:
                 with contextlib.suppress(*RECORD_ERRORS):
                     rescuer(objects[index])
-                    if required <= {name.lower() for name, each in objects[index].items() if each is not None}:
+                    if required_names <= {name.lower() for name, value in objects[index].items() if value is not None}:
                         self.rejected[index] += _RESCUE_ADVICE
 
     def _add_rows(self, rows: dict[int, Any]) -> None:
         if rows:
             schema = self._full_schema()
             columns = pa.array(rows.values(), pa.struct(schema), size=len(rows)).flatten()
-            self._parts.append((integers(list(rows), pa.int64()), pa.Table.from_arrays(columns, schema=schema)))
+            self._tables.append((integers(list(rows), pa.int64()), pa.Table.from_arrays(columns, schema=schema)))
 
     def _full_schema(self) -> pa.Schema:
         return self.schema.append(RESCUED) if self.rescue else self.schema
 
-    def _renamed(self, objects: Mapping[int, dict[str, Any]]) -> dict[int, dict[str, Any]]:
-        renamed = {}
-        for index, each in objects.items():
-            row = {name if column_name(name) in each else column_name(name): value for name, value in each.items()}
+    def _rename_reserved_fields(self, objects: Mapping[int, dict[str, Any]]) -> dict[int, dict[str, Any]]:
+        rows = {}
+        for index, fields in objects.items():
+            row = {name if column_name(name) in fields else column_name(name): value for name, value in fields.items()}
             if self.rescue or all(column_name(name) == name for name in row):
-                renamed[index] = row
+                rows[index] = row
             else:
                 self.reject(index, ValueError("a field has a reserved name, and another has the name that replaces it"))
-        return renamed
+        return rows
 
-    def _rescuer(self, schema: pa.Schema) -> Rescuer:
+    def _create_rescuer(self, schema: pa.Schema) -> Rescuer:
         return Rescuer(self.converters, schema, self._rules.declared, self._rules.required)
 
-    def _converted(
+    def _convert_objects(
         self, objects: Mapping[int, dict[str, Any]], schema: pa.Schema, may_grow: bool = False
     ) -> tuple[dict[int, Any], dict[int, Exception]]:
         """If the schema `may_grow`, nothing is rescued that a wider one might hold."""
-        rescuer = self._rescuer(schema) if self.rescue else None
+        rescuer = self._create_rescuer(schema) if self.rescue else None
         convert_row = rescuer or self.converters.of(pa.struct(schema))
         rows = {}
         errors = dict[int, Exception]()
-        for index, each in objects.items():
+        for index, fields in objects.items():
             try:
-                rows[index] = convert_row(each)
+                rows[index] = convert_row(fields)
             except RECORD_ERRORS as error:
                 errors[index] = error.with_traceback(None)
             else:
@@ -230,67 +236,67 @@ class Rows:
                     errors[index] = Outgrown("it needs a wider schema")
         return rows, errors
 
-    def _grow(self, objects: dict[int, dict[str, Any]]) -> dict[int, Exception]:
+    def _grow_schema(self, objects: dict[int, dict[str, Any]]) -> dict[int, Exception]:
         """Extends the schema for the objects that then fit, and adds those. Returns why the others do not."""
         self._json_schemas = self.find_json_schemas(list(objects))
         for maps in (False, True):  # maps depend on the batch, so they are only a way to stay within the limit
             with contextlib.suppress(*RECORD_ERRORS):
                 return self._grow_for_all(objects, maps)
-        refused: dict[int, Exception] = {}
-        waiting: dict[int, Any] = {}
+        errors: dict[int, Exception] = {}
+        pending_rows: dict[int, Any] = {}
         convert_row = None
         is_full = False
-        for index, each in objects.items():  # some exceed a limit, which must not keep the others out
+        for index, fields in objects.items():  # some exceed a limit, which must not keep the others out
             if convert_row is None:
                 convert_row = self.converters.of(pa.struct(self.schema))
-                is_full = width(self.schema) >= self._limit
+                is_full = width(self.schema) >= self._max_columns
             try:
                 if not self.rescue:
                     try:
-                        waiting[index] = convert_row(each)
+                        pending_rows[index] = convert_row(fields)
                         continue
                     except Outgrown as error:
                         if is_full and isinstance(error, NewField):
-                            raise self._too_wide() from None
-                self._add_rows(waiting)
-                waiting = {}
+                            raise self._too_wide_error() from None
+                self._add_rows(pending_rows)
+                pending_rows = {}
                 convert_row = None
-                refused |= self._grow_for_all({index: each}, False)
+                errors |= self._grow_for_all({index: fields}, False)
             except RECORD_ERRORS as error:
-                refused[index] = error.with_traceback(None)
-        self._add_rows(waiting)
-        return refused
+                errors[index] = error.with_traceback(None)
+        self._add_rows(pending_rows)
+        return errors
 
     def _grow_for_all(self, objects: dict[int, dict[str, Any]], maps: bool) -> dict[int, Exception]:
-        """Like `_grow`, but raises SchemaMismatch, and adds nothing, if the objects together exceed a limit."""
-        schema = self._holding(objects.values(), maps)
-        rows, refused = self._converted(objects, schema)
-        if refused:  # a rejected record adds no columns
-            schema = self._holding([objects[index] for index in rows], maps)
-            rows, again = self._converted(objects, schema)
-            refused = {index: refused.get(index, error) for index, error in again.items()}
-        self._adopt(schema)
+        """Like `_grow_schema`, but raises SchemaMismatch, and adds nothing, if the objects together exceed a limit."""
+        schema = self._infer_schema(objects.values(), maps)
+        rows, errors = self._convert_objects(objects, schema)
+        if errors:  # a rejected record adds no columns
+            schema = self._infer_schema([objects[index] for index in rows], maps)
+            rows, retry_errors = self._convert_objects(objects, schema)
+            errors = {index: errors.get(index, error) for index, error in retry_errors.items()}
+        self._adopt_schema(schema)
         self._add_rows(rows)
-        return refused
+        return errors
 
-    def _too_wide(self) -> SchemaMismatch:
-        return SchemaMismatch(f"its new fields would exceed the limit of {self._limit:,} columns")
+    def _too_wide_error(self) -> SchemaMismatch:
+        return SchemaMismatch(f"its new fields would exceed the limit of {self._max_columns:,} columns")
 
-    def _holding(self, objects: Collection[dict[str, Any]], maps: bool) -> pa.Schema:
-        room = self._limit - width(self.schema)
+    def _infer_schema(self, objects: Collection[dict[str, Any]], maps: bool) -> pa.Schema:
+        room = self._max_columns - width(self.schema)
         rules = self._rules
         choices = Choices(maps and not self.rescue, self.converters.zone is not None)
         while True:
-            parts = (
+            samples = (
                 admitted(self.schema, objects, room, rules.required, rules.declared.names) if self.rescue else objects
             )
-            schema = pa.schema(grown_fields(self.schema, list(parts), choices))
+            schema = pa.schema(grown_fields(self.schema, list(samples), choices))
             if self._json_schemas:
                 schema = with_registered_types(schema, self.schema, self._json_schemas, objects, rules)
             if self._keep_used_types(schema):
                 continue
             try:
-                return self._checked(schema, None if self.rescue else self._limit)
+                return self._check_schema(schema, None if self.rescue else self._max_columns)
             except SchemaMismatch:  # a topic's own limit also counts lists and structs
                 if not self.rescue:
                     raise
@@ -301,34 +307,34 @@ class Rows:
                 room //= 2
 
     def finish(self) -> Decoded:
-        indices = pa.concat_arrays([integers([], pa.int64()), *(each for each, _ in self._parts)])
-        columns = [self._column(field) for field in self._full_schema()]
-        if len(self._parts) > 1:
+        indices = pa.concat_arrays([integers([], pa.int64()), *(chunk for chunk, _ in self._tables)])
+        columns = [self._assemble_column(field) for field in self._full_schema()]
+        if len(self._tables) > 1:
             order = pc.sort_indices(indices)
             indices = indices.take(order)
-            columns = [each.take(order) for each in columns]
+            columns = [column.take(order) for column in columns]
         if self.set_aside:
             texts = columns[-1].to_pylist()
             for row, index in enumerate(indices.to_pylist()):
-                if more := self.set_aside.get(index):
-                    texts[row] = f"{texts[row][:-1]},{json_text(more)[1:]}" if texts[row] else json_text(more)
+                if extras := self.set_aside.get(index):
+                    texts[row] = f"{texts[row][:-1]},{json_text(extras)[1:]}" if texts[row] else json_text(extras)
             columns[-1] = pa.array(texts, pa.string())
         return Decoded(self._full_schema(), columns, indices, self.rejected, list(dict.fromkeys(self.warnings)))
 
-    def _column(self, field: pa.Field) -> pa.Array:
+    def _assemble_column(self, field: pa.Field) -> pa.Array:
         chunks: list[pa.Array] = []
-        for indices, table in self._parts:
+        for indices, table in self._tables:
             has_column = table.schema.get_field_index(field.name) >= 0
             chunks += table[field.name].chunks if has_column else [pa.nulls(len(indices))]
-        chunks = [convert(each, field.type) for each in chunks]
+        chunks = [convert(chunk, field.type) for chunk in chunks]
         return chunks[0] if len(chunks) == 1 else pa.concat_arrays([pa.nulls(0, field.type), *chunks])
 
 
 def only_leaves(fields: Iterable[pa.Field], paths: set[Path], parent: Path = ()) -> Iterator[pa.Field]:
     for field in fields:
-        inner = innermost(field.type)
+        leaf_type = innermost(field.type)
         path = (*parent, field.name)
         if path in paths:
             yield field
-        elif pa.types.is_struct(inner) and (kept := list(only_leaves(inner, paths, path))):
-            yield field.with_type(with_innermost(field.type, pa.struct(kept)))
+        elif pa.types.is_struct(leaf_type) and (children := list(only_leaves(leaf_type, paths, path))):
+            yield field.with_type(with_innermost(field.type, pa.struct(children)))

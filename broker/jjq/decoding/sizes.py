@@ -21,17 +21,17 @@ class TooLarge(Exception):
 
 def fixed_bytes(fields: Iterable[pa.Field]) -> tuple[int, int]:
     """The bytes of a row of nulls, and those of the widest item that one of its lists can have."""
-    row = item = 0
+    row_bytes = item_bytes = 0
     for field in fields:
         kind = field.type
         if pa.types.is_nested(kind):
-            inner, deeper = fixed_bytes(map(kind.field, range(kind.num_fields)))
+            child_bytes, nested_item_bytes = fixed_bytes(map(kind.field, range(kind.num_fields)))
             is_struct = pa.types.is_struct(kind)
-            row = row + (inner if is_struct else _OFFSET_BYTES)
-            item = max(item, deeper, 0 if is_struct else inner)
+            row_bytes = row_bytes + (child_bytes if is_struct else _OFFSET_BYTES)
+            item_bytes = max(item_bytes, nested_item_bytes, 0 if is_struct else child_bytes)
         else:
-            row += _OFFSET_BYTES if kind in (pa.string(), pa.binary()) else max(kind.bit_width // 8, 1)
-    return row, item
+            row_bytes += _OFFSET_BYTES if kind in (pa.string(), pa.binary()) else max(kind.bit_width // 8, 1)
+    return row_bytes, item_bytes
 
 
 class SizeLimit:
@@ -40,16 +40,20 @@ class SizeLimit:
         self._max_bytes = max_bytes
 
     @cached_property
-    def _objects(self) -> pa.Array:
+    def _object_counts(self) -> pa.Array:
         """An upper bound for the objects in the lists of each JSON value."""
         return pc.count_substring_regex(self._values, r"[\[,]\s*[{n]").fill_null(0).cast(pa.int64())
 
     def check(self, schema: pa.Schema) -> None:
         """Raises TooLarge with a count that fills half the limit, so that the schema can still grow."""
-        (row, item) = fixed_bytes(schema)
+        (row_bytes, item_bytes) = fixed_bytes(schema)
         count = len(self._values)
-        if count < 2 or row * count + item * self._values.nbytes // 8 <= self._max_bytes:
+        if count < 2 or row_bytes * count + item_bytes * self._values.nbytes // 8 <= self._max_bytes:
             return
-        sizes = pc.cumulative_sum(pc.add(pc.multiply(self._objects, item), row) if item else pa.repeat(row, count))
+        sizes = pc.cumulative_sum(
+            pc.add(pc.multiply(self._object_counts, item_bytes), row_bytes)
+            if item_bytes
+            else pa.repeat(row_bytes, count)
+        )
         if sizes[-1].as_py() > self._max_bytes:
             raise TooLarge(max(pc.less_equal(sizes, self._max_bytes // 2).true_count, 1))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import date, timedelta
 
 _DAY_NS = 86_400 * 10**9
-# after which the calendar repeats
+# The calendar repeats after one cycle.
 _CYCLE_DAYS = 146_097
 _CYCLE_YEARS = 400
 # What Debezium sends for PostgreSQL's infinities depends on its version and on the unit.
@@ -20,8 +20,8 @@ _INFINITE_DATES = {2146033979: "infinity", -2147472692: "infinity", -2147472691:
 
 def date_text(days: int) -> str:
     """Format a date. As in ISO 8601, a year before 0 or after 9999 has a sign."""
-    cycles, rest = divmod(days, _CYCLE_DAYS)
-    day = date(1970, 1, 1) + timedelta(rest)
+    cycles, day_of_cycle = divmod(days, _CYCLE_DAYS)
+    day = date(1970, 1, 1) + timedelta(day_of_cycle)
     year = day.year + cycles * _CYCLE_YEARS
     return _INFINITE_DATES.get(days) or f"{year:{'04' if 0 <= year <= 9999 else '+05'}}-{day:%m-%d}"
 

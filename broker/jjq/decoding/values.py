@@ -47,9 +47,9 @@ class Unfit(ValueError):
     @staticmethod
     def inside(name: str | None, error: Exception) -> Unfit:
         """The error of a field's value, as an error of the object that has the field."""
-        found = error if isinstance(error, Unfit) else Unfit(str(error))
-        found.path[:0] = [] if name is None else [name]
-        return found
+        unfit_error = error if isinstance(error, Unfit) else Unfit(str(error))
+        unfit_error.path[:0] = [] if name is None else [name]
+        return unfit_error
 
 
 class Outgrown(Unfit):
@@ -60,8 +60,8 @@ class NewField(Outgrown):
     """A value has a field that the schema lacks."""
 
 
-def _needs_matching(names: Iterable[str], known: Container[str], folded: Container[str]) -> bool:
-    return any(name not in known and name.lower() in folded for name in names)
+def _needs_matching(names: Iterable[str], field_names: Container[str], folded_names: Container[str]) -> bool:
+    return any(name not in field_names and name.lower() in folded_names for name in names)
 
 
 def parse_time(text: str) -> date | None:
@@ -79,21 +79,21 @@ def fits_double(number: Decimal) -> bool:
         return True
     if exponent == 0:
         return abs(number) <= 1 << 53
-    count = _significant(number)
-    nearest = float(number)
-    return count <= _DOUBLE_DIGITS and number in (Decimal(repr(nearest)), Decimal(f"{nearest:.{count - 1}e}"))
+    count = _significant_digits(number)
+    double = float(number)
+    return count <= _DOUBLE_DIGITS and number in (Decimal(repr(double)), Decimal(f"{double:.{count - 1}e}"))
 
 
-def _significant(number: Decimal) -> int:
+def _significant_digits(number: Decimal) -> int:
     return len(bytes(number.as_tuple().digits).rstrip(b"\0")) or 1
 
 
-def _unfit(value: Any, kind: pa.DataType, error: type[Unfit] = Unfit) -> Unfit:
+def _unfit_error(value: Any, kind: pa.DataType, error: type[Unfit] = Unfit) -> Unfit:
     text = json_text(value)
     return error(f"{text if len(text) <= 80 else text[:77] + '...'} does not fit {kind}")
 
 
-def _text(value: Any) -> str:
+def _to_text(value: Any) -> str:
     if type(value) is float:
         return json.dumps(value)  # NaN and the infinities as they were sent
     if type(value) is not str:
@@ -122,46 +122,46 @@ class Converters:
     def of(self, kind: pa.DataType, inferred: bool = False) -> Convert:
         """Return the function that converts a parsed value for a column of this type."""
         if inferred and pa.types.is_floating(kind):
-            return _exact_double
+            return _to_exact_double
         if inferred and self._can_change and pa.types.is_int64(kind):
-            return _inferred_integer
+            return _to_inferred_integer
         if pa.types.is_null(kind):
-            return _first_item
+            return _raise_outgrown
         if pa.types.is_string(kind):
-            return _text
+            return _to_text
         if pa.types.is_struct(kind):
-            return self._struct(kind)
+            return self._struct_converter(kind)
         if pa.types.is_list(kind):
-            return self._list(kind, inferred)
+            return self._list_converter(kind, inferred)
         if pa.types.is_map(kind):
-            return self._map(kind, inferred)
+            return self._map_converter(kind, inferred)
         if pa.types.is_integer(kind):
-            return _integer(kind)
+            return _integer_converter(kind)
         if pa.types.is_decimal(kind):
-            return _decimal(kind)
+            return _decimal_converter(kind)
         if pa.types.is_floating(kind):
-            return _float(kind)
+            return _float_converter(kind)
         if pa.types.is_timestamp(kind):
-            return self._timestamp(kind, inferred)
-        return lambda value: self._other(value, kind)
+            return self._timestamp_converter(kind, inferred)
+        return lambda value: self._convert_other_type(value, kind)
 
-    def _struct(self, kind: pa.DataType) -> Convert:
+    def _struct_converter(self, kind: pa.DataType) -> Convert:
         fields = {field.name: self.of_field(field) for field in kind}
-        folded = {name.lower() for name in fields}
+        folded_names = {name.lower() for name in fields}
 
         def convert(value: Any) -> dict[str, Any]:
             if type(value) is not dict:
-                raise _unfit(value, kind)
+                raise _unfit_error(value, kind)
             row = {}
             name = None
             try:
-                if not value.keys() <= fields.keys() and _needs_matching(value, fields, folded):
+                if not value.keys() <= fields.keys() and _needs_matching(value, fields, folded_names):
                     value = dict(zip(match_names(list(value), list(fields)), value.values(), strict=True))
-                for name, each in value.items():
-                    if each is None:
+                for name, field_value in value.items():
+                    if field_value is None:
                         continue
                     if name in fields:
-                        row[name] = fields[name](each)
+                        row[name] = fields[name](field_value)
                     elif not self._ignore_new:
                         raise NewField("it is not in the schema")
             except (ValueError, ArithmeticError) as error:
@@ -170,51 +170,51 @@ class Converters:
 
         return convert
 
-    def _list(self, kind: pa.DataType, inferred: bool) -> Convert:
-        item = self.of(kind.value_type, inferred)
+    def _list_converter(self, kind: pa.DataType, inferred: bool) -> Convert:
+        convert_item = self.of(kind.value_type, inferred)
 
         def convert(value: Any) -> list[Any]:
             if type(value) is not list:
-                raise _unfit(value, kind)
-            return [None if each is None else item(each) for each in value]
+                raise _unfit_error(value, kind)
+            return [None if item is None else convert_item(item) for item in value]
 
         return convert
 
-    def _map(self, kind: pa.DataType, inferred: bool) -> Convert:
-        key = self.of(kind.key_type)
-        item = self.of(kind.item_type, inferred)
+    def _map_converter(self, kind: pa.DataType, inferred: bool) -> Convert:
+        convert_key = self.of(kind.key_type)
+        convert_item = self.of(kind.item_type, inferred)
         takes_pairs = not pa.types.is_null(kind.item_type)
 
         def convert(value: Any) -> list[Any]:
             if (pairs := entries_of(value)) is None or not (takes_pairs or type(value) is dict):
-                raise _unfit(value, kind)
-            return [(key(name), None if each is None else item(each)) for name, each in pairs]
+                raise _unfit_error(value, kind)
+            return [(convert_key(name), None if item is None else convert_item(item)) for name, item in pairs]
 
         return convert
 
-    def _microseconds(self, number: int | Decimal) -> int:
+    def _to_microseconds(self, number: int | Decimal) -> int:
         if self.epoch_unit is None:
             raise Unfit(f"{number} is a number, and no epoch unit (s, ms, us or ns) is declared")
-        exact = number * MICROSECONDS[self.epoch_unit]
-        if not EARLIEST_US <= exact <= LATEST_US:
+        microseconds = number * MICROSECONDS[self.epoch_unit]
+        if not EARLIEST_US <= microseconds <= LATEST_US:
             raise Unfit(f"{number} {self.epoch_unit} is outside the years 1 to 9999")
-        return int(exact.to_integral_value(ROUND_FLOOR))
+        return int(microseconds.to_integral_value(ROUND_FLOOR))
 
-    def _timestamp(self, kind: pa.DataType, inferred: bool) -> Convert:
-        zoned = kind.tz is not None
+    def _timestamp_converter(self, kind: pa.DataType, inferred: bool) -> Convert:
+        has_zone = kind.tz is not None
 
         def convert(value: Any) -> int:
-            found = parse_time(value) if type(value) is str else value
-            if not isinstance(found, date):
+            parsed_value = parse_time(value) if type(value) is str else value
+            if not isinstance(parsed_value, date):
                 if (number := as_number(value)) is None:
-                    raise _unfit(value, kind)
-                return self._microseconds(number)
-            moment = found if isinstance(found, datetime) else datetime.combine(found, time())
+                    raise _unfit_error(value, kind)
+                return self._to_microseconds(number)
+            moment = parsed_value if isinstance(parsed_value, datetime) else datetime.combine(parsed_value, time())
             if moment.tzinfo is None:
-                if inferred and zoned and self.zone is None and moment is found:
+                if inferred and has_zone and self.zone is None and moment is parsed_value:
                     raise Unfit(f"{value} has no time zone, unlike the column's other times; set timezone")
-                moment = moment.replace(tzinfo=self.zone if zoned and self.zone else UTC)
-            elif not zoned:
+                moment = moment.replace(tzinfo=self.zone if has_zone and self.zone else UTC)
+            elif not has_zone:
                 if self.zone is None:
                     raise Unfit(f"{value} has a time zone, but the column has local times and no zone is declared")
                 moment = moment.astimezone(self.zone).replace(tzinfo=UTC)
@@ -224,103 +224,103 @@ class Converters:
 
         return convert
 
-    def _other(self, value: Any, kind: pa.DataType) -> Any:
+    def _convert_other_type(self, value: Any, kind: pa.DataType) -> Any:
         """Convert a value for a boolean, binary, date, time or duration column."""
-        given = type(value)
-        if pa.types.is_boolean(kind) and given is bool:
+        value_type = type(value)
+        if pa.types.is_boolean(kind) and value_type is bool:
             return value
-        if pa.types.is_boolean(kind) and given is str and value in BOOLEANS:
+        if pa.types.is_boolean(kind) and value_type is str and value in BOOLEANS:
             return BOOLEANS[value]
         if pa.types.is_binary(kind):
-            if given is bytes:
+            if value_type is bytes:
                 return value
-            if given is str:
+            if value_type is str:
                 return value.encode()
-            if given is dict:
+            if value_type is dict:
                 return decode_base64(value)
         if pa.types.is_date(kind):
-            moment = parse_time(value) if given is str else value
+            moment = parse_time(value) if value_type is str else value
             if day := midnight_date(moment):
                 return day
         if pa.types.is_time(kind):
-            if given is time:
+            if value_type is time:
                 return value
-            if given is str:
+            if value_type is str:
                 return fitted(_EXTRA_DIGITS.sub("", value), kind)
-        if pa.types.is_duration(kind) and given is timedelta:
+        if pa.types.is_duration(kind) and value_type is timedelta:
             return value // _MICROSECOND
         if pa.types.is_duration(kind) and (number := as_number(value)) is not None:
-            return self._microseconds(number)
-        raise _unfit(value, kind)
+            return self._to_microseconds(number)
+        raise _unfit_error(value, kind)
 
 
-def _integer(kind: pa.DataType) -> Convert:
+def _integer_converter(kind: pa.DataType) -> Convert:
     limit = 1 << (kind.bit_width - 1)
 
     def convert(value: Any) -> int:
         if type(value) is int and -limit <= value < limit:
             return value
         if (number := as_number(value)) is None:
-            raise _unfit(value, kind)
+            raise _unfit_error(value, kind)
         if not -limit <= number < limit or number != int(number):
-            raise _unfit(value, kind, Outgrown)
+            raise _unfit_error(value, kind, Outgrown)
         return int(number)
 
     return convert
 
 
-def _decimal(kind: pa.DataType) -> Convert:
+def _decimal_converter(kind: pa.DataType) -> Convert:
     rescale = exact_decimal(kind)
 
     def convert(value: Any) -> Decimal:
         if (number := as_number(value)) is None:
-            raise _unfit(value, kind)
+            raise _unfit_error(value, kind)
         try:
             return rescale(number)
         except ValueError:
-            raise _unfit(value, kind, Outgrown if kind.precision < MAX_DIGITS else Unfit) from None
+            raise _unfit_error(value, kind, Outgrown if kind.precision < MAX_DIGITS else Unfit) from None
 
     return convert
 
 
-def _float(kind: pa.DataType) -> Convert:
-    narrow = kind == pa.float32()
-    safe = 1 << (24 if narrow else 53)
+def _float_converter(kind: pa.DataType) -> Convert:
+    is_float32 = kind == pa.float32()
+    exact_limit = 1 << (24 if is_float32 else 53)
 
     def convert(value: Any) -> float:
-        if isinstance(value, Decimal) and -safe < (found := float(value)) < safe:
-            return found
+        if isinstance(value, Decimal) and -exact_limit < (double := float(value)) < exact_limit:
+            return double
         if (number := as_number(value)) is None:
             if type(value) is float or (type(value) is str and NON_FINITE.fullmatch(value)):
                 return float(value)
-            raise _unfit(value, kind)
+            raise _unfit_error(value, kind)
         try:
             return float(fitted(number, kind))
         except (ValueError, ArithmeticError):
-            raise _unfit(value, kind, Outgrown if narrow else Unfit) from None
+            raise _unfit_error(value, kind, Outgrown if is_float32 else Unfit) from None
 
     return convert
 
 
-_double = _float(pa.float64())
-_long = _integer(pa.int64())
+_to_double = _float_converter(pa.float64())
+_to_int64 = _integer_converter(pa.int64())
 
 
-def _first_item(_: Any) -> Any:
+def _raise_outgrown(_: Any) -> Any:
     raise Outgrown("it has only had empty values, and has no type for this one")
 
 
-def _inferred_integer(value: Any) -> Any:
+def _to_inferred_integer(value: Any) -> Any:
     if type(value) is float or (isinstance(value, Decimal) and fits_double(value)):
-        raise _unfit(value, pa.int64(), Outgrown)
-    return _long(value)
+        raise _unfit_error(value, pa.int64(), Outgrown)
+    return _to_int64(value)
 
 
-def _exact_double(value: Any) -> Any:
-    result = _double(value)
+def _to_exact_double(value: Any) -> Any:
+    double = _to_double(value)
     if type(value) is not float and isinstance(number := as_number(value), Decimal) and not _may_be_double(number):
-        raise Unfit(f"{_unfit(value, pa.float64())} without rounding; to allow that, declare the column's type")
-    return result
+        raise Unfit(f"{_unfit_error(value, pa.float64())} without rounding; to allow that, declare the column's type")
+    return double
 
 
 def _may_be_double(number: Decimal) -> bool:
@@ -331,8 +331,8 @@ def _may_be_double(number: Decimal) -> bool:
     if fits_double(number):
         return True
     if abs(number) >= 1 << 53:
-        return _significant(number) <= _DOUBLE_DIGITS + 1 and number == number.to_integral_value()
-    return _significant(number) <= _DOUBLE_DIGITS and -_SAFE_EXPONENT < number.adjusted() < 13
+        return _significant_digits(number) <= _DOUBLE_DIGITS + 1 and number == number.to_integral_value()
+    return _significant_digits(number) <= _DOUBLE_DIGITS and -_SAFE_EXPONENT < number.adjusted() < 13
 
 
 def reason_of(error: Exception) -> str:
@@ -343,5 +343,5 @@ def reason_of(error: Exception) -> str:
         text = "it is nested too deeply"
     else:
         text = str(error) or type(error).__name__
-    escaped = (char if char.isprintable() else ascii(char).strip("'") for char in text[:1000])
-    return "".join(escaped)
+    characters = (char if char.isprintable() else ascii(char).strip("'") for char in text[:1000])
+    return "".join(characters)

@@ -227,9 +227,8 @@ class Configs:
             if name == _POLICY:
                 expires = config.retention_us is not None or config.retention_bytes is not None
                 return value == config.cleanup_policy and ("delete" in _split_list(text) or not expires)
-            return equivalent.show(
-                replace(config, cleanup_policy="delete").changed({equivalent.setting: value})
-            ) == equivalent.show(config)
+            changed_config = replace(config, cleanup_policy="delete").changed({equivalent.setting: value})
+            return equivalent.show(changed_config) == equivalent.show(config)
         except (KafkaError, ValueError):  # it was not written through Kafka's protocol
             return False
 

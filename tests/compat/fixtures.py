@@ -30,6 +30,7 @@ from tests.compat import (
 )
 from tests.compat.harness import ROOT, Release, run_cli, run_python
 from tests.support import services
+from tests.support.dated_rows import create_backdated
 
 START_US = 1_700_000_000_000_000
 SCHEMA = pa.schema(
@@ -160,6 +161,34 @@ def write_commits_checkpoint(directory: Path, release: Release) -> None:
         source.push({"number": 4})
         store.delete_rows("source", "number = 1")
     pack(release, "commits_checkpoint", directory)
+
+
+def write_resumed_checkpoint(directory: Path, release: Release) -> None:
+    """A writer copied the numbers 0 to 5, lost its checkpoint, and resumed with 6 and 7. Then 8 to 10 arrived.
+
+    The multiples of three became dead letters. The first query's checkpoint is in `fenced_checkpoint`.
+    """
+    with jjq.open(directory / "store", maintenance=False) as store:
+        source = store.create_topic("source", schema={"number": int}, partitions=2)
+        for number in range(11):
+            if number == 8:
+                (directory / "checkpoint").rename(directory / "fenced_checkpoint")
+            if number in (6, 8):
+                run_python("-m", "tests.compat.probes.query", f"resumable={directory}")
+            source.push({"number": number}, partition=number % 2)
+    pack(release, "resumed_checkpoint", directory)
+
+
+def write_backdated_store(directory: Path, release: Release) -> None:
+    with jjq.open(directory / "store", maintenance=False) as store:
+        create_backdated(store)
+    pack(release, "backdated_store", directory)
+
+
+def write_backdated_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url, jjq.open(url, maintenance=False) as store:
+        create_backdated(store)
+    pack(release, "backdated_shared_store", directory)
 
 
 def write_feed_store(directory: Path, release: Release) -> None:

@@ -28,6 +28,7 @@ FIXTURES = {
         *("continued_store", "continued_shared_store", "transaction_store", "transaction_shared_store"),
         *("feed_store", "feed_shared_store", "commits_checkpoint"),
         *("lake_store", "lake_shared_store"),
+        *("backdated_store", "backdated_shared_store", "resumed_checkpoint"),
     )
 }
 # Saved exactly as observed.

@@ -27,6 +27,7 @@ from tests.compat.harness import (
     V0_10,
     V0_11,
     V0_12,
+    V0_13,
     Release,
     broker,
     release_named,
@@ -330,11 +331,19 @@ def since_0_12(store: jjq.Store) -> Steps:
         yield "Delta export of another topic", failure(store.export_delta, "committed", copy)
 
 
+def since_0_13(store: jjq.Store) -> Steps:
+    with tempfile.TemporaryDirectory() as copy:
+        options = {"partition_by": "day(_timestamp)", "metadata": ["_timestamp"]}
+        yield "Delta export by day", store.export_delta("exported", copy, **options)
+    yield "retire an unknown job", store.retire_job("unknown")
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
         groups = [topics, transactions, consumers, administration]
         added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5, V0_6: since_0_6, V0_7: since_0_7}
         added |= {V0_8: since_0_8, V0_9: since_0_9, V0_10: since_0_10, V0_11: since_0_11, V0_12: since_0_12}
+        added |= {V0_13: since_0_13}
         groups += [group for first, group in added.items() if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 

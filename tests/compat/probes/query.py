@@ -75,7 +75,26 @@ def with_commits(rows: DataFrame, store: str, checkpoint: str) -> None:
     with_sink(feed, store, checkpoint)
 
 
+def with_resumable_writer(rows: DataFrame, store: str, checkpoint: str) -> None:
+    """Gives the multiples of three a null key, so that they become dead letters."""
+    reader = rows.sparkSession.readStream.format("jjq").options(topic="source", startingOffsets="earliest")
+    numbers = reader.load(store, resumeWriter="copy", subscriber="copy", maxOffsetsPerTrigger=4)
+    keyed_rows = numbers.selectExpr("IF(number % 3 = 0, NULL, number) AS id", "number")
+    writer = keyed_rows.writeStream.format("jjq").options(topic="sink", key="id", writerId="copy", deadLetter="dead")
+    writer.trigger(availableNow=True).start(store, checkpointLocation=checkpoint).awaitTermination()
+
+
+def with_fenced_writer(rows: DataFrame, store: str, checkpoint: str) -> None:
+    """Prints the error of a query whose writer another query has resumed."""
+    try:
+        with_resumable_writer(rows, store, str(Path(checkpoint).with_name("fenced_checkpoint")))
+    except StreamingQueryException as error:
+        print(error)
+
+
 JOBS = {
+    "resumable": with_resumable_writer,
+    "fenced": with_fenced_writer,
     "commits": with_commits,
     "feed": with_change_feed,
     "replay": in_order_of_time,

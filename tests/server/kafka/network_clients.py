@@ -7,6 +7,8 @@ import socket
 import sys
 import threading
 
+from confluent_kafka import TopicPartition
+
 import jjq
 from tests.support.kafka import WAIT_S, Clients, deliver
 
@@ -42,6 +44,17 @@ def produce(address, outcome):
         if outcome == "abandoned":
             os._exit(0)
         producer.commit_transaction(WAIT_S)
+
+
+def commit_start(address):
+    """Give the group offsets, so that its members never look up where a partition begins.
+
+    If a rebalance interrupts that lookup, librdkafka 2.16 fetches the revoked partition anyway. It delivers those records
+    when it gets the partition back, although another member has committed them.
+    """
+    with contextlib.ExitStack() as opened:
+        offsets = [TopicPartition("in", number, 0) for number in range(PARTITIONS)]
+        Clients(address, opened).consumer("copiers").commit(offsets=offsets, asynchronous=False)
 
 
 def copy(address):

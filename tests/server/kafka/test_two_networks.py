@@ -56,6 +56,7 @@ def start_broker(host, laptop, published_port):
 def test_group_and_transactions_span_both_listeners(hosts, broker_count):
     for topic in ("in", "out"):
         hosts["broker"].run("jjq", "topic", "create", topic, f"--partitions={PARTITIONS}")
+    hosts["container"].run(*CLIENT, "commit_start", ADDRESSES["container"])
     copiers = [hosts[name].start("copier", *CLIENT, "copy", address) for name, address in ADDRESSES.items()]
     share = PARTITIONS // 2
     until(lambda: all(f"assigned {share}" in copier.output() for copier in copiers))

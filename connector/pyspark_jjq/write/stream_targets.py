@@ -40,8 +40,8 @@ def check_no_format_stream(store: Store, topic: Topic) -> None:
         raise InvalidArgument(
             f"this dynamic overwrite would replace all rows of table {topic.name!r}, which has no partition columns: a "
             'format("jjq") stream fills it, and Spark does not pass on the partitionBy of such a stream. Name the '
-            'columns with .partitionBy("day") or .option("partitionedBy", "day") in this write, or declare them with '
-            f"{DECLARE}. To replace all rows, use a static overwrite",
+            'columns with .option("partitionedBy", "day") in this write, or with .partitionBy("day") before save or '
+            f"saveAsTable, or declare them with {DECLARE}. To replace all rows, use a static overwrite",
             option="partitionedBy",
         )
 

@@ -20,13 +20,13 @@ def resumed(
     `old` is the topic before the correction, or its ID, and `row` is the topic after it. `reached` has the
     subscription's positions in `old`.
     """
-    places = {bounds.partition: (bounds.start, bounds.lineage) for bounds in offsets}
-    for partition in reached.keys() & places.keys():
-        start, lineage = places[partition]
+    positions = {bounds.partition: (bounds.start, bounds.lineage) for bounds in offsets}
+    for partition in reached.keys() & positions.keys():
+        start, lineage = positions[partition]
         old_offset, _ = reached[partition]
         offset = resume_at(row, old, partition, old_offset)
-        places[partition] = max(start, offset), lineage
-    return places
+        positions[partition] = max(start, offset), lineage
+    return positions
 
 
 def in_successor(
@@ -44,16 +44,18 @@ def in_successor(
         if continuation is None:
             return None
         partitions = range(len(continuation.floors)) if new_partitions else offsets
-        moved = {}
+        new_offsets = {}
         for partition in partitions:
             offset = offsets.get(partition, 0)
             if not (row.keeps_offsets_of(topic.id) or translate(row, topic.row, partition, offset).is_past_removals):
                 return None
-            moved[partition] = resume_at(row, topic.row, partition, offset)
+            new_offsets[partition] = resume_at(row, topic.row, partition, offset)
         successor = Topic(topic._log.for_topic(row), row).stay()
         with contextlib.suppress(TopicDeleted):  # it was corrected again
             bounds = successor.offsets()
-            return successor, {partition: (offset, bounds[partition].lineage) for partition, offset in moved.items()}
+            return successor, {
+                partition: (offset, bounds[partition].lineage) for partition, offset in new_offsets.items()
+            }
 
 
 def across_corrections(
@@ -76,7 +78,7 @@ def across_corrections(
                 yield records
             return
         except TopicDeleted:
-            continued = in_successor(topic, offsets, new_partitions=new_partitions)
-            if continued is None:
+            successor = in_successor(topic, offsets, new_partitions=new_partitions)
+            if successor is None:
                 raise
-            topic, places = continued
+            topic, places = successor

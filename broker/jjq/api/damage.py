@@ -45,7 +45,7 @@ def describe_existing(items: Iterable[Item], describe: Callable[[Item], Found], 
                 kind = "subscriber"
             else:
                 kind = "channel"
-            damaged.append({"topic": topic.name, "what": kind, "name": item.name, "error": _advised(error)})
+            damaged.append({"topic": topic.name, "what": kind, "name": item.name, "error": _message_with_advice(error)})
     return descriptions
 
 
@@ -57,12 +57,12 @@ def _describe_current(item: Item, describe: Callable[[Item], Found]) -> Found:
     return across_replacements(lambda: describe(next(handles)))
 
 
-def _handles_of_name(listed: Topic) -> Iterator[Topic]:
+def _handles_of_name(topic: Topic) -> Iterator[Topic]:
     """Yields a topic, and from then on the topic that has its name at that moment. Raises TopicNotFound."""
-    yield listed
-    while row := listed._log.current_row():
-        yield Topic(listed._log.for_topic(row), row)
-    raise TopicNotFound(f"there is no topic {listed.name!r}")
+    yield topic
+    while row := topic._log.current_row():
+        yield Topic(topic._log.for_topic(row), row)
+    raise TopicNotFound(f"there is no topic {topic.name!r}")
 
 
 def _is_topic_damage(topic: Topic, error: JjqError) -> bool:
@@ -72,7 +72,7 @@ def _is_topic_damage(topic: Topic, error: JjqError) -> bool:
     return topic.id in str(error.details.get("path")) and error.details.get("errno") not in _RESOURCE_ERRORS
 
 
-def _advised(error: JjqError) -> str:
+def _message_with_advice(error: JjqError) -> str:
     """Returns the error's message, with the advice to repair a damaged segment unless it already has that."""
     if isinstance(error, StoreError) or "jjq repair" in error.message:
         return error.message

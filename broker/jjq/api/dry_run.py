@@ -76,9 +76,9 @@ class _EmptyLog:
 
     def resolve(self, topic: TopicState, position: Any, end: bool, _: object, closed: bool) -> dict[int, int]:
         argument_name = "end" if end else "start"
-        parsed = parse_for(position, topic.partitions, argument_name)
+        positions = parse_for(position, topic.partitions, argument_name)
         offsets = {}
         for partition, bounds in enumerate(self.offsets(topic)):
-            wanted = parsed.get(partition, Edge.EARLIEST)
-            offsets[partition] = offset_of(wanted, bounds, topic.name, lambda _timestamp: None, closed)
+            requested_position = positions.get(partition, Edge.EARLIEST)
+            offsets[partition] = offset_of(requested_position, bounds, topic.name, lambda _timestamp: None, closed)
         return offsets

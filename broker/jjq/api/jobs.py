@@ -62,14 +62,14 @@ def topics_of(job: Job | Reader) -> set[str]:
 def kafka_topics_in(source_offsets: str) -> list[str]:
     """Returns the topics in offsets such as `{"orders":{"0":23}}`. The offsets of any other source give none."""
     try:
-        parsed = json.loads(source_offsets)
+        offsets_by_topic = json.loads(source_offsets)
     except (ValueError, RecursionError):
         return []
-    if not isinstance(parsed, dict):
+    if not isinstance(offsets_by_topic, dict):
         return []
-    for name, offsets in parsed.items():
+    for name, offsets in offsets_by_topic.items():
         if not name.isascii() or not isinstance(offsets, dict):
             return []
         if not all(partition.isdigit() and isinstance(offset, int) for partition, offset in offsets.items()):
             return []
-    return sorted(parsed)
+    return sorted(offsets_by_topic)

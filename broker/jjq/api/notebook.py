@@ -19,14 +19,14 @@ PREVIEW_RECORDS = 5
 def render(handle: object, tables: Callable[[], Iterable[str]]) -> str:
     """The handle's description above its tables. A failure, such as a deleted topic, is shown instead of raised."""
     title = repr(handle).removeprefix("<").removesuffix(">")
-    parts = [f"<p><strong>{_text(title)}</strong></p>"]
+    fragments = [f"<p><strong>{_text(title)}</strong></p>"]
     try:
         for table in tables():
-            parts.append(table)  # noqa: PERF402 - keeps the tables before a failure
+            fragments.append(table)  # noqa: PERF402 - keeps the tables before a failure
     except JjqError as error:
-        parts.append(f"<p>{type(error).__name__}: {_text(str(error))}</p>")
+        fragments.append(f"<p>{type(error).__name__}: {_text(str(error))}</p>")
     # The classes stop Jupyter from typesetting text between dollar signs.
-    return f'<div class="tex2jax_ignore mathjax_ignore">{"".join(parts)}</div>'
+    return f'<div class="tex2jax_ignore mathjax_ignore">{"".join(fragments)}</div>'
 
 
 def topics_table(topics: Iterable[TopicOffsets]) -> str:
@@ -34,7 +34,7 @@ def topics_table(topics: Iterable[TopicOffsets]) -> str:
     for topic in topics:
         records = sum(bounds.end - bounds.start for bounds in topic.partitions)
         rows.append((topic.name, len(topic.partitions), records))
-    return _table("Topics", ("name", "partitions", "records"), sorted(rows))
+    return _render_table("Topics", ("name", "partitions", "records"), sorted(rows))
 
 
 def columns_table(schema: Any, key: Sequence[str] | None) -> str:
@@ -44,12 +44,12 @@ def columns_table(schema: Any, key: Sequence[str] | None) -> str:
         if key and field.name in key:
             description += " (key)"
         rows.append((field.name, description))
-    return _table("Columns", ("name", "type"), rows)
+    return _render_table("Columns", ("name", "type"), rows)
 
 
 def offsets_table(offsets: Iterable[PartitionOffsets]) -> str:
     rows = [(bounds.partition, bounds.start, bounds.end) for bounds in offsets]
-    return _table("Offsets", ("partition", "start", "end"), rows)
+    return _render_table("Offsets", ("partition", "start", "end"), rows)
 
 
 def records_table(partition: int, columns: Sequence[str] | None, records: Iterable[Record]) -> str:
@@ -59,10 +59,10 @@ def records_table(partition: int, columns: Sequence[str] | None, records: Iterab
             values = [record.key, record.value]
         else:
             values = [record.value[name] for name in columns]
-        rows.append((record.offset, _time(record.timestamp), *values))
+        rows.append((record.offset, _to_datetime(record.timestamp), *values))
     value_names = ("_key", "value") if columns is None else columns
-    head = ("_offset", "_timestamp", *value_names)
-    return _table(f"Last records of partition {partition}", head, rows)
+    headings = ("_offset", "_timestamp", *value_names)
+    return _render_table(f"Last records of partition {partition}", headings, rows)
 
 
 def lag_table(lags: Sequence[PartitionLag]) -> str:
@@ -71,29 +71,29 @@ def lag_table(lags: Sequence[PartitionLag]) -> str:
         seconds = None if lag.seconds is None else round(lag.seconds, 1)
         rows.append((lag.partition, lag.position, lag.end, lag.records, seconds, lag.lost))
     caption = f"Unread records: {sum(lag.records for lag in lags):,}"
-    return _table(caption, ("partition", "position", "end", "unread", "seconds behind", "lost"), rows)
+    return _render_table(caption, ("partition", "position", "end", "unread", "seconds behind", "lost"), rows)
 
 
-def _time(microseconds: int) -> datetime | int:
+def _to_datetime(microseconds: int) -> datetime | int:
     try:
         return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=microseconds)
     except OverflowError:
         return microseconds
 
 
-def _table(caption: str, head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
+def _render_table(caption: str, headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     if len(rows) > _MAX_ROWS:
         caption += f" (showing {_MAX_ROWS} of {len(rows):,} rows)"
     body = "".join(_row("td", row) for row in rows[:_MAX_ROWS])
-    return f"<table><caption>{caption}</caption><thead>{_row('th', head)}</thead><tbody>{body}</tbody></table>"
+    return f"<table><caption>{caption}</caption><thead>{_row('th', headings)}</thead><tbody>{body}</tbody></table>"
 
 
 def _row(tag: str, cells: Iterable[object]) -> str:
-    content = "".join(f"<{tag}>{_cell(value)}</{tag}>" for value in cells)
+    content = "".join(f"<{tag}>{_render_cell(value)}</{tag}>" for value in cells)
     return f"<tr>{content}</tr>"
 
 
-def _cell(value: object) -> str:
+def _render_cell(value: object) -> str:
     if value is None:
         return "<i>null</i>"  # italics tell it from the text "null"
     if isinstance(value, (str, bytes)):

@@ -34,31 +34,31 @@ def scan(name: str, read: Callable[..., pa.RecordBatchReader], arguments: Mappin
         """Reads with as much of Polars' predicate as the store can apply."""
         where = None if predicate is None else to_sql(predicate, types)
         if where:
-            given = arguments.get("where")
-            if given:
-                where = f"({given}\n) AND {where}"  # the newline ends any comment in `given`
+            user_filter = arguments.get("where")
+            if user_filter:
+                where = f"({user_filter}\n) AND {where}"  # the newline ends any comment in `user_filter`
             with contextlib.suppress(InvalidArgument):  # the store cannot apply this filter, so only Polars does
                 return read(**selection, where=where)
         return read(**selection)
 
     def frames(columns: list[str] | None, predicate: Any, limit: int | None, _batch_size: int | None) -> Iterator[Any]:
         if columns is None:
-            wanted = schema.names
+            column_names = schema.names
         else:
-            wanted = columns or schema.names[:1]  # Polars loses the row count of a frame without columns
-        topic_columns = [column for column in wanted if column not in METADATA_TYPES]
-        metadata = [column for column in wanted if column in METADATA_TYPES]
+            column_names = columns or schema.names[:1]  # Polars loses the row count of a frame without columns
+        topic_columns = [column for column in column_names if column not in METADATA_TYPES]
+        metadata = [column for column in column_names if column in METADATA_TYPES]
         # A limit counts the rows before the filter.
         store_predicate = predicate if limit is None else None
         with read_matching(store_predicate, columns=topic_columns, metadata=metadata) as reader:
-            for column in wanted:
+            for column in column_names:
                 current_type = reader.schema.field(column).type
                 if current_type != schema.field(column).type:
                     raise SchemaMismatch(
                         f"column {column!r} of topic {name!r} has been widened to {current_type}; call scan_polars again"
                     )
             for batch in reader:
-                rows = batch.select(wanted)[:limit]
+                rows = batch.select(column_names)[:limit]
                 frame = pl.DataFrame(pa.Table.from_batches([rows]))
                 if predicate is None:
                     yield frame

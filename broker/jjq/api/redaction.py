@@ -38,9 +38,9 @@ def describe_copies(copies: Sequence[dict[str, Any]]) -> str:
     """Says where copies of the erased values may remain, and which other effects the redaction has."""
     clauses = []
     # An entry with "records" describes an effect, not a copy.
-    places = ", ".join(_describe_copy(copy) for copy in copies if "records" not in copy)
-    if places:
-        clauses.append(f"copies of the values may remain in {places}")
+    locations = ", ".join(_describe_copy(copy) for copy in copies if "records" not in copy)
+    if locations:
+        clauses.append(f"copies of the values may remain in {locations}")
     clauses.extend(describe_effects(copies))
     return "; ".join(clauses)
 

@@ -25,9 +25,9 @@ def prefix_of(namespace: Sequence[str]) -> str:
 def in_other_case(offsets: Callable[..., Iterable[str]], name: str) -> str | None:
     """The only topic whose name differs from a missing one in case, as SQL's names may. `offsets` is `Store.offsets`."""
     try:
-        similar = list(offsets(matching=lambda other: other.lower() == name.lower()))
+        matches = list(offsets(matching=lambda other: other.lower() == name.lower()))
     except Forbidden:  # a token may allow writes but not reads
         return None
-    if len(similar) > 1:
-        raise InvalidArgument(f"table {name!r} could be any of the topics {', '.join(similar)}; write its exact name")
-    return similar[0] if similar else None
+    if len(matches) > 1:
+        raise InvalidArgument(f"table {name!r} could be any of the topics {', '.join(matches)}; write its exact name")
+    return matches[0] if matches else None

@@ -111,13 +111,13 @@ class Topic(HidesInternals, TableSource):
             yield notebook.columns_table(self.schema, self.key)
         offsets = self.offsets()
         yield notebook.offsets_table(offsets)
-        shown = next((bounds for bounds in offsets if bounds.end > bounds.start), None)
-        if shown is not None:
-            start = max(shown.start, shown.end - notebook.PREVIEW_RECORDS)
-            slices = self._plan(shown.partition, start, shown.end)
+        preview_bounds = next((bounds for bounds in offsets if bounds.end > bounds.start), None)
+        if preview_bounds is not None:
+            start = max(preview_bounds.start, preview_bounds.end - notebook.PREVIEW_RECORDS)
+            slices = self._plan(preview_bounds.partition, start, preview_bounds.end)
             records = list(self.records(slices))
             columns = None if self.schema is None else self.schema.names
-            yield notebook.records_table(shown.partition, columns, records)
+            yield notebook.records_table(preview_bounds.partition, columns, records)
 
     def directory(self, partition: int) -> Path:
         return self._log.directory(partition)
@@ -161,12 +161,12 @@ class Topic(HidesInternals, TableSource):
             # Fast path: a plain value needs none of the checks in `append.request`.
             row = self._row
             if partition is None and row.partitions == 1:
-                chosen = 0
+                destination = 0
                 partition_count = 1
             else:
-                chosen, partition_count = self.choose(partition, key_bytes)
+                destination, partition_count = self.choose(partition, key_bytes)
             try:
-                offset, timestamp_us = self._log.appender(chosen).append_value(
+                offset, timestamp_us = self._log.appender(destination).append_value(
                     row.schema_version, value, partition_count, key_bytes
                 )
             except MorePartitions:
@@ -175,7 +175,7 @@ class Topic(HidesInternals, TableSource):
                 if error.outcome is not None:
                     raise
             else:
-                return make_position((chosen, offset, timestamp_us))
+                return make_position((destination, offset, timestamp_us))
         if partition is not None:
             self.check_partition(partition, for_write=True)
         pairs = None if headers is None else [check_headers(headers)]
@@ -184,9 +184,9 @@ class Topic(HidesInternals, TableSource):
         while True:
             request = append.single_request(self, value, key_bytes, pairs, timestamp)
             routing_key = append.key_in(request) if self.config.key else key_bytes
-            chosen, partition_count = self.choose(partition, routing_key)
-            if append.try_append(self, self._log, chosen, partition_count, request):
-                return make_position((chosen, request.offset, request.timestamp))
+            destination, partition_count = self.choose(partition, routing_key)
+            if append.try_append(self, self._log, destination, partition_count, request):
+                return make_position((destination, request.offset, request.timestamp))
 
     def delete(self, key: Any, *, headers: Headers = None, timestamp: Timestamp = None) -> Position:
         """Appends a record that removes a key from latest-by-key reads. Earlier records of the key remain.
@@ -407,13 +407,13 @@ class Topic(HidesInternals, TableSource):
             parts, rows = open_scan(scan)
             if scan.version is not None:
                 return rows
-            starts = {part.rows.partition: part.rows.start for part in parts}
+            start_offsets = {part.rows.partition: part.rows.start for part in parts}
         else:
-            starts, rows = self._read_unfiltered(scan, on_data_loss)
+            start_offsets, rows = self._read_unfiltered(scan, on_data_loss)
         if not scan.current:
             partitions = scan.partitions or range(self.partitions)
             # A partition that is read from offset 0 has no base.
-            if any(starts.get(partition) != 0 for partition in partitions):
+            if any(start_offsets.get(partition) != 0 for partition in partitions):
                 warn_of_omitted_base(self.pinned(), scan.start, scan.partitions)
         return rows
 
@@ -421,21 +421,21 @@ class Topic(HidesInternals, TableSource):
         """Opens all records in a scan's range. Returns each partition's first offset, and the rows."""
         # A read that skips losses is always planned here, so that the caller's process logs them.
         if not scan.skip and not self._is_pinned:
-            opened = self._log.read_range(
+            opened_read = self._log.read_range(
                 scan.start, scan.end, columns=scan.columns, metadata=scan.metadata, partitions=scan.partitions
             )
-            if opened:
-                return opened
-        planned = self._plan_read(scan.start, scan.end, scan.columns, scan.metadata, scan.partitions, on_data_loss)
+            if opened_read:
+                return opened_read
+        read_plan = self._plan_read(scan.start, scan.end, scan.columns, scan.metadata, scan.partitions, on_data_loss)
         read = functools.partial(
-            self.reader.read, user=planned.columns, metadata=planned.metadata, target_bytes=BATCH_BYTES
+            self.reader.read, user=read_plan.columns, metadata=read_plan.metadata, target_bytes=BATCH_BYTES
         )
         if scan.skip:
-            batches = read_skipping_loss(self._fixed(), planned.slices, read)
+            batches = read_skipping_loss(self._fixed(), read_plan.slices, read)
         else:
-            batches = read(planned.slices)
-        schema = output_schema(planned.columns, planned.metadata)
-        return planned.starts, pa.RecordBatchReader.from_batches(schema, batches)
+            batches = read(read_plan.slices)
+        schema = output_schema(read_plan.columns, read_plan.metadata)
+        return read_plan.starts, pa.RecordBatchReader.from_batches(schema, batches)
 
     def versions(self, limit: int | None = None, *, up_to: int | None = None) -> list[Version]:
         """The table's last `limit` versions `up_to` a number, newest first. They reach past replacements and renames.
@@ -446,9 +446,9 @@ class Topic(HidesInternals, TableSource):
         if up_to is not None:
             count = None if limit is None else check_int(limit, "limit", 1)
             return self._log.versions(count, check_version(up_to, "up_to"))
-        found, newer = list_versions(self, limit, record=True)
+        versions, newer = list_versions(self, limit, record=True)
         warn_of_newer(self.name, newer)
-        return found
+        return versions
 
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         self._log.begin_copy(copied, removed, is_strict)
@@ -533,11 +533,11 @@ class Topic(HidesInternals, TableSource):
         with_key = tuple(dict.fromkeys((*metadata_names, "_key")))
         skip = skips_loss(on_data_loss)
         record_keys = row_keys.distinct_keys(self, keys)
-        current = current_rows(self, record_keys, columns, with_key, skip=skip)
-        rows = current.table()
+        lookup = current_rows(self, record_keys, columns, with_key, skip=skip)
+        rows = lookup.table()
         row_of_each_key = pc.index_in(record_keys, rows["_key"])
         rows = rows.take(row_of_each_key.drop_null())
-        return rows.select([*current.user.names, *metadata_names])
+        return rows.select([*lookup.user.names, *metadata_names])
 
     def plan_read(
         self,
@@ -549,8 +549,8 @@ class Topic(HidesInternals, TableSource):
         on_data_loss: str = "error",
     ) -> tuple[pa.Schema, tuple[str, ...], list[Slice]]:
         """The columns, metadata and slices that `read` would use."""
-        planned = self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
-        return planned.columns, planned.metadata, planned.slices
+        read_plan = self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
+        return read_plan.columns, read_plan.metadata, read_plan.slices
 
     def _plan_read(
         self, start: Any, end: Any, columns: Any, metadata: Any, partitions: Any, on_data_loss: str
@@ -566,32 +566,37 @@ class Topic(HidesInternals, TableSource):
             columns = self._with_deleted(columns)
             self.select(columns)  # reports unknown columns before any planning error
         metadata_names = self._metadata_of(metadata)
-        chosen: Sequence[int] = range(self.partitions)
+        read_partitions: Sequence[int] = range(self.partitions)
         if partitions is not None:
-            chosen = self.check_partitions(partitions)
-        check_order(start, end, self.partitions, chosen)
-        starts = resolve(start, partitions=chosen)
-        ends = resolve(end, end=True, partitions=chosen)
+            read_partitions = self.check_partitions(partitions)
+        check_order(start, end, self.partitions, read_partitions)
+        start_offsets = resolve(start, partitions=read_partitions)
+        end_offsets = resolve(end, end=True, partitions=read_partitions)
         if is_whole or (partitions is None and not self.key and end == "latest"):
             if is_whole:
                 self.catch_up()
             else:
                 with contextlib.suppress(TopicDeleted):  # a read that has caught up once finishes despite a swap
                     self.catch_up()
-            if self.partitions != len(chosen):  # a commit may span old and new partitions, and must be read whole
+            if self.partitions != len(
+                read_partitions
+            ):  # a commit may span old and new partitions, and must be read whole
                 return self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
-        ranges = {partition: (starts[partition], max(starts[partition], ends[partition])) for partition in chosen}
+        ranges = {
+            partition: (start_offsets[partition], max(start_offsets[partition], end_offsets[partition]))
+            for partition in read_partitions
+        }
         log = LogAccess(self, skip=not raises_on_loss)
-        by_time = plan_spans(log, spans_by_time(self, start, end, ranges, skip=log.skip))
-        intact = self._log.plan_intact(ranges)
+        plans_by_time = plan_spans(log, spans_by_time(self, start, end, ranges, skip=log.skip))
+        intact_plans = self._log.plan_intact(ranges)
         slices: list[Slice] = []
-        for partition in chosen:
-            if partition in by_time:
-                slices += by_time[partition]
+        for partition in read_partitions:
+            if partition in plans_by_time:
+                slices += plans_by_time[partition]
             else:
-                slices += intact.get(partition) or plan_partition(self, partition, *ranges[partition])
+                slices += intact_plans.get(partition) or plan_partition(self, partition, *ranges[partition])
         self.catch_up_with(slices, new_columns=False)
-        return _ReadPlan(self.select(columns), metadata_names, slices, starts)
+        return _ReadPlan(self.select(columns), metadata_names, slices, start_offsets)
 
     def to_pandas(self, start: Any = "earliest", end: Any = "latest", **options: Any) -> Any:
         """`read` as a pandas DataFrame. For a keyed topic, set `latest_by_key` to choose its rows or its changes."""
@@ -661,9 +666,9 @@ class Topic(HidesInternals, TableSource):
         """
         self.refresh()
         self._check_offsets(before)
-        starts = self._log.trim(self, self.resolve(before))
-        warn_of_untrimmed(self, before, starts)
-        return starts
+        start_offsets = self._log.trim(self, self.resolve(before))
+        warn_of_untrimmed(self, before, start_offsets)
+        return start_offsets
 
     @property
     def paused(self) -> bool:
@@ -705,10 +710,10 @@ class Topic(HidesInternals, TableSource):
         scan = self._ending_at(scan, last, times)
         return {part.rows.partition: part.rows for part in plan(scan, LogAccess(self, skip))}
 
-    def _ending_at(self, scan: Scan, last: Any, times: Mapping[int, int]) -> Scan:
-        """Ends a scan at the offsets `last`, and at any producer times."""
+    def _ending_at(self, scan: Scan, end: Any, times: Mapping[int, int]) -> Scan:
+        """Ends a scan at the offsets `end`, and at any producer times."""
         offsets = self.offsets()
-        end_offsets = self.resolve(last, end=True)
-        ends = {bounds.partition: (end_offsets[bounds.partition], bounds.lineage) for bounds in offsets}
+        end_offsets = self.resolve(end, end=True)
+        end_positions = {bounds.partition: (end_offsets[bounds.partition], bounds.lineage) for bounds in offsets}
         end_times = {partition: iso(time_us) for partition, time_us in times.items()}
-        return replace(scan, end=end_times or scan.end, ends=ends)
+        return replace(scan, end=end_times or scan.end, ends=end_positions)

@@ -25,9 +25,9 @@ class Views(Protocol):
 
 def find_view(views: Views, name: str) -> str | None:
     """The view with this name, or else the only one whose name differs in case."""
-    similar = [other for other in views.names() if other.lower() == name.lower()]
-    if name in similar:
+    matches = [other for other in views.names() if other.lower() == name.lower()]
+    if name in matches:
         return name
-    if len(similar) > 1:
-        raise InvalidArgument(f"{name!r} could be any of the views {', '.join(similar)}; write its exact name")
-    return similar[0] if similar else None
+    if len(matches) > 1:
+        raise InvalidArgument(f"{name!r} could be any of the views {', '.join(matches)}; write its exact name")
+    return matches[0] if matches else None

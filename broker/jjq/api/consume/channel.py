@@ -228,11 +228,11 @@ class Channel(HidesInternals, Handle):
         self, max_records: int, timeout: float | None, max_bytes: int | str | None
     ) -> tuple[int, float | None, int]:
         """Checks the arguments of `receive`, and returns those of `_receive`."""
-        most = check_int(max_records, "max_records", 1)
+        record_limit = check_int(max_records, "max_records", 1)
         seconds = timeout_s(timeout)
-        most_bytes = byte_limit(max_bytes, "max_bytes")
+        size_limit = byte_limit(max_bytes, "max_bytes")
         self._check_writable("receive")
-        return most, seconds, most_bytes
+        return record_limit, seconds, size_limit
 
     def __iter__(self) -> Iterator[Delivery]:
         """Yields one delivery at a time, forever. Settle each in the loop. Receiving in batches is faster."""
@@ -328,9 +328,9 @@ class Channel(HidesInternals, Handle):
     def _interrupt(self) -> None:
         """Makes this handle's waiting receives return at once, if the backend can."""
 
-    def _take_many_ahead(self, most: int, most_bytes: int) -> list[Delivery]:
+    def _take_many_ahead(self, max_records: int, max_bytes: int) -> list[Delivery]:
         """Removes and returns as many of the deliveries received in advance as fit the limits."""
-        count = fitting([delivery.record for delivery in self._ahead], most, most_bytes)
+        count = fitting([delivery.record for delivery in self._ahead], max_records, max_bytes)
         return [self._ahead.popleft() for _ in range(count)]
 
     def ack_many(self, deliveries: Iterable[Delivery]) -> None:
@@ -378,19 +378,19 @@ class Channel(HidesInternals, Handle):
         """The awaitable form of `touch_many`."""
         await in_thread(lambda: self.touch_many(deliveries))
 
-    def _settle_many(self, deliveries: Iterable[Delivery], how: str, **options: Any) -> None:
+    def _settle_many(self, deliveries: Iterable[Delivery], outcome: str, **options: Any) -> None:
         self._check_open()
-        given = list_of(deliveries, Delivery, "expected a list of deliveries from receive")
-        has_locks = any(delivery._lock is not None for delivery in given)
+        delivery_list = list_of(deliveries, Delivery, "expected a list of deliveries from receive")
+        has_locks = any(delivery._lock is not None for delivery in delivery_list)
         if has_locks:  # only a worker's deliveries have locks
-            with locked(given):
-                self._settle_locked(given, how, **options)
+            with locked(delivery_list):
+                self._settle_locked(delivery_list, outcome, **options)
         else:
-            self._settle_locked(given, how, **options)
+            self._settle_locked(delivery_list, outcome, **options)
 
-    def _settle_locked(self, deliveries: Iterable[Delivery], how: str, **options: Any) -> None:
+    def _settle_locked(self, deliveries: Iterable[Delivery], outcome: str, **options: Any) -> None:
         """Settles the deliveries that are still held, and then raises DeliveryExpired if any had expired."""
-        chosen: list[Delivery] = []
+        candidates: list[Delivery] = []
         for delivery in deliveries:
             owner = delivery._channel
             if owner is not self and (owner.id, owner._store.identity) != (self.id, self._store.identity):
@@ -398,19 +398,21 @@ class Channel(HidesInternals, Handle):
                     f"{delivery!r} does not belong to channel {self.name!r} of topic {self._topic.name!r}"
                 )
             if delivery._settled in (None, "expired"):
-                chosen.append(delivery)
-            elif delivery._settled != how:
-                raise InvalidArgument(f"{delivery!r} cannot be {how}")
-        held = [delivery for delivery in chosen if delivery._settled is None]
-        if held:
-            self._settle(held, how, **options)
-        expired = [delivery.record for delivery in chosen if delivery._settled == "expired"]
-        if expired:
-            subject = f"{len(expired)} of {len(chosen)} deliveries" if len(chosen) > 1 else "the delivery"
+                candidates.append(delivery)
+            elif delivery._settled != outcome:
+                raise InvalidArgument(f"{delivery!r} cannot be {outcome}")
+        unsettled_deliveries = [delivery for delivery in candidates if delivery._settled is None]
+        if unsettled_deliveries:
+            self._settle(unsettled_deliveries, outcome, **options)
+        expired_records = [delivery.record for delivery in candidates if delivery._settled == "expired"]
+        if expired_records:
+            subject = (
+                f"{len(expired_records)} of {len(candidates)} deliveries" if len(candidates) > 1 else "the delivery"
+            )
             raise DeliveryExpired(
                 f"{subject} of channel {self.name!r} had expired: each timed out and was redelivered or dead-lettered, "
                 "or the channel was emptied",
-                expired=sorted({(record.partition, record.offset) for record in expired}),
+                expired=sorted({(record.partition, record.offset) for record in expired_records}),
             )
 
     def describe(self) -> dict[str, Any]:

@@ -81,18 +81,22 @@ class GroupInfo:
     def limited_to(self, topics: Collection[str]) -> GroupInfo:
         """The part of the group that concerns some topics."""
 
-        def kept(names: Collection[str]) -> list[str]:
+        def select_topics(names: Collection[str]) -> list[str]:
             return [name for name in names if name in topics]
 
         members = []
         for member in self.members:
-            subscribed = kept(member.topics)
-            if subscribed:
-                assigned = {topic: member.partitions[topic] for topic in kept(member.partitions)}
-                members.append(replace(member, topics=subscribed, partitions=assigned))
+            subscriptions = select_topics(member.topics)
+            if subscriptions:
+                assignment = {topic: member.partitions[topic] for topic in select_topics(member.partitions)}
+                members.append(replace(member, topics=subscriptions, partitions=assignment))
         partitions = [partition for partition in self.partitions if partition.topic in topics]
         return replace(
-            self, topics=kept(self.topics), members=members, partitions=partitions, damaged=kept(self.damaged)
+            self,
+            topics=select_topics(self.topics),
+            members=members,
+            partitions=partitions,
+            damaged=select_topics(self.damaged),
         )
 
     def to_dict(self) -> dict[str, Any]:

@@ -70,7 +70,7 @@ class PubSub(Handle, metaclass=_BackendDispatch):
     ) -> None:
         super().__init__(store)
         self._decode = flag(decode_responses, "decode_responses")
-        self._quiet = flag(ignore_subscribe_messages, "ignore_subscribe_messages")
+        self._skips_confirmations = flag(ignore_subscribe_messages, "ignore_subscribe_messages")
         self._names: set[str] = set()
         self._patterns: dict[str, re.Pattern[str]] = {}
         self._waiting: deque[Message] = deque()
@@ -117,21 +117,21 @@ class PubSub(Handle, metaclass=_BackendDispatch):
 
         With `name=handler`, reading a message of that topic calls the handler instead of returning the message.
         """
-        given = [check_name(name, "topic") for name in flatten([*names, *handlers])]
-        if not given:
+        topic_names = [check_name(name, "topic") for name in flatten([*names, *handlers])]
+        if not topic_names:
             raise InvalidArgument("subscribe to at least one name, or use psubscribe('*') for all topics")
         with self._mutex:
-            self._name_handlers |= _checked_handlers(given, handlers)
-            self._change_each("subscribe", dict.fromkeys(given))
+            self._name_handlers |= _checked_handlers(topic_names, handlers)
+            self._change_each("subscribe", dict.fromkeys(topic_names))
 
     def psubscribe(self, *patterns: Name | Iterable[Name], **handlers: Handler | None) -> None:
         """Like `subscribe`, for all current and future topics that match these patterns."""
-        given = [check_pattern(pattern) for pattern in flatten([*patterns, *handlers])]
-        if not given:
+        pattern_texts = [check_pattern(pattern) for pattern in flatten([*patterns, *handlers])]
+        if not pattern_texts:
             raise InvalidArgument("psubscribe to at least one pattern; '*' matches all topics")
         with self._mutex:
-            self._pattern_handlers |= _checked_handlers(given, handlers)
-            self._change_each("psubscribe", dict.fromkeys(given))
+            self._pattern_handlers |= _checked_handlers(pattern_texts, handlers)
+            self._change_each("psubscribe", dict.fromkeys(pattern_texts))
 
     def unsubscribe(self, *names: Name | Iterable[Name]) -> None:
         """Unsubscribes from these names, or from all names if none is given."""
@@ -183,7 +183,7 @@ class PubSub(Handle, metaclass=_BackendDispatch):
     def _message(self, kind: str, pattern: bytes | None, channel: bytes | None, data: Any) -> Message:
         return {"type": kind, "pattern": pattern, "channel": channel, "data": data}
 
-    def _route(self, message: Message) -> tuple[Message, Handler | None]:
+    def _decode_and_route(self, message: Message) -> tuple[Message, Handler | None]:
         """Decodes a message and finds its handler. A handler lasts until the unsubscribe confirmation is read."""
         kind = message["type"]
         name = str(as_text(message["pattern"] or message["channel"] or ""))
@@ -208,32 +208,32 @@ class PubSub(Handle, metaclass=_BackendDispatch):
 
         If the message has a handler, calls it and returns None.
         """
-        quiet = flag(ignore_subscribe_messages, "ignore_subscribe_messages") or self._quiet
+        skips_confirmations = flag(ignore_subscribe_messages, "ignore_subscribe_messages") or self._skips_confirmations
         seconds = timeout_s(timeout)
-        began = time.monotonic()
+        began_at = time.monotonic()
         remaining_s = seconds
         while True:
             if seconds:
-                remaining_s = max(0.0, began + seconds - time.monotonic())
-            found = self._get_message(remaining_s)
-            if not found:
+                remaining_s = max(0.0, began_at + seconds - time.monotonic())
+            raw_message = self._get_message(remaining_s)
+            if not raw_message:
                 return None
-            message, handler = self._route(found)
+            message, handler = self._decode_and_route(raw_message)
             if handler is not None:
-                _call(handler, message)
+                _call_handler(handler, message)
                 return None
-            if not (quiet and _is_confirmation(message)):
+            if not (skips_confirmations and _is_confirmation(message)):
                 return message
 
     def listen(self) -> Iterator[Message]:
         """Yields messages, or calls their handlers, until there are no names, patterns or unread messages left."""
         while self._is_listening():
-            found = self._get_message(None)
-            if found:
-                message, handler = self._route(found)
+            raw_message = self._get_message(None)
+            if raw_message:
+                message, handler = self._decode_and_route(raw_message)
                 if handler is not None:
-                    _call(handler, message)
-                elif not (self._quiet and _is_confirmation(message)):
+                    _call_handler(handler, message)
+                elif not (self._skips_confirmations and _is_confirmation(message)):
                     yield message
 
     def _is_listening(self) -> bool:
@@ -250,13 +250,13 @@ class PubSub(Handle, metaclass=_BackendDispatch):
         while self._is_listening():
             await self._prefetch()
             if self._waiting:
-                message, handler = self._route(self._waiting.popleft())
+                message, handler = self._decode_and_route(self._waiting.popleft())
                 if handler is not None:
                     result = handler(message)
                     # A handler that happens to return a producer's future has not asked to wait for the write.
                     if inspect.isawaitable(result) and not isinstance(result, PushFuture):
                         await result
-                elif not (self._quiet and _is_confirmation(message)):
+                elif not (self._skips_confirmations and _is_confirmation(message)):
                     yield message
 
     def run_in_thread(
@@ -284,7 +284,7 @@ class PubSub(Handle, metaclass=_BackendDispatch):
                 self.punsubscribe()
                 while message := self._get_message(0.0):
                     if _is_confirmation(message):
-                        self._route(message)
+                        self._decode_and_route(message)
 
     def close(self) -> None:
         """Ends the subscription and discards its unread messages. Closing it again has no effect."""
@@ -351,7 +351,7 @@ def _require_handlers(names: list[str], handlers: Mapping[str, Handler | None]) 
             raise InvalidArgument(f"{name!r} has no handler; subscribe to it with **{{{name!r}: handler}}")
 
 
-def _call(handler: Handler, message: Message) -> None:
+def _call_handler(handler: Handler, message: Message) -> None:
     """Calls a handler, which must not be a coroutine function."""
     result = handler(message)
     if inspect.iscoroutine(result):

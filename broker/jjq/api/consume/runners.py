@@ -49,27 +49,27 @@ class _Runner:
         self._grace_until = math.inf
         self._was_interrupted = False
         self._context = contextvars.copy_context()
-        self._decimals = decimal.getcontext().copy()
+        self._decimal_context = decimal.getcontext().copy()
 
     def _job_context(self) -> contextvars.Context:
         """A copy of the caller's context. Programs change `decimal`'s settings in place, so those are copied too."""
         context = self._context.copy()
-        context.run(decimal.setcontext, self._decimals.copy())
+        context.run(decimal.setcontext, self._decimal_context.copy())
         return context
 
-    def _on_stop_signal(self, worker: Worker, number: int) -> None:
+    def _on_stop_signal(self, worker: Worker, signal_number: int) -> None:
         """Asks the worker to stop. A second Ctrl-C ends the grace period.
 
         It runs in a signal handler, so it takes no lock.
         """
-        if number == signal.SIGINT:
+        if signal_number == signal.SIGINT:
             if self._was_interrupted:
                 self._grace_until = 0.0
             self._was_interrupted = True
         worker.is_stopping = True
         self._wake()
 
-    def _grace(self, worker: Worker) -> Iterator[float]:
+    def _grace_pauses(self, worker: Worker) -> Iterator[float]:
         """Stops the worker, and yields pauses while its jobs may still finish."""
         worker.stop()
         if self._settings.grace_s is not None:
@@ -93,18 +93,18 @@ class ThreadRunner(_Runner):
         with forward_stop_signals(functools.partial(self._on_stop_signal, worker)):
             worker.start()
             try:
-                threads = 0
+                thread_count = 0
                 while not worker.must_stop:
                     if self._settings.time_limit_s is not None:
                         worker.replace_overdue(self._settings.time_limit_s)
-                    while threads < worker.capacity:
+                    while thread_count < worker.capacity:
                         threading.Thread(target=self._work, name="jjq-worker", daemon=True).start()
-                        threads += 1
+                        thread_count += 1
                     with contextlib.suppress(queue.Empty):
                         self._events.get(timeout=self._poll_s)
             finally:
                 try:
-                    for pause in self._grace(worker):
+                    for pause in self._grace_pauses(worker):
                         time.sleep(pause)
                 finally:
                     worker.end()
@@ -157,7 +157,7 @@ class TaskRunner(_Runner):
         import asyncio
 
         try:
-            for pause in self._grace(self._worker):
+            for pause in self._grace_pauses(self._worker):
                 await asyncio.sleep(pause)
         finally:
             await self._end()
@@ -183,11 +183,11 @@ class TaskRunner(_Runner):
         for _ in range(self._worker.demand() - len(self._tasks)):
             task = self._loop.create_task(self._take_job(), context=self._job_context())
             self._tasks.add(task)
-            task.add_done_callback(self._forget)
+            task.add_done_callback(self._on_task_done)
         if self._worker.must_stop:
             self._stopping.set()
 
-    def _forget(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         self._dispatch()
 

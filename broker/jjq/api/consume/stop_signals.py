@@ -15,7 +15,7 @@ from jjq.base.interrupts import in_main_thread
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 _listeners: list[Callable[[int], None]] = []  # the workers of the main thread
-_replaced: dict[int, Any] = {}  # the program's own signal handlers
+_replaced_handlers: dict[int, Any] = {}  # the program's own signal handlers
 _masks: dict[int, set[int | signal.Signals]] = {}  # the signals that each forking thread had blocked before
 
 
@@ -23,10 +23,10 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
     """Tells the workers of a signal, and then passes it to the program's own handler."""
     for listener in _listeners:
         listener(number)
-    previous = _replaced.get(number)
-    would_interrupt_workers = bool(_listeners) and previous is signal.default_int_handler
-    if callable(previous) and not would_interrupt_workers:
-        previous(number, frame)  # such as a web server's, which must stop too
+    previous_handler = _replaced_handlers.get(number)
+    would_interrupt_workers = bool(_listeners) and previous_handler is signal.default_int_handler
+    if callable(previous_handler) and not would_interrupt_workers:
+        previous_handler(number, frame)  # such as a web server's, which must stop too
     elif not _listeners and signal.getsignal(number) is _on_signal:  # other code restored it after the workers ended
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
@@ -43,7 +43,7 @@ def forward_stop_signals(listener: Callable[[int], None]) -> Iterator[None]:
         for number in _SIGNALS:
             # A handler that replaced ours may call it, so replacing that one in turn could form a loop.
             if len(_listeners) == 1 and signal.getsignal(number) not in (signal.SIG_IGN, None, _on_signal):
-                _replaced[number] = signal.signal(number, _on_signal)
+                _replaced_handlers[number] = signal.signal(number, _on_signal)
         yield
     finally:
         if listener in _listeners:  # a forked child has none
@@ -53,9 +53,9 @@ def forward_stop_signals(listener: Callable[[int], None]) -> Iterator[None]:
 
 
 def _restore_handlers() -> None:
-    for number, previous in _replaced.items():
+    for number, previous_handler in _replaced_handlers.items():
         if signal.getsignal(number) is _on_signal:
-            signal.signal(number, previous)
+            signal.signal(number, previous_handler)
 
 
 def _before_fork() -> None:

@@ -121,19 +121,19 @@ class Subscriber(HidesInternals, Handle):
         limit); a larger record is returned alone. Partitions are merged fairly, each in order. The cursor moves only on
         `commit`. Raises SubscriberBusy while another consumer is polling.
         """
-        most = check_int(max_records, "max_records", 1)
-        most_bytes = byte_limit(max_bytes, "max_bytes")
+        record_limit = check_int(max_records, "max_records", 1)
+        size_limit = byte_limit(max_bytes, "max_bytes")
         seconds = timeout_s(timeout)
         with self._consuming():
-            return self._poll(most, seconds, most_bytes)
+            return self._poll(record_limit, seconds, size_limit)
 
     async def apoll(
         self, max_records: int = 500, timeout: float | None = 0.0, *, max_bytes: int | str | None = TAKE_BYTES
     ) -> list[Record]:
         """The awaitable form of `poll`. If it is cancelled, its records stay for the next poll and are not committed."""
-        most = check_int(max_records, "max_records", 1)
-        most_bytes = byte_limit(max_bytes, "max_bytes")
-        return await self._poll_async(most, timeout_s(timeout), most_bytes)
+        record_limit = check_int(max_records, "max_records", 1)
+        size_limit = byte_limit(max_bytes, "max_bytes")
+        return await self._poll_async(record_limit, timeout_s(timeout), size_limit)
 
     async def _poll_async(
         self, most: int, seconds: float | None, most_bytes: int, *, iterating: bool = False

@@ -92,8 +92,8 @@ class Worker:
         self._waiting: deque[Job] = deque()
         self._running: set[Job] = set()
         self._overdue: set[Job] = set()  # the running jobs whose threads have exceeded `time_limit`
-        self._keys: dict[bytes, Job] = {}  # the running jobs by key
-        self._blocked: list[Job] = []  # each waits for a running job that has its key but has lost its lease
+        self._jobs_by_key: dict[bytes, Job] = {}  # the running jobs by key
+        self._blocked_jobs: list[Job] = []  # each waits for a running job that has its key but has lost its lease
         self.capacity = settings.concurrency  # the most running jobs, including overdue ones
         self._results: dict[Settlement, list[Job]] = {}
         self._job_s = math.inf  # the recent mean duration of a job
@@ -121,8 +121,8 @@ class Worker:
     def demand(self) -> int:
         """The number of jobs that are running or can start now."""
         with self._mutex:
-            ready = len(self._waiting) if self._can_start_locked() and not self.must_stop else 0
-            return min(self.capacity, len(self._running) + ready)
+            ready_count = len(self._waiting) if self._can_start_locked() and not self.must_stop else 0
+            return min(self.capacity, len(self._running) + ready_count)
 
     def _can_start_locked(self) -> bool:
         return bool(self._waiting) and len(self._running) < self.capacity and monotonic() < self._waiting[0].start_by
@@ -150,8 +150,8 @@ class Worker:
         elif self._overdue and self._would_hang_locked(job):
             settlement = self.retry(job, "an earlier attempt exceeded its time_limit and is still running")
             self._queue_locked(settlement, [job])
-        elif job.key is not None and self._keys.setdefault(job.key, job) is not job:
-            self._blocked.append(job)
+        elif job.key is not None and self._jobs_by_key.setdefault(job.key, job) is not job:
+            self._blocked_jobs.append(job)
         else:
             job.started_at = monotonic()
             job.delivery._is_started = True
@@ -169,28 +169,32 @@ class Worker:
 
     def _unblock_locked(self, key: bytes | None) -> None:
         """Moves the jobs that were waiting for a key to the front of the queue."""
-        unblocked = [job for job in self._blocked if job.key == key]
-        if unblocked:
-            self._blocked = [job for job in self._blocked if job.key != key]
-            self._waiting.extendleft(reversed(unblocked))
+        unblocked_jobs = [job for job in self._blocked_jobs if job.key == key]
+        if unblocked_jobs:
+            self._blocked_jobs = [job for job in self._blocked_jobs if job.key != key]
+            self._waiting.extendleft(reversed(unblocked_jobs))
 
     def replace_overdue(self, limit_s: float) -> None:
         """Raises `capacity` for each job that has exceeded its time limit, because a thread cannot be interrupted."""
         with self._mutex:
             started_by = monotonic() - limit_s
-            late = [job for job in self._running - self._overdue if job.started_at <= started_by]
-            if not late:
+            late_jobs = [job for job in self._running - self._overdue if job.started_at <= started_by]
+            if not late_jobs:
                 return
-            self._set_overdue_locked(self._overdue.union(late))
-            for job in late:
+            self._set_overdue_locked(self._overdue.union(late_jobs))
+            for job in late_jobs:
                 self._unblock_locked(job.key)
-            left = self.capacity - len(self._overdue)
+            usable_threads = self.capacity - len(self._overdue)
             self._has_room.notify()
             self._has_jobs.notify_all()
-        for job in late:
+        for job in late_jobs:
             log.error("the handler exceeded its time_limit of %g s on %r, and is still running", limit_s, job.delivery)
-        if left < self._settings.concurrency:
-            log.error("too many handlers hang on %r, which leaves %d threads; restart the worker", self._channel, left)
+        if usable_threads < self._settings.concurrency:
+            log.error(
+                "too many handlers hang on %r, which leaves %d threads; restart the worker",
+                self._channel,
+                usable_threads,
+            )
 
     def _set_overdue_locked(self, jobs: set[Job]) -> None:
         concurrency = self._settings.concurrency
@@ -201,18 +205,18 @@ class Worker:
 
     def finish(self, job: Job, settlement: Settlement) -> None:
         """Queues the settlement of a running job. It does not apply if the handler has settled the delivery."""
-        took = monotonic() - job.started_at
+        duration_s = monotonic() - job.started_at
         with self._mutex:
             self._running.discard(job)
             if job in self._overdue:
                 self._set_overdue_locked(self._overdue - {job})
             if job.key is not None:
-                del self._keys[job.key]
+                del self._jobs_by_key[job.key]
                 self._unblock_locked(job.key)
             if self._job_s == math.inf:
-                self._job_s = took
+                self._job_s = duration_s
             else:
-                self._job_s = 0.9 * self._job_s + 0.1 * took
+                self._job_s = 0.9 * self._job_s + 0.1 * duration_s
             self._queue_locked(settlement, [job])
             if self._room_locked():
                 self._has_room.notify()
@@ -242,8 +246,8 @@ class Worker:
         """Starts no more jobs, and releases those that are waiting."""
         with self._mutex:
             self.is_stopping = True
-            self._waiting.extend(self._blocked)
-            self._blocked.clear()
+            self._waiting.extend(self._blocked_jobs)
+            self._blocked_jobs.clear()
             self._release_waiting_locked()
             self._has_jobs.notify_all()
             self._has_room.notify()
@@ -269,7 +273,7 @@ class Worker:
         except BaseException as error:  # noqa: BLE001 - `run` raises it
             self.fail(error)
 
-    def _outlast(self, error: JjqError, backoff: Backoff) -> None:
+    def _wait_out_outage(self, error: JjqError, backoff: Backoff) -> None:
         """Pauses after an outage of the broker, database or bucket. Raises any other error."""
         self._channel._check_open()  # otherwise, StoreClosed comes from a broker that is stopping
         if not (error.retryable or isinstance(error, BrokerUnavailable | StoreError | StoreClosed)):
@@ -281,7 +285,7 @@ class Worker:
     def _doubt_leases(self) -> None:
         """Makes the waiting jobs need a touch before they start, because a failed request may have cost their leases."""
         with self._mutex:
-            for job in (*self._waiting, *self._blocked):
+            for job in (*self._waiting, *self._blocked_jobs):
                 job.start_by = -math.inf
 
     def _room_locked(self) -> int:
@@ -289,34 +293,34 @@ class Worker:
         if self._suspect is not None:
             return 0
         concurrency = self._settings.concurrency
-        ahead = 0
+        prefetch_count = 0
         # A crash uses an attempt of every job that the process holds. So none waits behind a job that may have caused
         # a crash before, and none waits on its only attempt.
         if self._channel._releases and self._channel.max_attempts != 1 and not self._is_retrying:
-            spare = (self._channel.max_in_flight - concurrency) // 2  # the rest is for unsent acknowledgements
+            spare_slots = (self._channel.max_in_flight - concurrency) // 2  # the rest is for unsent acknowledgements
             starting_soon = int(concurrency * _AHEAD_S / max(self._job_s, 1e-6))
-            ahead = min(spare, starting_soon)
-        room = self.capacity + ahead - len(self._running) - len(self._waiting)
-        if room <= ahead // 2:
+            prefetch_count = min(spare_slots, starting_soon)
+        room = self.capacity + prefetch_count - len(self._running) - len(self._waiting)
+        if room <= prefetch_count // 2:
             return 0  # wait until one request can receive more
         return room
 
     def _long_jobs_locked(self) -> int:
         """Counts the jobs that have run longer than `ack_timeout`. They may hang, so last attempts do not wait for them."""
         now = monotonic()
-        least_s = self._channel.ack_timeout
-        most_s = self._settings.time_limit_s or math.inf
+        min_s = self._channel.ack_timeout
+        max_s = self._settings.time_limit_s or math.inf
         count = 0
         for job in self._running:
             running_s = now - job.started_at
-            if least_s < running_s < most_s and job.delivery._settled is None:
+            if min_s < running_s < max_s and job.delivery._settled is None:
                 count += 1
         return count
 
     def _limit_suspects_locked(self) -> None:
         """Tells the channel how many other deliveries this consumer may hold when it receives a suspect."""
         if not self.is_stopping:
-            self._channel._suspect_beside = self._long_jobs_locked() + len(self._blocked)
+            self._channel._suspect_beside = self._long_jobs_locked() + len(self._blocked_jobs)
 
     def _receive(self) -> None:
         """The receiver thread: asks for deliveries whenever there is room for them."""
@@ -334,16 +338,16 @@ class Worker:
             try:
                 deliveries = self._channel.receive(max(room, 1), self._channel._worker_wait_s)
             except JjqError as error:
-                backoff = backoff or _backoff()
-                self._outlast(error, backoff)
+                backoff = backoff or _new_backoff()
+                self._wait_out_outage(error, backoff)
                 continue
             backoff = None
             if deliveries and self._is_ending:  # the settler may have ended
                 self._channel._give_back(deliveries)
             elif deliveries:
-                self._add(deliveries, max(asked_at, self._channel._leased_at))
+                self._add_jobs(deliveries, max(asked_at, self._channel._leased_at))
 
-    def _add(self, deliveries: list[Any], asked_at: float) -> None:
+    def _add_jobs(self, deliveries: list[Any], asked_at: float) -> None:
         """Queues deliveries as jobs. Their leases began no earlier than `asked_at`."""
         now = monotonic()
         is_ordered = self._channel.ordered
@@ -387,18 +391,18 @@ class Worker:
                         self._has_results.wait(check_at - monotonic())
                     self._is_settler_idle = False
                 self._limit_suspects_locked()  # for a receive that is waiting
-                due: list[Job] = []
+                jobs_to_touch: list[Job] = []
                 now = monotonic()
                 if now >= check_at:
                     touch_s = self._channel.ack_timeout / 3  # it can change when the broker restarts
-                    due = self._review_locked(now, touch_s)
+                    jobs_to_touch = self._review_locked(now, touch_s)
                     check_at = now + min(touch_s, _STALE_S) / 2
                 results = self._results
                 self._results = {}
                 if self._is_ending and not results:
                     return
-            if due:
-                self._touch(due)
+            if jobs_to_touch:
+                self._touch(jobs_to_touch)
             for settlement, jobs in results.items():
                 self._send(settlement, jobs)
             if self._suspect is not None:
@@ -416,11 +420,13 @@ class Worker:
         if self._suspect is not None and now - self._suspect.received_at > self._channel.ack_timeout:
             self._suspect = None  # a job that hangs must not stop the worker
             self._has_room.notify()
-        limit = math.inf if self._settings.time_limit_s is None else self._settings.time_limit_s
-        held = [job for job in (*self._running, *self._waiting, *self._blocked) if now - job.started_at < limit]
-        is_due = any(now - job.touched_at >= touch_s for job in held)
+        limit_s = math.inf if self._settings.time_limit_s is None else self._settings.time_limit_s
+        live_jobs = [
+            job for job in (*self._running, *self._waiting, *self._blocked_jobs) if now - job.started_at < limit_s
+        ]
+        is_due = any(now - job.touched_at >= touch_s for job in live_jobs)
         if is_due or any(now >= job.start_by for job in self._waiting):
-            return held
+            return live_jobs
         return []
 
     def _touch(self, jobs: list[Job]) -> None:
@@ -451,33 +457,33 @@ class Worker:
         while jobs:
             try:
                 with locked([job.delivery for job in jobs], wait=waits_for_locks) as deliveries:
-                    held = [delivery for delivery in deliveries if delivery._settled is None]
-                    if held:
+                    unsettled_deliveries = [delivery for delivery in deliveries if delivery._settled is None]
+                    if unsettled_deliveries:
                         settle = getattr(self._channel, settlement.method)
-                        settle(held, *settlement.arguments)
+                        settle(unsettled_deliveries, *settlement.arguments)
                 return
             except DeliveryExpired as error:
                 self._doubt_leases()
                 log.warning("%s", error)
                 return
             except JjqError as error:
-                backoff = backoff or _backoff()
-                self._outlast(error, backoff)
+                backoff = backoff or _new_backoff()
+                self._wait_out_outage(error, backoff)
 
 
 @contextlib.contextmanager
 def locked(deliveries: list[Any], *, wait: bool = True) -> Iterator[list[Any]]:
     """Locks a worker's deliveries, always in the same order. Yields those that are not locked by another thread."""
     with contextlib.ExitStack() as stack:
-        busy = set()
+        busy_locks = set()
         locks = (delivery._lock for delivery in deliveries if delivery._lock is not None)
         for lock in sorted(locks, key=id):
             if lock.acquire(blocking=wait):
                 stack.callback(lock.release)
             else:
-                busy.add(lock)
-        yield [delivery for delivery in deliveries if delivery._lock not in busy]
+                busy_locks.add(lock)
+        yield [delivery for delivery in deliveries if delivery._lock not in busy_locks]
 
 
-def _backoff() -> Backoff:
+def _new_backoff() -> Backoff:
     return Backoff(0.1, 2.0, jitter=True)

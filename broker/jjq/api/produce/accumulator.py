@@ -178,7 +178,7 @@ class Batch:
 
         The records are routed again under the current partition count. With `in_halves`, they keep their partition.
         """
-        parts: dict[tuple[int, int, bool], Batch] = {}
+        new_batches: dict[tuple[int, int, bool], Batch] = {}
         self._moved = []
         for index, value in enumerate(self.values):
             key = None if self.keys is None else self.keys[index]
@@ -189,16 +189,16 @@ class Batch:
                 partition, partition_count = self.topic.choose(None, key)
             is_second_half = in_halves and index >= len(self.values) // 2
             destination = partition, partition_count, is_second_half
-            if destination not in parts:
-                parts[destination] = Batch(self.topic, partition, partition_count, self.row_format)
-            part = parts[destination]
+            if destination not in new_batches:
+                new_batches[destination] = Batch(self.topic, partition, partition_count, self.row_format)
+            new_batch = new_batches[destination]
             headers = None if self.headers is None else self.headers[index]
             stamp = None if self.stamps is None else self.stamps[index]
-            index_in_part = part.add(value, key, headers, stamp)
-            self._moved.append((part, index_in_part))
-        for part in parts.values():
-            part.size = self.size  # an upper bound
-        return list(parts.values())
+            new_index = new_batch.add(value, key, headers, stamp)
+            self._moved.append((new_batch, new_index))
+        for new_batch in new_batches.values():
+            new_batch.size = self.size  # an upper bound
+        return list(new_batches.values())
 
     def move_to(self, topic: Topic) -> None:
         """Moves the batch to its topic's replacement. If the rows do not fit it, raises the same error as a push."""
@@ -209,14 +209,14 @@ class Batch:
         if old_format is not None and (
             new_format is None or (old_format.schema, self.topic.key) != (new_format.schema, topic.key)
         ):
-            values = _as_pushed(values, old_format)
+            values = _to_pushed_rows(values, old_format)
             old_format = None  # the values must be checked again
             if self.topic.key:
                 keys = None  # they came from the old topic's key columns
         if new_format is not None and old_format is None:
-            checked = list(map(new_format.check, values))
-            values = [row for row, _ in checked]
-            self.size = self.size + sum(size for _, size in checked)
+            checked_rows = list(map(new_format.check, values))
+            values = [row for row, _ in checked_rows]
+            self.size = self.size + sum(size for _, size in checked_rows)
             if new_format.key is not None:
                 keys = list(map(new_format.key.of_row, values, keys or [None] * len(values)))
         if new_format is not None:
@@ -248,9 +248,11 @@ class Batch:
 
     def write(self) -> None:
         """Appends the records and notes their position. Raises MorePartitions and the errors of a push."""
-        written = append.append_one(self.topic, self.topic._log, self.partition, self.partition_count, self.request())
-        self.offset = written.start
-        self.timestamp = written.timestamp
+        position_range = append.append_one(
+            self.topic, self.topic._log, self.partition, self.partition_count, self.request()
+        )
+        self.offset = position_range.start
+        self.timestamp = position_range.timestamp
 
     def where(self, index: int) -> tuple[Batch, int]:
         """Returns the batch that holds a record after any `divide`, and the record's index there."""
@@ -326,7 +328,7 @@ class Batch:
                     log.exception("a push callback failed")
 
 
-def _as_pushed(checked_rows: list[Any], row_format: RowFormat) -> list[Any]:
+def _to_pushed_rows(checked_rows: list[Any], row_format: RowFormat) -> list[Any]:
     """Converts checked rows back to dicts, without the nulls and the false `_deleted` that checking has added.
 
     The topic that they move to need not have those columns.
@@ -355,16 +357,16 @@ def write_together(batches: Sequence[Batch]) -> dict[Batch, BaseException | None
     Returns None for each written batch, and the error for each one in a write that failed. The rest were not attempted.
     """
     try:
-        in_order = sorted(batches, key=lambda batch: batch.partition)
-        requests = {batch: batch.request() for batch in in_order}
+        sorted_batches = sorted(batches, key=lambda batch: batch.partition)
+        requests = {batch: batch.request() for batch in sorted_batches}
     except Exception:  # noqa: BLE001 - the batch at fault raises it again when it is written alone
         return {}
-    by_topic: dict[tuple[Topic, int], list[tuple[int, Append]]] = {}
+    appends_by_topic: dict[tuple[Topic, int], list[tuple[int, Append]]] = {}
     for batch, request in requests.items():
-        by_topic.setdefault((batch.topic, batch.partition_count), []).append((batch.partition, request))
+        appends_by_topic.setdefault((batch.topic, batch.partition_count), []).append((batch.partition, request))
     writes = {
-        topic._log: TopicAppend(topic.id, topic.name, parts, partition_count)
-        for (topic, partition_count), parts in by_topic.items()
+        topic._log: TopicAppend(topic.id, topic.name, appends, partition_count)
+        for (topic, partition_count), appends in appends_by_topic.items()
     }
     results: dict[Batch, BaseException | None]
     try:

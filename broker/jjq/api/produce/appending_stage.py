@@ -39,9 +39,9 @@ class AppendingStage(Stage):
         if topic_id not in self._topics:
             self._topics[topic_id] = self._store.topic_by_id(topic_id)
         topic = self._topics[topic_id]
-        merged = merge_schemas(topic.schema, table.schema) if merge_schema else None
-        rows = topic.retry_schema(lambda: prepare(topic, table, schema=merged, key=key, **extra))
-        widens = merge_schema and merged != topic.schema
+        new_schema = merge_schemas(topic.schema, table.schema) if merge_schema else None
+        rows = topic.retry_schema(lambda: prepare(topic, table, schema=new_schema, key=key, **extra))
+        widens = merge_schema and new_schema != topic.schema
         append.push_prepared(topic, topic._log, rows, partition, merge_schema=widens, keyless=default)
 
     def _finish(self) -> list[StagedFile]:

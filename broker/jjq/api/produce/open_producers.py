@@ -22,19 +22,19 @@ _closed_at_exit = False  # whether this process has registered its exit handlers
 
 def close_all(store: object = None) -> None:
     """Closes the producers of a store, or of the process, in parallel."""
-    closing = [producer for producer in live_members(producers) if store is None or producer._store is store]
-    for producer in closing:
+    open_producers = [producer for producer in live_members(producers) if store is None or producer._store is store]
+    for producer in open_producers:
         producer._end()
-    for producer in closing:
+    for producer in open_producers:
         producer.close()
 
 
 def flush_all() -> None:
     """Flushes every producer before the process exits."""
-    ending = live_members(producers)
-    for producer in ending:
+    open_producers = live_members(producers)
+    for producer in open_producers:
         producer._end(close=False)
-    for producer in ending:
+    for producer in open_producers:
         producer._wait_for_writer(producer.flush)
 
 
@@ -44,9 +44,10 @@ def _write_at_exit(write: Callable[[], object]) -> None:
         write()
     except KeyboardInterrupt:
         atexit.unregister(_write_at_exit)  # skip the remaining handlers too
-        left = sum(producer._pending for producer in live_members(producers))
+        unwritten_count = sum(producer._pending for producer in live_members(producers))
         log.warning(
-            "interrupted during exit: %s not written", counted(left, "pushed record was", "pushed records were")
+            "interrupted during exit: %s not written",
+            counted(unwritten_count, "pushed record was", "pushed records were"),
         )
 
 

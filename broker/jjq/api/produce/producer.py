@@ -97,15 +97,15 @@ class Producer:
         self._topics: dict[str, Topic] = {}
         self._routings: dict[str, tuple[str, int]] = {}  # the topic ID and partition count last used for each name
         self._open: dict[tuple[str, int], Batch] = {}
-        self._ready: deque[Batch] = deque()
+        self._ready_batches: deque[Batch] = deque()
         self._writing: list[Batch] = []
-        self._unreported: list[Batch] = []  # those being written, or their parts, until they have a result
+        self._unreported_batches: list[Batch] = []  # those being written, or their parts, until they have a result
         self._writing_since = math.inf  # while the writer waits for a broker
         self._is_abandoned = False  # `close` has failed the pending records, so the writer's results come too late
         self._pending = 0  # records pushed and not yet acknowledged
         self._closed = False
-        self._until = math.inf  # the deadline for retries after closing
-        self._unreached: BrokerUnavailable | None = None  # once set, the remaining batches fail with it
+        self._retry_deadline = math.inf  # the deadline for retries after closing
+        self._outage_error: BrokerUnavailable | None = None  # once set, the remaining batches fail with it
         self.acknowledged = 0
         self.failed = 0
         self._begin()
@@ -145,7 +145,7 @@ class Producer:
         fast_path_bytes = -1  # the largest size for the fast path; -1 rules it out
         target = self._topics.get(topic) if type(topic) is str else None
         if target is None:
-            target = self._first_use(
+            target = self._open_on_first_use(
                 topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition, delay=delay
             )
             self._topics[topic] = target
@@ -173,13 +173,13 @@ class Producer:
         ):
             # Fast path: the value joins an open batch whose partition is already checked.
             if partition is None:
-                chosen = 0
+                destination = 0
                 partition_count = 1  # matches only the batch of a topic with one partition
             else:
-                chosen = partition
+                destination = partition
                 partition_count = 0  # the caller chose, so the count does not matter
             with self._mutex:
-                batch = self._open.get((topic, chosen))
+                batch = self._open.get((topic, destination))
                 if (
                     batch is not None
                     and batch.plain
@@ -194,12 +194,12 @@ class Producer:
                     self._pending += 1
                     batch.size += size
                     if batch.size >= self._batch_bytes:
-                        self._fill_locked(batch)
+                        self._queue_full_locked(batch)
                     return PushFuture(batch, len(values) - 1)
         plain_key = None if key is None else key_to_bytes(key)
         if row_format is not None and row_format.key is not None:
             plain_key = row_format.key.of_row(data, plain_key)
-        chosen, partition_count = target.choose(partition, plain_key)
+        destination, partition_count = target.choose(partition, plain_key)
         if row_format is None:
             if type(value) is not bytes and value is not None:
                 data = target.plain(value)
@@ -225,7 +225,7 @@ class Producer:
                 if fits or self._may_overflow_locked():
                     stamp = None if stamps is None else stamps[0]
                     future = self._add_locked(
-                        target, chosen, partition_count, data, size, plain_key, pairs, stamp, row_format
+                        target, destination, partition_count, data, size, plain_key, pairs, stamp, row_format
                     )
                     if fits:
                         return future
@@ -243,22 +243,22 @@ class Producer:
         """Whether to accept a record beyond the window, because waiting for room would block an event loop."""
         if not on_event_loop():
             return False
-        batches = {*self._writing, *self._ready, *self._open.values()}
+        batches = {*self._writing, *self._ready_batches, *self._open.values()}
         return sum(batch.overflow for batch in batches if not batch.finished) < _OVERFLOW_BYTES
 
     def _is_urgent_locked(self) -> bool:
         """Whether a caller is waiting for the pending records, so that batches must not linger."""
         return bool(self._flushing or self._full or self._closed or self._pending > self._window)
 
-    def _first_use(self, topic: str, value: Any, **options: Any) -> Topic:
+    def _open_on_first_use(self, topic: str, value: Any, **options: Any) -> Topic:
         """Opens a topic. A missing one is created only if it would accept this record."""
-        known = self._topics.get(check_topic(topic))
-        return known or self._store.topic_on_first_use(topic, lambda dry_run: dry_run.push(value, **options))
+        cached_topic = self._topics.get(check_topic(topic))
+        return cached_topic or self._store.topic_on_first_use(topic, lambda dry_run: dry_run.push(value, **options))
 
     def _add_locked(
         self,
         target: Topic,
-        chosen: int,
+        destination: int,
         partition_count: int,
         data: Any,
         size: int,
@@ -275,13 +275,13 @@ class Producer:
             self._routings[topic] = routing
             open_partitions = [partition for name, partition in self._open if name == topic]
             for partition in open_partitions:
-                self._end_locked(self._open[topic, partition])
+                self._close_batch_locked(self._open[topic, partition])
         if self._thread is None:
             close_at_exit()
             thread = threading.Thread(target=self._run, name="jjq-producer", daemon=True)
             thread.start()
             self._thread = thread  # only now, because an interrupt may prevent the start
-        batch = self._open.get((topic, chosen))
+        batch = self._open.get((topic, destination))
         if batch is not None and (
             batch.partition_count != partition_count
             or batch.topic is not target
@@ -289,18 +289,18 @@ class Producer:
             or batch.size + size > batch.limit
             or len(batch.values) == target.most_at_once
         ):
-            self._end_locked(batch)
+            self._close_batch_locked(batch)
             batch = None
         if batch is None:
-            batch = Batch(target, chosen, partition_count, row_format)
+            batch = Batch(target, destination, partition_count, row_format)
             if not self._open:
                 self._changed.notify_all()
         index = batch.add(data, key, headers, stamp)
-        self._open[topic, chosen] = batch  # only now, so that an interrupt cannot leave an empty batch
+        self._open[topic, destination] = batch  # only now, so that an interrupt cannot leave an empty batch
         self._pending += 1
         batch.size += size
         if batch.size >= self._batch_bytes:
-            self._fill_locked(batch)
+            self._queue_full_locked(batch)
         return PushFuture(batch, index)
 
     def _notify_locked(self) -> None:
@@ -311,21 +311,21 @@ class Producer:
                 room.release()
         self._full.clear()  # last, so that an interrupted call can be repeated
 
-    def _fill_locked(self, batch: Batch) -> None:
+    def _queue_full_locked(self, batch: Batch) -> None:
         """Queues a full batch. It keeps growing until it is written, which saves writes and syncs."""
         if not batch.ready:
             self._changed.notify_all()  # first, in case of an interrupt
             batch.ready = True
-            self._ready.append(batch)
+            self._ready_batches.append(batch)
         if batch.size >= _MAX_GROWTH * self._batch_bytes:
-            self._end_locked(batch)
+            self._close_batch_locked(batch)
 
-    def _end_locked(self, batch: Batch) -> None:
+    def _close_batch_locked(self, batch: Batch) -> None:
         """Closes a batch to further records and queues it."""
         del self._open[batch.topic.name, batch.partition]
         if not batch.ready:
             batch.ready = True
-            self._ready.append(batch)
+            self._ready_batches.append(batch)
 
     def flush(self, timeout: float | None = None) -> None:
         """Waits until all earlier pushes are written or have failed. Raises TimeoutError after `timeout` seconds."""
@@ -333,11 +333,11 @@ class Producer:
         deadline = None if seconds is None else time.monotonic() + seconds
         with self._mutex:
             # Track batches rather than a count, because later records of other topics may finish first.
-            before = [*self._writing, *self._ready, *self._open.values()]
+            earlier_batches = [*self._writing, *self._ready_batches, *self._open.values()]
             self._flushing += 1
             self._changed.notify_all()
         try:
-            for batch in before:
+            for batch in earlier_batches:
                 if deadline is None:
                     batch.wait(None)
                 else:
@@ -374,29 +374,29 @@ class Producer:
         """Fails the pending records in place of the writer, whose request cannot be interrupted."""
         seconds = max(self._delivery_timeout_s, _ANSWER_S)
         with self._mutex:
-            if self._is_abandoned or time.monotonic() < max(self._until, self._writing_since + seconds):
+            if self._is_abandoned or time.monotonic() < max(self._retry_deadline, self._writing_since + seconds):
                 return
             self._is_abandoned = True
             self._closed = True
             error = BrokerUnavailable(f"the broker did not answer within {seconds:g} s")
-            self._unreached = error
-            sent = self._unreported
-            queued = dict.fromkeys([*self._ready, *self._open.values()])
-            divided = [batch for batch in self._writing if batch not in sent and not batch.finished]
-            self._ready.clear()
+            self._outage_error = error
+            sent_batches = self._unreported_batches
+            queued_batches = dict.fromkeys([*self._ready_batches, *self._open.values()])
+            divided_batches = [batch for batch in self._writing if batch not in sent_batches and not batch.finished]
+            self._ready_batches.clear()
             self._open.clear()
-        for batch in sent:
+        for batch in sent_batches:
             self._report(batch, outcomes.unknown(error))
-        for batch in queued:
+        for batch in queued_batches:
             self._report(batch, error)
-        for batch in divided:
+        for batch in divided_batches:
             batch.finish(None)
 
     def _end(self, *, close: bool = True) -> None:
         """Stops lingering and sets the retry deadline. With `close`, also rejects new pushes."""
         with self._mutex:
             if not self._closed:
-                self._until = time.monotonic() + self._delivery_timeout_s
+                self._retry_deadline = time.monotonic() + self._delivery_timeout_s
             self._flushing += 1
             if close:
                 self._closed = True
@@ -433,26 +433,26 @@ class Producer:
         with self._mutex:
             if self._thread is not threading.current_thread():
                 return  # the start was interrupted; the next push starts another thread
-        with retrying_until(lambda: self._until):
+        with retrying_until(lambda: self._retry_deadline):
             self._write_all()
 
     def _write_all(self) -> None:
         """Writes batches as they become due, until the producer is closed and has none left."""
         while True:
             with self._mutex:
-                first = self._next_locked()
+                first_batch = self._next_batch_locked()
                 batches: list[Batch] = []
-                if first is not None:
-                    batches = [first, *self._companions_locked(first)]
+                if first_batch is not None:
+                    batches = [first_batch, *self._take_companions_locked(first_batch)]
                 self._writing = batches
-                self._unreported = list(batches)
+                self._unreported_batches = list(batches)
                 self._start_clock(batches)
             if not batches:
                 return
             for batch in batches:
                 batch.trim()
             results: dict[Batch, BaseException | None] = {}
-            if len(batches) > 1 and self._unreached is None:
+            if len(batches) > 1 and self._outage_error is None:
                 results = write_together(batches)
             # The written batches go first, so that they do not wait for the retries of others.
             for batch in sorted(batches, key=lambda batch: batch.offset < 0):
@@ -484,19 +484,21 @@ class Producer:
         try:
             error = self._write(batch, failure)
         except MorePartitions:
-            parts = batch.divide()
+            sub_batches = batch.divide()
         else:
             divide_until = divide_until or time.monotonic() + max(self._delivery_timeout_s, _ANSWER_S)
             if len(batch.values) == 1 or not blames_a_record(error) or time.monotonic() > divide_until:
                 self._finish(batch, error)
                 return
-            parts = batch.divide(in_halves=True)
+            sub_batches = batch.divide(in_halves=True)
         with self._mutex:
             if self._is_abandoned:
                 return
-            self._unreported = [other for other in (*parts, *self._unreported) if other is not batch]
-        for part in parts:
-            self._deliver(part, divide_until=divide_until)
+            self._unreported_batches = [
+                other for other in (*sub_batches, *self._unreported_batches) if other is not batch
+            ]
+        for sub_batch in sub_batches:
+            self._deliver(sub_batch, divide_until=divide_until)
         batch.finish(None)
 
     def _finish(self, batch: Batch, error: BaseException | None) -> None:
@@ -504,7 +506,7 @@ class Producer:
         with self._mutex:
             if self._is_abandoned:
                 return
-            self._unreported.remove(batch)
+            self._unreported_batches.remove(batch)
             self._writing_since = math.inf
         self._report(batch, error)
 
@@ -532,21 +534,21 @@ class Producer:
                     except Exception:
                         log.exception("a producer's on_error callback failed")
 
-    def _next_locked(self) -> Batch | None:
+    def _next_batch_locked(self) -> Batch | None:
         """Waits for the next due batch. Returns None when the producer is closed and drained."""
         while True:
             linger_left_s = None
-            oldest = next((batch for batch in self._open.values() if not batch.ready), None)
-            if oldest is not None:
-                linger_left_s = oldest.began + self._linger_s - time.monotonic()
+            oldest_batch = next((batch for batch in self._open.values() if not batch.ready), None)
+            if oldest_batch is not None:
+                linger_left_s = oldest_batch.began + self._linger_s - time.monotonic()
                 # Oldest first, so that full batches cannot starve a lingering one. This also keeps partition order.
                 is_due = linger_left_s <= 0 or self._is_urgent_locked()
-                has_older_ready = bool(self._ready) and self._ready[0].began <= oldest.began
+                has_older_ready = bool(self._ready_batches) and self._ready_batches[0].began <= oldest_batch.began
                 if is_due and not has_older_ready:
-                    del self._open[oldest.topic.name, oldest.partition]
-                    return oldest
-            if self._ready:
-                batch = self._ready.popleft()
+                    del self._open[oldest_batch.topic.name, oldest_batch.partition]
+                    return oldest_batch
+            if self._ready_batches:
+                batch = self._ready_batches.popleft()
                 topic_partition = batch.topic.name, batch.partition
                 if self._open.get(topic_partition) is batch:
                     del self._open[topic_partition]
@@ -558,22 +560,22 @@ class Producer:
             else:
                 self._changed.wait()
 
-    def _companions_locked(self, first: Batch) -> list[Batch]:
-        """Takes the batches of other partitions and topics that can be written together with `first`.
+    def _take_companions_locked(self, first_batch: Batch) -> list[Batch]:
+        """Takes the batches of other partitions and topics that can be written together with `first_batch`.
 
         Once one batch has lingered, the younger ones go with it, which costs less than writes of their own.
         """
-        if first.topic.config.ephemeral:  # a full topic refuses or drops each batch separately
+        if first_batch.topic.config.ephemeral:  # a full topic refuses or drops each batch separately
             return []
-        if self._is_urgent_locked() or not first.ready:
+        if self._is_urgent_locked() or not first_batch.ready:
             began_by = math.inf
         else:
             began_by = time.monotonic() - self._linger_s
-        group = {(first.topic.name, first.partition): first}
-        size = first.size
-        routings: dict[str, object] = {first.topic.name: (first.topic, first.partition_count)}
-        lingering = [batch for batch in self._open.values() if not batch.ready]
-        for batch in [*self._ready, *lingering]:
+        group = {(first_batch.topic.name, first_batch.partition): first_batch}
+        size = first_batch.size
+        routings: dict[str, object] = {first_batch.topic.name: (first_batch.topic, first_batch.partition_count)}
+        lingering_batches = [batch for batch in self._open.values() if not batch.ready]
+        for batch in [*self._ready_batches, *lingering_batches]:
             name = batch.topic.name
             routing = (batch.topic, batch.partition_count)
             if routings.setdefault(name, routing) != routing or batch.topic.config.ephemeral:
@@ -589,15 +591,15 @@ class Producer:
             if self._open.get(topic_partition) is batch:
                 del self._open[topic_partition]
             if batch.ready:
-                self._ready.remove(batch)
+                self._ready_batches.remove(batch)
         return companions
 
     def _write(self, batch: Batch, failure: BaseException | None) -> BaseException | None:
         """Writes with retries and returns the final error, if any. Raises MorePartitions to request rerouting."""
         deadline = time.monotonic() + self._delivery_timeout_s
         backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
-        if self._unreached is not None:
-            return failure or self._unreached
+        if self._outage_error is not None:
+            return failure or self._outage_error
         while True:
             try:
                 if failure is not None:  # handle an earlier error as if this attempt had raised it
@@ -615,12 +617,12 @@ class Producer:
             except MorePartitions:
                 raise
             except JjqError as error:
-                if not error.retryable or time.monotonic() + backoff.delay > min(deadline, self._until):
-                    is_closing = self._until < math.inf
+                if not error.retryable or time.monotonic() + backoff.delay > min(deadline, self._retry_deadline):
+                    is_closing = self._retry_deadline < math.inf
                     if is_closing and isinstance(error, BrokerUnavailable):
                         # So that close does not wait again for every batch. The later ones are never sent.
                         unsent = BrokerUnavailable("the broker could not be reached for an earlier record")
-                        self._unreached = unsent if error.outcome else error
+                        self._outage_error = unsent if error.outcome else error
                     return error
                 log.warning("topic %r: %s; trying again in %.2f s", batch.topic.name, error, backoff.delay)
             except Exception as error:  # noqa: BLE001 - the futures must receive every error
@@ -630,22 +632,22 @@ class Producer:
     def _switch_after_swap(self, batch: Batch) -> bool:
         """Moves an unwritten batch to the topic that has replaced its own, if any. Raises MorePartitions to route it."""
         try:
-            current = self._store.topic(batch.topic.name)
+            current_topic = self._store.topic(batch.topic.name)
         except TopicNotFound:
             return False
-        if current.id == batch.topic.id or current.row.origin != batch.topic.row.origin:
+        if current_topic.id == batch.topic.id or current_topic.row.origin != batch.topic.row.origin:
             return False
-        self._topics[current.name] = current
-        batch.move_to(current)
+        self._topics[current_topic.name] = current_topic
+        batch.move_to(current_topic)
         if batch.partition_count:
             raise MorePartitions
         return True
 
     def _after_fork(self) -> None:
         """In a forked child, leaves the pending records to the parent."""
-        batches = [*self._writing, *self._ready, *self._open.values()]
+        batches = [*self._writing, *self._ready_batches, *self._open.values()]
         self._open.clear()
-        self._ready.clear()
+        self._ready_batches.clear()
         self._writing = []
         self._pending = 0
         self._writing_since = math.inf

@@ -22,8 +22,8 @@ from jjq.errors import InvalidArgument, JjqError, RecordTooLarge
 from jjq.format.codec import NO_PRODUCER, tight
 from jjq.format.requests import OVERHEAD_BYTES, Append, MorePartitions, TopicAppend, as_batch, keys_of
 
-_SINGLES = 256  # up to this many rows, the message template is several times faster than pyarrow
-_PAIRS = 16 * _SINGLES  # the most headers to convert to Python objects
+_MAX_TEMPLATE_ROWS = 256  # up to this many rows, the message template is several times faster than pyarrow
+_MAX_HEADER_PAIRS = 16 * _MAX_TEMPLATE_ROWS  # the most headers to convert to Python objects
 
 
 def check_limit(subject: str, size: int, limit: int, setting: str, **details: Any) -> None:
@@ -76,17 +76,17 @@ def append_parts(
     first_row = 0
     for partition, rows in parts:
         part_stamps = None if stamps is None else stamps[first_row : first_row + rows]
-        part = tight(batch.slice(first_row, rows))
-        request = _checked(topic, partition, part, part_stamps, max_record_bytes)
+        partition_batch = tight(batch.slice(first_row, rows))
+        request = _checked(topic, partition, partition_batch, part_stamps, max_record_bytes)
         request.producer, request.sequence = push_id or NO_PRODUCER
         request.offset, request.timestamp = written.get(partition, (-1, 0))
         requests.append((partition, request))
         first_row += rows
-    unwritten = [(partition, request) for partition, request in requests if partition not in written]
+    unwritten_requests = [(partition, request) for partition, request in requests if partition not in written]
     if written:
         partition_count = 0  # a partly written batch cannot be routed again, so accept any count
     try:
-        topic._log.append_all(unwritten, partition_count)
+        topic._log.append_all(unwritten_requests, partition_count)
     except MorePartitions:
         topic.refresh()
         raise
@@ -102,16 +102,16 @@ def _checked(
 ) -> Append:
     """Checks a client's batch, with its partition and timestamps, and builds its request."""
     topic.check_partition(partition)
-    missing = [name for name in ("_key", "_headers") if name not in batch.schema.names]
-    if missing:
-        raise InvalidArgument(f"the batch has no column {missing[0]}; it may be null in every row")
+    missing_columns = [name for name in ("_key", "_headers") if name not in batch.schema.names]
+    if missing_columns:
+        raise InvalidArgument(f"the batch has no column {missing_columns[0]}; it may be null in every row")
     if not batch.num_rows:
         raise InvalidArgument("the batch has no rows")
     request = _request(topic, batch, max_record_bytes)
     if topic.key and request.batch is not None:
         check_route(topic, request.batch.column(0), partition)
     if stamps is not None:
-        request.stamps = _stamps(topic, stamps, batch.num_rows)
+        request.stamps = _check_timestamps(topic, stamps, batch.num_rows)
     return request
 
 
@@ -159,19 +159,19 @@ def rows_request(
         headers = list(map(check_headers, headers))
     if row_format is None:
         values = [value if value is None or type(value) is bytes else topic.plain(value) for value in values]
-        request = _plain(topic, keys, values, headers, max_record_bytes)
+        request = _build_plain_request(topic, keys, values, headers, max_record_bytes)
     else:
         names = row_format.types
         if any(type(row) is not list or len(row) != len(names) for row in values):
             raise InvalidArgument(f"topic {topic.name!r} has a schema, so a row must be a list of its columns' values")
-        checked = [row_format.check(dict(zip(names, row, strict=True))) for row in values]
-        request = checked_request(row_format, checked, keys, headers, stamps=None)
+        checked_rows = [row_format.check(dict(zip(names, row, strict=True))) for row in values]
+        request = checked_request(row_format, checked_rows, keys, headers, stamps=None)
         if request.size > min(topic._record_bytes, max_record_bytes):
             _request(topic, as_batch(request), max_record_bytes)  # the size is an upper bound; this check is exact
         if topic.key:
             for key in keys_of(request):
                 topic.choose(partition, key)  # raises if the key belongs to another partition
-    request.stamps = _stamps(topic, stamps, len(values))
+    request.stamps = _check_timestamps(topic, stamps, len(values))
     return request
 
 
@@ -179,10 +179,10 @@ def format_of(topic: Topic, version: int, physical: Callable[[Topic, int], pa.Sc
     """The format of a client's rows, whose schema version may be older or newer than this handle's."""
     if version > topic.schema_version:
         topic.refresh()
-    current = topic._row_format
-    if current is None or current.version == version:
-        return current
-    physical_schema = physical(topic, check_int(version, "version", 1, current.version))
+    current_format = topic._row_format
+    if current_format is None or current_format.version == version:
+        return current_format
+    physical_schema = physical(topic, check_int(version, "version", 1, current_format.version))
     fields = list(physical_schema)[SYSTEM_COLUMNS:]
     return RowFormat(pa.schema(fields), version, topic.config.key, topic.config.sequence_by)
 
@@ -192,31 +192,31 @@ def _append(
 ) -> tuple[int, int]:
     if push_id is not None:
         request.producer, request.sequence = push_id
-    appended = append_one(topic, topic._log, partition, partition_count, request)
-    assert appended.timestamp is not None  # only a duplicate commit lacks one
-    return appended.start, appended.timestamp
+    position_range = append_one(topic, topic._log, partition, partition_count, request)
+    assert position_range.timestamp is not None  # only a duplicate commit lacks one
+    return position_range.start, position_range.timestamp
 
 
-def _plain(
+def _build_plain_request(
     topic: Topic, keys: list[bytes | None], values: list[bytes | None], headers: list[Any] | None, max_record_bytes: int
 ) -> Append:
     """Builds the request for a few records without a schema. Columnar checks would take longer than their append."""
     for key, value in zip(keys, values, strict=True):
         check_limit("the record", len(value or b"") + len(key or b""), max_record_bytes, "max_record_bytes")
     if headers is not None:
-        longest = max(headers_size(pairs or ()) for pairs in headers)
-        check_limit("the headers of a record", longest, max_record_bytes, "max_record_bytes")
+        largest_size = max(headers_size(pairs or ()) for pairs in headers)
+        check_limit("the headers of a record", largest_size, max_record_bytes, "max_record_bytes")
     return build_request(topic, values, keys, headers, timestamps=None)
 
 
-def _stamps(topic: Topic, given: Sequence[int] | None, rows: int) -> list[int] | None:
+def _check_timestamps(topic: Topic, timestamps: Sequence[int] | None, rows: int) -> list[int] | None:
     """Returns each row's checked timestamp, or None if the broker assigns them.
 
     Accepts any int64: the client has checked Python values, and table columns are unrestricted.
     """
-    if given is not None and topic.config.timestamps == "broker":
+    if timestamps is not None and topic.config.timestamps == "broker":
         topic.refresh()  # a new pipe gives its target producer timestamps
-    return topic.stamps(given, rows, lambda stamp: check_int(stamp, "a timestamp", -(1 << 63), (1 << 63) - 1))
+    return topic.stamps(timestamps, rows, lambda stamp: check_int(stamp, "a timestamp", -(1 << 63), (1 << 63) - 1))
 
 
 def _header_pairs(column: pa.Array) -> list[Any]:
@@ -230,13 +230,13 @@ def _header_pairs(column: pa.Array) -> list[Any]:
 
 def _request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: int) -> Append:
     """Checks a batch against the topic's schema and the size limits, and builds its request."""
-    is_small_and_plain = topic.schema is None and batch.num_rows <= _SINGLES and batch.schema.equals(PLAIN)
-    if is_small_and_plain and len(batch.column("_headers").values) <= _PAIRS:
+    is_small_and_plain = topic.schema is None and batch.num_rows <= _MAX_TEMPLATE_ROWS and batch.schema.equals(PLAIN)
+    if is_small_and_plain and len(batch.column("_headers").values) <= _MAX_HEADER_PAIRS:
         keys, headers, values = batch.columns
         pairs: list[Any] | None = None
         if headers.null_count < len(headers):
             pairs = _header_pairs(headers)
-        return _plain(topic, keys.to_pylist(), values.to_pylist(), pairs, max_record_bytes)
+        return _build_plain_request(topic, keys.to_pylist(), values.to_pylist(), pairs, max_record_bytes)
     limit = min(topic.config.max_record_bytes, max_record_bytes)
 
     def check(size: int, limit: int, subject: str, **details: Any) -> None:

@@ -23,47 +23,49 @@ ACK_TIMEOUT_US = 60_000_000
 
 def get(context: Context, topic: Topic, name: str, create: bool, settings: Mapping[str, Any]) -> ChannelRow:
     try:
-        return _get(context, topic, name, create, settings)
+        return _find_or_create(context, topic, name, create, settings)
     except (ChannelNotFound, TopicDeleted):
         if not topic._switch(topic._log):  # a correction may just have moved the channel
             raise
     return get(context, topic, name, create, settings)
 
 
-def _get(context: Context, topic: Topic, name: str, create: bool, settings: Mapping[str, Any]) -> ChannelRow:
+def _find_or_create(context: Context, topic: Topic, name: str, create: bool, settings: Mapping[str, Any]) -> ChannelRow:
     catalog = context.catalog
-    known = catalog.channel(topic.id, name)
+    stored_row = catalog.channel(topic.id, name)
     append_only = isinstance(settings.get("dead_letter"), dead_letter_topics.AppendOnly)
-    if known is None and create:
+    if stored_row is None and create:
         context.check_open(write=True)
         dead_letter = dead_letter_topics.newly_used(context, topic.name, name, None, settings)
-        row, places = new(topic, name, {**settings, "dead_letter": dead_letter})
+        row, positions = new(topic, name, {**settings, "dead_letter": dead_letter})
         if row.max_attempts is not None:
             dead_letter_topics.check_fits(context, topic, row.dead_letter, append_only=append_only)
-        number = catalog.add_channel(row, places, append_only)
-        if number is not None:
-            return replace(row, id=number)
-        known = catalog.channel(topic.id, name)
-    if known is None:
-        similar = which(name, [each.name for each in catalog.channels() if each.topic_id == topic.id])
+        channel_id = catalog.add_channel(row, positions, append_only)
+        if channel_id is not None:
+            return replace(row, id=channel_id)
+        stored_row = catalog.channel(topic.id, name)
+    if stored_row is None:
+        suggestion = which(name, [channel.name for channel in catalog.channels() if channel.topic_id == topic.id])
         hint = Hint(
             "pass create=True to create it",
             cli="create it with `jjq channel create`",
             http=f"create it with PUT /api/topics/{quote(topic.name)}/channels/{quote(name)}",
         )
         raise ChannelNotFound(
-            f"topic {topic.name!r} has no channel {name!r}", hint=Hint(similar) if similar else hint, channel=name
+            f"topic {topic.name!r} has no channel {name!r}", hint=Hint(suggestion) if suggestion else hint, channel=name
         )
-    if settings.get("ordered", known.ordered) != known.ordered:
+    if settings.get("ordered", stored_row.ordered) != stored_row.ordered:
         raise InvalidArgument(
-            f"channel {name!r} of topic {topic.name!r} has ordered={known.ordered}, which cannot be changed"
+            f"channel {name!r} of topic {topic.name!r} has ordered={stored_row.ordered}, which cannot be changed"
         )
-    row = _altered(known, settings)
-    if row != known:
+    row = _apply_settings(stored_row, settings)
+    if row != stored_row:
         context.check_open(write=True)
         state = catalog.channel_state(row)
-        append_only |= row.dead_letter == known.dead_letter and state.is_append_only()
-        if row.max_attempts is not None and dead_letter_topics.newly_used(context, topic.name, name, known, settings):
+        append_only |= row.dead_letter == stored_row.dead_letter and state.is_append_only()
+        if row.max_attempts is not None and dead_letter_topics.newly_used(
+            context, topic.name, name, stored_row, settings
+        ):
             dead_letter_topics.check_fits(context, topic, row.dead_letter, append_only=append_only)
         state.alter(row.ack_timeout_us, row.max_attempts, row.dead_letter, append_only)
     return row
@@ -76,10 +78,10 @@ def new(topic: Topic, name: str, settings: Mapping[str, Any]) -> tuple[ChannelRo
     row = ChannelRow(
         0, topic.id, topic.name, name, ACK_TIMEOUT_US, MAX_ATTEMPTS, ordered, dead_letter, False, topic._log.now_us()
     )
-    return _altered(row, settings), resolve_positions(topic, settings.get("start", "earliest"), "error")
+    return _apply_settings(row, settings), resolve_positions(topic, settings.get("start", "earliest"), "error")
 
 
-def _altered(row: ChannelRow, settings: Mapping[str, Any]) -> ChannelRow:
+def _apply_settings(row: ChannelRow, settings: Mapping[str, Any]) -> ChannelRow:
     row = replace(row, **{name: settings[name] for name in ("max_attempts", "dead_letter") if name in settings})
     row = replace(row, dead_letter=str(row.dead_letter))  # not an AppendOnly
     if "ack_timeout" in settings:

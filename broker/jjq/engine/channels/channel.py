@@ -38,24 +38,24 @@ _CLOSE_S = 5.0  # how long `close` waits for the database of a shared store
 _log = logging.getLogger("jjq.channel")
 
 
-class _Thread(threading.local):
-    closing: list[EngineChannel] | None = None  # during `_guarded`, the handles that a signal handler has closed
+class _ThreadState(threading.local):
+    closing: list[EngineChannel] | None = None  # during `_call_guarded`, the handles that a signal handler has closed
 
 
-_thread = _Thread()
+_thread = _ThreadState()
 
 
-def _guarded(call: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+def _call_guarded(call: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
     """Makes a call that uses locks or a transaction. A signal handler's `close` takes effect after it."""
     if _thread.closing is not None:
-        return call(*arguments, **named)
-    closing: list[EngineChannel] = []
+        return call(*arguments, **keywords)
+    channels_to_close: list[EngineChannel] = []
     try:
-        _thread.closing = closing
-        return call(*arguments, **named)
+        _thread.closing = channels_to_close
+        return call(*arguments, **keywords)
     finally:
         _thread.closing = None
-        for channel in closing:
+        for channel in channels_to_close:
             with contextlib.suppress(StoreClosed):
                 channel.close()
 
@@ -88,10 +88,10 @@ class EngineChannel(Channel):
         self._clock = context.now_us if clock is now_us else clock
         self._state = context.catalog.channel_state(row)
         self._membership: Membership | None = None
-        self._begin()
+        self._init_process_state()
         context.handles.add(self)
 
-    def _begin(self) -> None:
+    def _init_process_state(self) -> None:
         """Initialises the state that a fork resets."""
         self._mutex = threading.RLock()
         self._shared = open_channels(self._context.catalog.driver)
@@ -120,63 +120,63 @@ class EngineChannel(Channel):
         return owner
 
     def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
-        woken = threading.Lock()
-        woken.acquire()
-        receive = Receive(self, most, most_bytes, woken.release)
+        wakeup = threading.Lock()
+        wakeup.acquire()
+        receive = Receive(self, most, most_bytes, wakeup.release)
         try:
-            owner = _guarded(self._new_receive, receive)
-            _guarded(owner.receive, receive, is_last=seconds == 0, directly=seconds == 0)
-            if seconds != 0 and not woken.acquire(timeout=min(seconds or -1, threading.TIMEOUT_MAX)):
-                _guarded(owner.receive, receive, is_last=True)
+            owner = _call_guarded(self._new_receive, receive)
+            _call_guarded(owner.receive, receive, is_last=seconds == 0, directly=seconds == 0)
+            if seconds != 0 and not wakeup.acquire(timeout=min(seconds or -1, threading.TIMEOUT_MAX)):
+                _call_guarded(owner.receive, receive, is_last=True)
             return self.end_receive(receive)
         except BaseException:
-            _guarded(self.cancel_receive, receive)
+            _call_guarded(self.cancel_receive, receive)
             raise
 
     async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
         """Records that a blocked loop does not collect are released before they time out, and the call asks again."""
-        owner: ChannelOwner = _guarded(self._own)
-        until = None if seconds is None else time.monotonic() + seconds
+        owner: ChannelOwner = _call_guarded(self._own)
+        deadline = None if seconds is None else time.monotonic() + seconds
         is_starved = False
         while True:
             collections = owner.collections
             collect_s = None if is_starved else self._collect_s
-            if (deliveries := await self._await_deal(most, seconds, most_bytes, collect_s)) is not None:
+            if (deliveries := await self._await_dispatch(most, seconds, most_bytes, collect_s)) is not None:
                 owner.collections += bool(deliveries)
                 return deliveries
             # If something other than these jobs keeps blocking the loop, one call at a time keeps its records.
             is_starved = owner.collections == collections
             owner.collections += is_starved
             await in_thread(self._return_unseen)  # or the next deal could miss them
-            seconds = None if until is None else max(0.0, until - time.monotonic())
+            seconds = None if deadline is None else max(0.0, deadline - time.monotonic())
 
-    async def _await_deal(
-        self, most: int, seconds: float | None, most_bytes: int, collect_s: float | None
+    async def _await_dispatch(
+        self, max_records: int, seconds: float | None, max_bytes: int, collect_s: float | None
     ) -> list[Delivery] | None:
         """Returns None if the records were not collected in time."""
         import asyncio  # imported lazily to keep `import jjq` fast
 
         loop = asyncio.get_running_loop()
-        woken = asyncio.Event()
+        wakeup = asyncio.Event()
 
         def wake() -> None:
             with contextlib.suppress(RuntimeError):  # the loop is already closed
-                loop.call_soon_threadsafe(woken.set)
+                loop.call_soon_threadsafe(wakeup.set)
 
-        receive = Receive(self, most, most_bytes, wake, collect_s=collect_s)
+        receive = Receive(self, max_records, max_bytes, wake, collect_s=collect_s)
         timer = None
         try:
-            owner = _guarded(self._new_receive, receive)
+            owner = _call_guarded(self._new_receive, receive)
             if seconds != 0:
-                _guarded(owner.join, receive)
-                timer = None if seconds is None else loop.call_later(seconds, woken.set)
-                await woken.wait()
+                _call_guarded(owner.join, receive)
+                timer = None if seconds is None else loop.call_later(seconds, wakeup.set)
+                await wakeup.wait()
             if not receive.is_done:
                 await in_thread(lambda: owner.receive(receive, is_last=True, directly=seconds == 0))
             deliveries = self.end_receive(receive)
             return None if receive.is_reclaimed else deliveries
         except BaseException:
-            _guarded(self.cancel_receive, receive)
+            _call_guarded(self.cancel_receive, receive)
             raise
         finally:
             if timer is not None:
@@ -190,7 +190,7 @@ class EngineChannel(Channel):
 
     def end_receive(self, receive: Receive) -> list[Delivery]:
         """Leaves the queue without blocking. Returns the deliveries so far, or raises the receive's error."""
-        deliveries: list[Delivery] = _guarded(self._own().leave, receive)
+        deliveries: list[Delivery] = _call_guarded(self._own().leave, receive)
         self._receives.discard(receive)
         if not deliveries:
             self._check_open()
@@ -224,7 +224,7 @@ class EngineChannel(Channel):
             if ack_timeout is not None:
                 self.row = replace(self.row, ack_timeout_us=parse_duration(ack_timeout, "ack_timeout") or 0)
             if self._consumer_id is None:
-                _guarded(owner.register, self)
+                _call_guarded(owner.register, self)
             assert self._consumer_id is not None
             return self._consumer_id
 
@@ -250,64 +250,68 @@ class EngineChannel(Channel):
     ) -> Future[None]:
         """Acknowledges unsettled deliveries in the channel's next transaction, or marks them as expired."""
         self._check_open()
-        request = FinishRequest(self._state, self._clock(), _marks(deliveries))
-        done = Future[None]()
+        request = FinishRequest(self._state, self._clock(), _lease_bitmaps(deliveries))
+        future = Future[None]()
 
-        def served() -> None:
+        def on_served() -> None:
             if request.error is not None:
-                done.set_exception(request.error)
+                future.set_exception(request.error)
             else:
                 self._record_settled(deliveries, "acknowledged", request.late)
-                done.set_result(None)
+                future.set_result(None)
 
-        done.set_running_or_notify_cancel()
-        self._own().acknowledge(request, served, is_urgent=self.ordered)
-        return done
+        future.set_running_or_notify_cancel()
+        self._own().acknowledge(request, on_served, is_urgent=self.ordered)
+        return future
 
     def flush_acks(self) -> None:
         """Commits the acknowledgements of `ack_soon` now."""
-        _guarded(self._own().flush)
+        _call_guarded(self._own().flush)
 
     def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
-        _guarded(self._apply, deliveries, how, **options)
+        _call_guarded(self._apply_outcome, deliveries, how, **options)
 
-    def _apply(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
+    def _apply_outcome(self, deliveries: list[Delivery], outcome: str, **options: Any) -> None:
         now = self._clock()
-        marks = _marks(deliveries)
-        if how == "acknowledged":
-            self._shared.requests.serve(request := FinishRequest(self._state, now, marks))
+        bitmaps = _lease_bitmaps(deliveries)
+        if outcome == "acknowledged":
+            self._shared.requests.serve(request := FinishRequest(self._state, now, bitmaps))
             request.check()
-            late = request.late
-        elif how == "requeued":
-            leases, late = self._state.requeue(marks, now + delay_us(options["delay"]), options["reason"] or how, now)
-            if dead := [
-                each for each in leases if self.max_attempts is not None and each.attempts >= self.max_attempts
+            late_bitmaps = request.late
+        elif outcome == "requeued":
+            leases, late_bitmaps = self._state.requeue(
+                bitmaps, now + delay_us(options["delay"]), options["reason"] or outcome, now
+            )
+            if exhausted_leases := [
+                lease for lease in leases if self.max_attempts is not None and lease.attempts >= self.max_attempts
             ]:
-                self._bury(dead, now)
-        elif how == "rejected":
+                self._bury(exhausted_leases, now)
+        elif outcome == "rejected":
             # No consumer can take them before they are buried. If that fails, they return after the ack timeout.
-            leases, late = self._state.requeue(marks, now + self.row.ack_timeout_us, options["reason"] or how, now)
+            leases, late_bitmaps = self._state.requeue(
+                bitmaps, now + self.row.ack_timeout_us, options["reason"] or outcome, now
+            )
             if leases:
                 self._bury(leases, now)
-        elif how == "released":
+        elif outcome == "released":
             # A job that its handler releases must not become a suspect, or repeating that would block all others.
-            reason = "released by its handler" if all(each._is_started for each in deliveries) else "released"
-            late = self._state.give_back(marks, reason, now)
+            reason = "released by its handler" if all(delivery._is_started for delivery in deliveries) else "released"
+            late_bitmaps = self._state.give_back(bitmaps, reason, now)
         else:
-            moved, late = self._state.touch(marks, now + self.row.ack_timeout_us, now)
-            renewed = {key: lease for mark, lease in moved for key in _keys(mark)}
-            for each in deliveries:
-                each._lease = renewed.get(_key(each), each._lease)
-        self._record_settled(deliveries, how, late)
+            renewals, late_bitmaps = self._state.touch(bitmaps, now + self.row.ack_timeout_us, now)
+            new_leases = {key: lease for bitmap, lease in renewals for key in _keys_in_bitmap(bitmap)}
+            for delivery in deliveries:
+                delivery._lease = new_leases.get(_key(delivery), delivery._lease)
+        self._record_settled(deliveries, outcome, late_bitmaps)
 
-    def _record_settled(self, deliveries: list[Delivery], how: str, late: Sequence[Mark]) -> None:
-        expired = {key for mark in late for key in _keys(mark)}
-        state = None if how == "touched" else how
-        for each in deliveries:
-            each._settled = "expired" if expired and _key(each) in expired else state
-        if how == "touched":
+    def _record_settled(self, deliveries: list[Delivery], outcome: str, late_bitmaps: Sequence[Mark]) -> None:
+        expired_keys = {key for bitmap in late_bitmaps for key in _keys_in_bitmap(bitmap)}
+        state = None if outcome == "touched" else outcome
+        for delivery in deliveries:
+            delivery._settled = "expired" if expired_keys and _key(delivery) in expired_keys else state
+        if outcome == "touched":
             return
-        if how != "acknowledged" or self.ordered:
+        if outcome != "acknowledged" or self.ordered:
             if self._owner is not None:
                 self._owner.leaser.listener.wake()  # at once, since the notification may take a moment
             self._coordinator.notify_channel(self.id)
@@ -332,7 +336,7 @@ class EngineChannel(Channel):
 
     def empty(self) -> None:
         self._check_open(write=True)
-        self._state.empty({each.partition: (each.end, each.lineage) for each in self._topic.offsets()})
+        self._state.empty({bounds.partition: (bounds.end, bounds.lineage) for bounds in self._topic.offsets()})
         self._coordinator.notify_channel(self.id)
 
     def revive(self) -> int:
@@ -344,8 +348,8 @@ class EngineChannel(Channel):
     def counts(self) -> ChannelCounts:
         self._check_open()
         positions, sums, load = self._state.counts(self._clock())
-        ahead = sum(each["records"] for each in self._lag_from(positions))
-        return ChannelCounts(load.waiting + ahead, load.in_flight, load.deferred, **sums)
+        unfetched_count = sum(lag["records"] for lag in self._lag_from(positions))
+        return ChannelCounts(load.waiting + unfetched_count, load.in_flight, load.deferred, **sums)
 
     def fetch_lag(self) -> list[dict[str, int]]:
         self._check_open()
@@ -353,24 +357,26 @@ class EngineChannel(Channel):
 
     def oldest_seconds(self) -> float | None:
         self._check_open()
-        ends = {each.partition: each.end for each in self._topic.offsets()}
-        lagging = {p: at for p, at in self._state.first_unfinished().items() if at[0] < ends.get(p, 0)}
-        ages = [each.seconds for each in lags_of(self._topic, lagging)]
+        end_offsets = {bounds.partition: bounds.end for bounds in self._topic.offsets()}
+        lagging_positions = {
+            p: position for p, position in self._state.first_unfinished().items() if position[0] < end_offsets.get(p, 0)
+        }
+        ages = [lag.seconds for lag in lags_of(self._topic, lagging_positions)]
         return None if None in ages else max(filter(None, ages), default=0.0)
 
     def _lag_from(self, positions: dict[int, int]) -> list[dict[str, int]]:
         lag = []
-        for each in self._topic.offsets():
-            position = max(each.start, positions.get(each.partition, 0))
-            records = max(0, each.end - position)
-            lag.append({"partition": each.partition, "position": position, "end": each.end, "records": records})
+        for bounds in self._topic.offsets():
+            position = max(bounds.start, positions.get(bounds.partition, 0))
+            records = max(0, bounds.end - position)
+            lag.append({"partition": bounds.partition, "position": position, "end": bounds.end, "records": records})
         return lag
 
     def consumers(self) -> list[ConsumerInfo]:
         self._check_open()
-        found = [ConsumerInfo(*row) for row in self._state.consumers(self._clock())]
-        dead = set(self._coordinator.dead_consumers(self.id, [consumer.id for consumer in found]))
-        return [consumer for consumer in found if consumer.id not in dead]
+        consumers = [ConsumerInfo(*row) for row in self._state.consumers(self._clock())]
+        dead_ids = set(self._coordinator.dead_consumers(self.id, [consumer.id for consumer in consumers]))
+        return [consumer for consumer in consumers if consumer.id not in dead_ids]
 
     # Joining and leaving
 
@@ -398,29 +404,29 @@ class EngineChannel(Channel):
         if _thread.closing is not None:
             _thread.closing.append(self)
         elif (owner := self._owner) is not None:
-            _guarded(self._close if self._context.cluster is None else self._close_in_thread, owner)
+            _call_guarded(self._close if self._context.cluster is None else self._close_in_thread, owner)
 
     def _close_in_thread(self, owner: ChannelOwner) -> None:
         """In an outage, each step would retry for `retry_s`, and so would the threads whose locks it needs."""
         if self._closing is not None:
             wait([self._closing], _CLOSE_S)
             return
-        closing = Future[None]()
+        future = Future[None]()
 
         def close() -> None:
             try:
                 self._close(owner)
-                closing.set_result(None)
+                future.set_result(None)
             except Exception as error:  # noqa: BLE001 - the caller raises it
-                closing.set_exception(error)
+                future.set_exception(error)
 
         try:
             threading.Thread(target=close, name="jjq-channel-close", daemon=True).start()
         except RuntimeError:  # the interpreter is exiting
             close()
-        self._closing = closing
-        if wait([closing], _CLOSE_S).done:
-            closing.result()
+        self._closing = future
+        if wait([future], _CLOSE_S).done:
+            future.result()
         else:
             _log.warning("%r got no answer from the database; its unsettled records will be delivered again", self)
 
@@ -447,7 +453,7 @@ class EngineChannel(Channel):
     def _after_fork(self) -> None:
         """The parent keeps the consumer. The child becomes a new one when it receives."""
         self._leave(remove=False)
-        self._begin()
+        self._init_process_state()
 
 
 def _key(delivery: Delivery) -> tuple[int, int, int]:
@@ -455,19 +461,21 @@ def _key(delivery: Delivery) -> tuple[int, int, int]:
     return delivery._lease.id, delivery.attempts, delivery.record.offset
 
 
-def _keys(mark: Mark) -> Iterator[tuple[int, int, int]]:
-    return ((mark.lease, mark.attempts, offset) for offset in mark.offsets())
+def _keys_in_bitmap(bitmap: Mark) -> Iterator[tuple[int, int, int]]:
+    return ((bitmap.lease, bitmap.attempts, offset) for offset in bitmap.offsets())
 
 
-def _marks(deliveries: Iterable[Delivery]) -> list[Mark]:
-    marks: dict[tuple[int, int], Mark] = {}  # keyed by attempt too, since a lease survives redelivery
-    for each in deliveries:
-        lease = each._lease
-        mark = marks.get((lease.id, each.attempts))
-        if mark is None:
-            mark = marks[lease.id, each.attempts] = Mark(lease.id, each.attempts, lease.partition, lease.start, 0)
-        mark.bits |= 1 << (each.record.offset - lease.start)
-    return list(marks.values())
+def _lease_bitmaps(deliveries: Iterable[Delivery]) -> list[Mark]:
+    bitmaps: dict[tuple[int, int], Mark] = {}  # keyed by attempt too, since a lease survives redelivery
+    for delivery in deliveries:
+        lease = delivery._lease
+        bitmap = bitmaps.get((lease.id, delivery.attempts))
+        if bitmap is None:
+            bitmap = bitmaps[lease.id, delivery.attempts] = Mark(
+                lease.id, delivery.attempts, lease.partition, lease.start, 0
+            )
+        bitmap.bits |= 1 << (delivery.record.offset - lease.start)
+    return list(bitmaps.values())
 
 
 def all_channels(context: Context, topic: str | None) -> list[Channel]:

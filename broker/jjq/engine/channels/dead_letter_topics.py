@@ -42,31 +42,33 @@ def origin_of(record: Record) -> dict[str, bytes]:
     return {name.removeprefix(PREFIX): value or b"" for name, value in record.headers or () if name.startswith(PREFIX)}
 
 
-def created_for(context: Context, dead: TopicRow) -> tuple[str, str] | None:
+def created_for(context: Context, row: TopicRow) -> tuple[str, str] | None:
     """The names of the topic and channel for whose dead letters a topic was created."""
-    owner = context.catalog.driver.row("meta", key=Meta.DEAD_LETTERS.key(dead.id))
+    owner = context.catalog.driver.row("meta", key=Meta.DEAD_LETTERS.key(row.id))
     if owner is not None:
         topic, channel = owner[0].split()
         return topic, channel
-    if not dead.name.endswith(".dead"):
+    if not row.name.endswith(".dead"):
         return None
     # Version 0.2.0 kept no record, so a topic with a default name is recognised by its oldest letter.
-    found = open_topic(context, dead)
+    dead_letter_topic = open_topic(context, row)
     with contextlib.suppress(DamagedSegment):
-        bounds = found.offsets()[0]
-        for record in found.records(found.plan(0, bounds.start, min(bounds.end, bounds.start + 1), skip_lost=True)):
+        bounds = dead_letter_topic.offsets()[0]
+        for record in dead_letter_topic.records(
+            dead_letter_topic.plan(0, bounds.start, min(bounds.end, bounds.start + 1), skip_lost=True)
+        ):
             topic, channel = (
-                origin_of(record).get(each, b"").decode("ascii", "replace") for each in ("topic", "channel")
+                origin_of(record).get(header, b"").decode("ascii", "replace") for header in ("topic", "channel")
             )
-            if is_default(dead.name, topic, channel):
+            if is_default(row.name, topic, channel):
                 return topic, channel
     return None
 
 
 def is_default(name: str, topic: str, channel: str) -> bool:
     """Whether a name has the form of this channel's default dead-letter topic."""
-    first = f"{topic.removesuffix(EPHEMERAL)}.{channel.removesuffix(EPHEMERAL)}.dead"
-    return re.fullmatch(rf"{re.escape(first)}(-\d+)?", name) is not None
+    unnumbered_name = f"{topic.removesuffix(EPHEMERAL)}.{channel.removesuffix(EPHEMERAL)}.dead"
+    return re.fullmatch(rf"{re.escape(unnumbered_name)}(-\d+)?", name) is not None
 
 
 def named_by_pipes(context: Context) -> set[str]:
@@ -80,49 +82,61 @@ def used_by_channels(context: Context) -> set[str]:
 
 def default_name(context: Context, topic: str, channel: str, *, unused: bool = False) -> str:
     """`<topic>.<channel>.dead`, with `-2`, `-3` and so on if a pipe or channel has it or, with `unused`, a topic."""
-    first = dead_letter_name(topic, channel, None)
-    taken = {each.dead_letter for each in context.catalog.channels() if (each.topic, each.name) != (topic, channel)}
-    taken |= named_by_pipes(context)
+    unnumbered_name = dead_letter_name(topic, channel, None)
+    used_names = {row.dead_letter for row in context.catalog.channels() if (row.topic, row.name) != (topic, channel)}
+    used_names |= named_by_pipes(context)
 
     def is_free(name: str) -> bool:
-        if name in taken:
+        if name in used_names:
             return False
-        dead = context.catalog.topic(name)
-        return dead is None or (not unused and created_for(context, dead) in (None, (topic, channel)))
+        existing_topic = context.catalog.topic(name)
+        return existing_topic is None or (
+            not unused and created_for(context, existing_topic) in (None, (topic, channel))
+        )
 
-    numbered = (check_name(f"{first}-{number}", "topic") for number in itertools.count(2))
-    return next(filter(is_free, itertools.chain([first], numbered)))
+    numbered_names = (check_name(f"{unnumbered_name}-{number}", "topic") for number in itertools.count(2))
+    return next(filter(is_free, itertools.chain([unnumbered_name], numbered_names)))
 
 
 def newly_used(
-    context: Context, topic: str, channel: str, known: ChannelRow | None, settings: Mapping[str, Any]
+    context: Context, topic: str, channel: str, stored_row: ChannelRow | None, settings: Mapping[str, Any]
 ) -> str | None:
     """The topic to which these settings begin to send dead letters, or that they choose for later, if any."""
-    chosen: str | None = settings.get("dead_letter")
-    if known is None:
-        return chosen or default_name(context, topic, channel)
-    if chosen not in (None, known.dead_letter):
-        return chosen
-    return known.dead_letter if known.max_attempts is None and settings.get("max_attempts") is not None else None
+    requested_name: str | None = settings.get("dead_letter")
+    if stored_row is None:
+        return requested_name or default_name(context, topic, channel)
+    if requested_name not in (None, stored_row.dead_letter):
+        return requested_name
+    return (
+        stored_row.dead_letter if stored_row.max_attempts is None and settings.get("max_attempts") is not None else None
+    )
 
 
-def may_alter(context: Context, source: str, dead: TopicRow, *, append_only: bool) -> bool:
-    return not append_only or (created_for(context, dead) or ("", ""))[0] == source
+def may_alter(context: Context, source: str, target: TopicRow, *, append_only: bool) -> bool:
+    return not append_only or (created_for(context, target) or ("", ""))[0] == source
 
 
 def check_fits(context: Context, topic: Topic, name: str, *, append_only: bool) -> None:
     """Raises SchemaMismatch if a topic with this name exists and cannot hold the records of `topic`."""
-    if (dead := context.catalog.topic(name)) is None:
+    if (dead_letter_row := context.catalog.topic(name)) is None:
         return
-    if dead.config.get("key"):
+    if dead_letter_row.config.get("key"):
         raise SchemaMismatch(f"topic {name!r} is keyed, so it cannot hold dead letters; choose another name")
-    source, target = (RAW if each is None else each for each in (topic.schema, dead.schema))
+    source, target = (RAW if schema is None else schema for schema in (topic.schema, dead_letter_row.schema))
     try:
-        if None not in (topic.schema, dead.schema) and may_alter(context, topic.name, dead, append_only=append_only):
+        if None not in (topic.schema, dead_letter_row.schema) and may_alter(
+            context, topic.name, dead_letter_row, append_only=append_only
+        ):
             target = merge_schemas(target, source)
-        conform(pa.table([pa.nulls(0, each.type) for each in source], schema=source), target)
+        conform(pa.table([pa.nulls(0, field.type) for field in source], schema=source), target)
     except SchemaMismatch as error:
-        reason = "it has no schema" if dead.schema is None else "it has a schema" if topic.schema is None else error
+        reason = (
+            "it has no schema"
+            if dead_letter_row.schema is None
+            else "it has a schema"
+            if topic.schema is None
+            else error
+        )
         raise SchemaMismatch(
             f"topic {name!r} cannot hold the dead letters of topic {topic.name!r} ({reason}); choose a topic with the "
             "same columns, or a new name"
@@ -132,17 +146,17 @@ def check_fits(context: Context, topic: Topic, name: str, *, append_only: bool) 
 def find_or_create(context: Context, topic: Topic, channel: ChannelRow) -> Topic:
     """The dead-letter topic. An existing one may have any settings."""
     limits = ("max_record_bytes", "max_batch_bytes")
-    settings = {each: max(getattr(topic.config, each), getattr(TopicConfig(), each)) for each in limits}
+    settings = {limit: max(getattr(topic.config, limit), getattr(TopicConfig(), limit)) for limit in limits}
     try:
         row = topics.create(
             context, channel.dead_letter, None, topic.schema, False, settings | {"sync": topic.config.sync}
         )
     except TopicExists:
-        dead = find_topic(context, channel.dead_letter)
-        if context.catalog.meta(key := Meta.CHANNEL_LETTERS.key(dead.id)) is None:
+        existing_topic = find_topic(context, channel.dead_letter)
+        if context.catalog.meta(key := Meta.CHANNEL_LETTERS.key(existing_topic.id)) is None:
             context.catalog.set_meta(key, "")
-        record_source(context, topic.row, dead.row)
-        return dead
+        record_source(context, topic.row, existing_topic.row)
+        return existing_topic
     context.catalog.driver.run(
         "set_meta", durable=True, key=Meta.DEAD_LETTERS.key(row.id), value=f"{topic.name} {channel.name}"
     )
@@ -150,7 +164,7 @@ def find_or_create(context: Context, topic: Topic, channel: ChannelRow) -> Topic
     return open_topic(context, row)
 
 
-def record_source(context: Context, source: TopicRow, dead: TopicRow) -> None:
+def record_source(context: Context, source: TopicRow, target: TopicRow) -> None:
     """Lets a redaction find a topic's dead letters after their channel or pipe has been deleted."""
-    if context.catalog.meta(key := Meta.LETTERS.key(source.id, dead.id)) is None:
+    if context.catalog.meta(key := Meta.LETTERS.key(source.id, target.id)) is None:
         context.catalog.set_meta(key, source.name)

@@ -45,41 +45,47 @@ def bury(
     """Moves exhausted leases to the dead-letter topic. If two consumers race, only one succeeds."""
     tables: list[pa.Table] = []
     headers: list[Pairs] = []
-    intact: list[Lease] = []
-    gone: list[Mark] = []
-    for lease, rows in zip(leases, rows_at(topic, ((each.partition, each.offsets()) for each in leases)), strict=True):
+    intact_leases: list[Lease] = []
+    lost_bitmaps: list[Mark] = []
+    for lease, rows in zip(
+        leases, rows_at(topic, ((lease.partition, lease.offsets()) for lease in leases)), strict=True
+    ):
         batches = list(rows)
-        missing = set(lease.offsets()).difference(*(batch.column("_offset").to_pylist() for batch in batches))
-        if missing:
-            bits = sum(1 << (offset - lease.start) for offset in missing)
-            gone.append(Mark(lease.id, lease.attempts, lease.partition, lease.start, bits))
+        missing_offsets = set(lease.offsets()).difference(*(batch.column("_offset").to_pylist() for batch in batches))
+        if missing_offsets:
+            bits = sum(1 << (offset - lease.start) for offset in missing_offsets)
+            lost_bitmaps.append(Mark(lease.id, lease.attempts, lease.partition, lease.start, bits))
             continue  # the rest of the lease is immediately due again
-        intact.append(lease)
+        intact_leases.append(lease)
         tables += [pa.Table.from_batches([batch]) for batch in batches]
-        headers += [each for batch in batches for each in _headers(batch, replace(channel, topic_id=topic.id), lease)]
-    if gone:
-        open_channels(context.catalog.driver).requests.lose(state, gone, now)
-    if intact:
-        table = pa.concat_tables([conform(each, tables[-1].schema) for each in tables])  # the last schema is the newest
+        headers += [
+            pairs
+            for batch in batches
+            for pairs in _dead_letter_headers(batch, replace(channel, topic_id=topic.id), lease)
+        ]
+    if lost_bitmaps:
+        open_channels(context.catalog.driver).requests.lose(state, lost_bitmaps, now)
+    if intact_leases:
+        table = pa.concat_tables([conform(rows, tables[-1].schema) for rows in tables])  # the last schema is the newest
         channel = state.row()  # another process may have chosen another topic
-        dead = dead_letter_topics.find_or_create(context, topic, channel)
+        target = dead_letter_topics.find_or_create(context, topic, channel)
         try:
-            _move(context, topic, dead, channel, state, intact, table, headers, now)
+            _move_records(context, topic, target, channel, state, intact_leases, table, headers, now)
         except (SchemaMismatch, RecordTooLarge) as error:
-            smaller = dead.config.max_record_bytes < topic.config.max_record_bytes
-            if dead.schema == topic.schema and not smaller and not dead.key:
+            has_lower_limit = target.config.max_record_bytes < topic.config.max_record_bytes
+            if target.schema == topic.schema and not has_lower_limit and not target.key:
                 raise  # a new topic would refuse them too
-            channel = _divert(context, channel, state, error)
-            dead = dead_letter_topics.find_or_create(context, topic, channel)
-            _move(context, topic, dead, channel, state, intact, table, headers, now)
+            channel = _divert_to_new_topic(context, channel, state, error)
+            target = dead_letter_topics.find_or_create(context, topic, channel)
+            _move_records(context, topic, target, channel, state, intact_leases, table, headers, now)
 
 
-def _divert(context: Context, channel: ChannelRow, state: ChannelState, error: Exception) -> ChannelRow:
+def _divert_to_new_topic(context: Context, channel: ChannelRow, state: ChannelState, error: Exception) -> ChannelRow:
     """Gives a channel a new dead-letter topic, since records that its own refuses would block their keys forever."""
-    if (current := state.row()).dead_letter != channel.dead_letter:
-        return current  # another consumer was first
+    if (current_row := state.row()).dead_letter != channel.dead_letter:
+        return current_row  # another consumer was first
     name = dead_letter_topics.default_name(context, channel.topic, channel.name, unused=True)
-    state.alter(current.ack_timeout_us, current.max_attempts, name, state.is_append_only())
+    state.alter(current_row.ack_timeout_us, current_row.max_attempts, name, state.is_append_only())
     _log.warning(
         "topic %r cannot hold the dead letters of channel %r of topic %r (%s); they now go to topic %r",
         channel.dead_letter,
@@ -88,13 +94,13 @@ def _divert(context: Context, channel: ChannelRow, state: ChannelState, error: E
         error,
         name,
     )
-    return replace(current, dead_letter=name)
+    return replace(current_row, dead_letter=name)
 
 
-def _move(
+def _move_records(
     context: Context,
     topic: Topic,
-    dead: Topic,
+    target: Topic,
     channel: ChannelRow,
     state: ChannelState,
     leases: Sequence[Lease],
@@ -102,47 +108,49 @@ def _move(
     headers: Sequence[Pairs],
     now: int,
 ) -> None:
-    if dead.key:
+    if target.key:
         raise SchemaMismatch("it is keyed")
-    merge = topic.schema is not None and dead.schema is not None
-    merge = merge and dead_letter_topics.may_alter(context, topic.name, dead.row, append_only=state.is_append_only())
-    digests = list(map(_digest, headers))
+    merge_schema = topic.schema is not None and target.schema is not None
+    merge_schema = merge_schema and dead_letter_topics.may_alter(
+        context, topic.name, target.row, append_only=state.is_append_only()
+    )
+    digests = list(map(_object_digest, headers))
 
-    def also(tx: Statements, positions: Positions) -> None:
+    def remove_from_channel(tx: Statements, positions: Positions) -> None:
         if not state.bury(tx, leases, now):
             raise _BuriedByAnother
-        copy_references(tx, topic.id, dead.id, 0, positions[dead.name][0][0], digests, now)
+        copy_references(tx, topic.id, target.id, 0, positions[target.name][0][0], digests, now)
 
     with staging.EngineStage(context, inline_bytes=staging.INLINE_BYTES) as stage:
         stage.write(
-            dead,
+            target,
             table.drop_columns(list(METADATA)),
             partition=0,
             keys=table.column("_key"),
             headers=headers_array(headers),
-            timestamps=table.column("_timestamp") if dead.config.timestamps == "producer" else None,
-            merge_schema=merge,
+            timestamps=table.column("_timestamp") if target.config.timestamps == "producer" else None,
+            merge_schema=merge_schema,
         )
         files = stage.finish()
     try:
-        staging.commit(context, CommitRequest(files), also, state.scope)
+        staging.commit(context, CommitRequest(files), remove_from_channel, state.scope)
     except _BuriedByAnother:
         context.sink.discard(files)
         return
     except BaseException:
         context.sink.discard(files)
         raise
-    first = leases[0]
+    first_lease = leases[0]
     _log.info(
         "channel %r of topic %r gave up on %s, the first at offset %d of partition %d after %s (%r); moved to topic %r",
         channel.name,
         topic.name,
         counted(len(headers), "record"),
-        first.start,
-        first.partition,
-        counted(first.attempts, "attempt"),
-        first.reason,
-        dead.name,
+        first_lease.start,
+        first_lease.partition,
+        counted(first_lease.attempts, "attempt"),
+        first_lease.reason,
+        target.name,
     )
 
 
@@ -150,7 +158,7 @@ class _BuriedByAnother(Exception):
     """Rolls the transaction back."""
 
 
-def _digest(headers: Pairs) -> str | None:
+def _object_digest(headers: Pairs) -> str | None:
     """The hash of the large object that a record refers to, if any."""
     if reference := next((value for name, value in headers if name == objects.HEADER), None):
         with contextlib.suppress(InvalidArgument):
@@ -158,24 +166,24 @@ def _digest(headers: Pairs) -> str | None:
     return None
 
 
-def _headers(batch: pa.RecordBatch, channel: ChannelRow, lease: Lease) -> Iterator[Pairs]:
+def _dead_letter_headers(batch: pa.RecordBatch, channel: ChannelRow, lease: Lease) -> Iterator[Pairs]:
     """Each record's own headers, followed by its origin and the reason for the failure."""
-    stamps = batch.column("_timestamp").cast(pa.int64()).to_pylist()
+    timestamps = batch.column("_timestamp").cast(pa.int64()).to_pylist()
     offsets = batch.column("_offset").to_pylist()
-    for headers, offset, stamp in zip(batch.column("_headers").to_pylist(), offsets, stamps, strict=True):
-        origin = {
+    for headers, offset, timestamp in zip(batch.column("_headers").to_pylist(), offsets, timestamps, strict=True):
+        source_fields = {
             "topic": channel.topic,
             "topic-id": channel.topic_id,
             "partition": lease.partition,
             "offset": offset,
-            "timestamp": stamp,
+            "timestamp": timestamp,
             "channel": channel.name,
             "attempts": lease.attempts,
             "reason": lease.reason or "unknown",
         }
-        own = [(each["key"], each["value"]) for each in headers or ()]
-        kept = [pair for pair in own if not pair[0].startswith(PREFIX) and pair[0] != NOT_BEFORE]
-        yield [*kept, *((PREFIX + name, str(value).encode()) for name, value in origin.items())]
+        all_headers = [(header["key"], header["value"]) for header in headers or ()]
+        user_headers = [pair for pair in all_headers if not pair[0].startswith(PREFIX) and pair[0] != NOT_BEFORE]
+        yield [*user_headers, *((PREFIX + name, str(value).encode()) for name, value in source_fields.items())]
 
 
 def revive(context: Context, topic: Topic, channel: ChannelRow, state: ChannelState, now: int) -> int:
@@ -188,28 +196,30 @@ def revive(context: Context, topic: Topic, channel: ChannelRow, state: ChannelSt
     while True:
         position = state.dead_position()
         try:
-            dead = find_topic(context, channel.dead_letter)
+            dead_letter_topic = find_topic(context, channel.dead_letter)
         except TopicNotFound:
             return count
-        bounds = dead.offsets()[0]
-        start = max(bounds.start, position[1] & ~REVIVAL_GUARD) if position[0] == dead.id else bounds.start
+        bounds = dead_letter_topic.offsets()[0]
+        start = max(bounds.start, position[1] & ~REVIVAL_GUARD) if position[0] == dead_letter_topic.id else bounds.start
         end = min(bounds.end, start + _REVIVED_AT_ONCE)
         if start >= end:
             return count
         topic.catch_up()
-        records = letter_origins.origins(topic, channel, dead.records(dead.plan(0, start, end, skip_lost=True)))
-        alive = [
+        origins = letter_origins.origins(
+            topic, channel, dead_letter_topic.records(dead_letter_topic.plan(0, start, end, skip_lost=True))
+        )
+        revivals = [
             (origin.partition, origin.offset, key_hash(origin.letter.key) if channel.ordered else None)
-            for origin in letter_origins.remaining(topic, records)
+            for origin in letter_origins.remaining(topic, origins)
         ]
         guard = position[1] & REVIVAL_GUARD if end < bounds.end else 0
-        if state.revive(position, (dead.id, end | guard), alive, now):
-            count += len(alive)
-            if expired := len(records) - len(alive):
+        if state.revive(position, (dead_letter_topic.id, end | guard), revivals, now):
+            count += len(revivals)
+            if expired_count := len(origins) - len(revivals):
                 _log.warning(
                     "channel %r cannot revive %s whose records have left topic %r; read them from topic %r",
                     channel.name,
-                    counted(expired, "dead letter"),
+                    counted(expired_count, "dead letter"),
                     topic.name,
-                    dead.name,
+                    dead_letter_topic.name,
                 )

@@ -14,7 +14,7 @@ from jjq.catalog.channel_requests import ChannelRequests, Request
 from jjq.system.notification import Listener, dispatch_unread
 
 _IDLE_S = 2.0  # the thread ends after this long without waiting receives
-_LONGEST_S = 3600.0  # `poll` refuses a timeout of more than 24 days
+_MAX_SLEEP_S = 3600.0  # `poll` refuses a timeout of more than 24 days
 _log = logging.getLogger("jjq.channel")
 
 
@@ -29,8 +29,8 @@ class Dealer:
     def __init__(self, requests: ChannelRequests) -> None:
         self._requests = requests
         self._mutex = threading.RLock()
-        self._times: dict[Owner, float] = {}
-        self._watching: set[Owner] = set()
+        self._due_times: dict[Owner, float] = {}
+        self._watching_owners: set[Owner] = set()
         self._riders: set[Owner] = set()  # they have work that can join any transaction
         self._alarm = Listener(list)
         self._alarm.is_notified = True  # so its `sleep` reads the process's file events, if there are any
@@ -40,12 +40,12 @@ class Dealer:
     def call_at(self, owner: Owner, at: float, is_watching: bool, rides_along: bool) -> None:
         """Sets the `time.monotonic` of an owner's next deal, or cancels that with infinity."""
         with self._mutex:
-            (self._watching.add if is_watching else self._watching.discard)(owner)
+            (self._watching_owners.add if is_watching else self._watching_owners.discard)(owner)
             (self._riders.add if rides_along else self._riders.discard)(owner)
             if at == math.inf:
-                self._times.pop(owner, None)
+                self._due_times.pop(owner, None)
                 return
-            self._times[owner] = at
+            self._due_times[owner] = at
             if self._thread is None or not self._thread.is_alive():
                 self._sleep, self._thread = None, threading.Thread(target=self._run, name="jjq-dealer", daemon=True)
                 self._thread.start()
@@ -66,15 +66,15 @@ class Dealer:
         with self._mutex:
             now = monotonic()
             token = alarm.token
-            until = min(min(self._times.values(), default=now + _IDLE_S), now + _LONGEST_S)
-            _, is_watching = self._sleep = until, bool(self._watching)
-        if until > now and is_watching:
-            alarm.sleep(token, until - now)
-        elif until > now:  # file events stay unread, so appends do not wake a process that watches no channel
-            alarm.wait(lambda: alarm.woken(token), until - now)
+            wake_at = min(min(self._due_times.values(), default=now + _IDLE_S), now + _MAX_SLEEP_S)
+            _, is_watching = self._sleep = wake_at, bool(self._watching_owners)
+        if wake_at > now and is_watching:
+            alarm.sleep(token, wake_at - now)
+        elif wake_at > now:  # file events stay unread, so appends do not wake a process that watches no channel
+            alarm.wait(lambda: alarm.woken(token), wake_at - now)
         with self._mutex:
             self._sleep = None
-            if not self._times and monotonic() >= now + _IDLE_S:
+            if not self._due_times and monotonic() >= now + _IDLE_S:
                 self._thread = None
                 return False
         dispatch_unread()
@@ -83,16 +83,16 @@ class Dealer:
     def _deal(self) -> None:
         with self._mutex:
             now = monotonic()
-            if not (due := [owner for owner, at in self._times.items() if at <= now]):
+            if not (due_owners := [owner for owner, due_at in self._due_times.items() if due_at <= now]):
                 return
-            due += self._riders.difference(due)
-            for owner in due:  # each calls `call_at` again
+            due_owners += self._riders.difference(due_owners)
+            for owner in due_owners:  # each calls `call_at` again
                 self.call_at(owner, math.inf, False, False)
         requests: list[Request] = []
-        with contextlib.ExitStack() as ending:
-            for owner in due:
-                if (begun := owner.begin_shared_deal()) is not None:
-                    requests += begun[0]
-                    ending.callback(begun[1])
+        with contextlib.ExitStack() as end_callbacks:
+            for owner in due_owners:
+                if (dispatch := owner.begin_shared_deal()) is not None:
+                    requests += dispatch[0]
+                    end_callbacks.callback(dispatch[1])
             if requests:
                 self._requests.try_serve(requests)

@@ -53,7 +53,7 @@ class Dealing(NamedTuple, Generic[Receive]):
 
     def wake_at(self, *, is_watching: bool) -> float:
         """The earliest deadline."""
-        return min(self._next_check(is_watching), self.ack_at, *[at for at, _ in self.uncollected])
+        return min(self._next_check(is_watching), self.ack_at, *[deadline for deadline, _ in self.uncollected])
 
     def _next_check(self, is_watching: bool) -> float:
         if not self.queue:
@@ -113,18 +113,18 @@ class Dealing(NamedTuple, Generic[Receive]):
 
     def end_deal(self, served: Collection[Receive], full: Collection[Hashable], *, at_end: bool) -> Dealing[Receive]:
         """A deal that found a consumer full has not reached the end, because that consumer may have room by now."""
-        now_full = self.full.union(full) - self.freed
-        return self._replace(full=now_full, may_have_more=bool(full) or not at_end).leave(served)
+        full_consumers = self.full.union(full) - self.freed
+        return self._replace(full=full_consumers, may_have_more=bool(full) or not at_end).leave(served)
 
 
-def shares(wanted: Sequence[int], available: int) -> list[int]:
+def shares(limits: Sequence[int], available: int) -> list[int]:
     """Divides the available records evenly among the first receives, which want these numbers.
 
     The last one that has a share asks for all that it wants, because `available` omits the records that are due again.
     """
-    count = max(1, min(len(wanted), available))
-    found = list(wanted[:count])
-    for served, index in enumerate(sorted(range(count), key=wanted.__getitem__)):
-        found[index] = min(wanted[index], -(-available // (count - served)))
-        available -= found[index]
-    return [*found[:-1], wanted[count - 1]]
+    count = max(1, min(len(limits), available))
+    share_sizes = list(limits[:count])
+    for served_count, index in enumerate(sorted(range(count), key=limits.__getitem__)):
+        share_sizes[index] = min(limits[index], -(-available // (count - served_count)))
+        available -= share_sizes[index]
+    return [*share_sizes[:-1], limits[count - 1]]

@@ -25,5 +25,7 @@ def reap(context: Context, row: ChannelRow) -> None:
             return
         context.coordinator.forget_channel(row.id)
         topic = context.topic_row(row.topic_id)
-        if topic.config.get("ephemeral") and all(each.topic_id != topic.id for each in context.catalog.channels()):
+        if topic.config.get("ephemeral") and all(
+            channel.topic_id != topic.id for channel in context.catalog.channels()
+        ):
             ephemeral.reap(context, topic)

@@ -57,7 +57,7 @@ class Receive:
     wake: Callable[[], object]
     began: float = field(default_factory=time.monotonic)
     collect_s: float | None = None  # its records are released if the caller has not collected them after this time
-    is_reclaimed: bool = False  # they were
+    is_reclaimed: bool = False  # its records were released for that reason
     is_done: bool = False
     deliveries: list[Delivery] = field(default_factory=list)
     error: Exception | None = None
@@ -82,7 +82,7 @@ class Deal:
     is_blocked: bool = False  # a deal that may block must follow
 
 
-class _Known(NamedTuple):
+class _CachedState(NamedTuple):
     """A state without due records. It holds until the listener is woken, `next_due` passes or a survey differs."""
 
     state: State
@@ -106,17 +106,17 @@ class ChannelLeaser:
         self.is_behind = True  # working off a backlog, for which following the partitions would only add cost
         self.is_outdated = False  # others have probably moved the positions, so reading them saves a transaction
         self.next_due = NEVER
-        self._known: _Known | None = None
+        self._cached_state: _CachedState | None = None
         self._before_request = 0, 0.0  # the `token` and `at` of the state that the deal's requests will return
         self._check_at = 0.0
         self._joins_until_sweep = 0
 
     def seconds_until_due(self, is_notified: bool) -> float:
         """How long the next deal can wait for a notification."""
-        until_check = self._check_at - monotonic() + _LATE_S
-        until_due = max(0.001, (self.next_due - self._clock()) / 1_000_000)
+        check_in_s = self._check_at - monotonic() + _LATE_S
+        due_in_s = max(0.001, (self.next_due - self._clock()) / 1_000_000)
         poll_s = self._context.followers.watch.poll_s if is_notified else _POLL_S
-        return min(until_due, until_check if until_check > 0 else CHECK_S, poll_s)
+        return min(due_in_s, check_in_s if check_in_s > 0 else CHECK_S, poll_s)
 
     def admit(self, topic: Topic, row: ChannelRow) -> None:
         """Prepares for a new consumer, which must get no record or schema that was buffered before it was opened."""
@@ -124,7 +124,7 @@ class ChannelLeaser:
         reader.learn(self._state.places())
         self.reader = reader
         self._topics[0] = topic
-        self._known = None
+        self._cached_state = None
         self.is_behind = True
         self._joins_until_sweep -= 1
         if self._joins_until_sweep > 0:
@@ -132,27 +132,27 @@ class ChannelLeaser:
         else:  # checking all consumers at each join would be quadratic
             consumers = [consumer for consumer, *_ in self._state.consumers(self._clock())]
             self._check_at, self._joins_until_sweep = monotonic() + CHECK_S, len(consumers) // 2
-            self._release(self._context.coordinator.dead_consumers(self._id, consumers))
+            self._release_consumers(self._context.coordinator.dead_consumers(self._id, consumers))
 
     # Before the transaction
 
     def plan(self, deal: Deal) -> None:
         """Sets the deal's requests or `at_end`. If it sets neither, it has learnt something for the next deal."""
-        is_surveyed = deal.wait is not None and self._follow(deal, deal.wait)
+        is_surveyed = deal.wait is not None and self._arm_and_survey(deal, deal.wait)
         has_checked = not is_surveyed and monotonic() >= self._check_at
         if has_checked:
             self._release_dead_holders()
         if self.is_outdated and self._read_state(deal) is None:
             return
-        known = self._known_state() if is_surveyed else None
-        if known is not None and known.paused:
-            self._reach_end(deal, known)
+        cached_state = self._valid_cached_state() if is_surveyed else None
+        if cached_state is not None and cached_state.paused:
+            self._reach_end(deal, cached_state)
             return
-        offers, error = self._offers(deal)
+        offers, error = self._gather_offers(deal)
         if offers:
             self._request(deal, offers)
-        elif known is not None and error is None:
-            self._reach_end(deal, known)
+        elif cached_state is not None and error is None:
+            self._reach_end(deal, cached_state)
         elif (state := self._read_state(deal)) is None:
             return
         elif state.paused:
@@ -164,44 +164,47 @@ class ChannelLeaser:
         elif is_surveyed or has_checked or not self._release_dead_holders():
             self._reach_end(deal, state)
 
-    def _follow(self, deal: Deal, wait: Wait) -> bool:
+    def _arm_and_survey(self, deal: Deal, wait: Wait) -> bool:
         """Arms the listener and applies the process's latest survey. Returns whether that is recent enough."""
         self.listener.arm()
-        began, channels = self._shared.survey(self._id, CHECK_S)
-        summary = channels.get(self._id)
-        self._check_at = began + CHECK_S
-        known = self._known
-        if known is not None and began > known.at:
-            if summary is None or (summary.paused, summary.partitions) != (known.state.paused, len(known.state.places)):
-                self._known = None
+        surveyed_at, summaries = self._shared.survey(self._id, CHECK_S)
+        summary = summaries.get(self._id)
+        self._check_at = surveyed_at + CHECK_S
+        cached_state = self._cached_state
+        if cached_state is not None and surveyed_at > cached_state.at:
+            if summary is None or (summary.paused, summary.partitions) != (
+                cached_state.state.paused,
+                len(cached_state.state.places),
+            ):
+                self._cached_state = None
             else:
-                known.state.next_due = summary.next_due
-                self._known = known._replace(at=began)
+                cached_state.state.next_due = summary.next_due
+                self._cached_state = cached_state._replace(at=surveyed_at)
         if summary is not None and summary.holders:
-            if dead := self._dead(summary.holders):
-                _before_blocking(deal)
-                self._release(dead)
+            if dead_consumers := self._find_dead_consumers(summary.holders):
+                _check_may_block(deal)
+                self._release_consumers(dead_consumers)
             summary.holders.clear()
-        return began >= wait.began or not wait.is_last
+        return surveyed_at >= wait.began or not wait.is_last
 
-    def _known_state(self) -> State | None:
-        known = self._known
-        if known is None or self.listener.woken(known.token) or not self.listener.is_notified:
+    def _valid_cached_state(self) -> State | None:
+        cached_state = self._cached_state
+        if cached_state is None or self.listener.woken(cached_state.token) or not self.listener.is_notified:
             return None
-        return known.state if known.state.paused or known.state.next_due > self._clock() else None
+        return cached_state.state if cached_state.state.paused or cached_state.state.next_due > self._clock() else None
 
     def _read_state(self, deal: Deal) -> State | None:
         """Returns None if the deal must start again, because there are new partitions to follow and read."""
-        self._known, self._before_request = None, (self.listener.token, monotonic())
+        self._cached_state, self._before_request = None, (self.listener.token, monotonic())
         consumer = deal.receives[0].consumer
         state = self._state.state(consumer._consumer_id or "", self._clock())
         self.is_outdated = False
-        return None if self._learn(deal, state) else state
+        return None if self._apply_state(deal, state) else state
 
-    def _learn(self, deal: Deal, state: State) -> bool:
+    def _apply_state(self, deal: Deal, state: State) -> bool:
         """Returns whether the state has new partitions."""
         is_stable = deal.wait is not None and (state.paused or not state.ready)
-        self._known = _Known(state, *self._before_request) if is_stable else None
+        self._cached_state = _CachedState(state, *self._before_request) if is_stable else None
         self.next_due = state.next_due
         return self.reader.learn(state.places)
 
@@ -210,21 +213,21 @@ class ChannelLeaser:
             receive.measured = None
         deal.at_end, self.is_behind, self.next_due = True, False, NEVER if state.paused else state.next_due
 
-    def _offers(self, deal: Deal) -> tuple[list[Offer], Exception | None]:
+    def _gather_offers(self, deal: Deal) -> tuple[list[Offer], Exception | None]:
         receives = deal.receives
         wait = deal.wait
-        want = sum([receive.most for receive in receives])
+        wanted_rows = sum([receive.most for receive in receives])
         if wait is not None:
             is_shared = all(receive.consumer._shares_records for receive in receives)
-            if (live := self.reader.live_offers(want, wait, shared=is_shared)) is not None:
-                return live, None
-        _before_blocking(deal)
-        return self.reader.offers(want, min(MAX_INT, sum([receive.most_bytes for receive in receives])), wait)
+            if (live_offers := self.reader.live_offers(wanted_rows, wait, shared=is_shared)) is not None:
+                return live_offers, None
+        _check_may_block(deal)
+        return self.reader.offers(wanted_rows, min(MAX_INT, sum([receive.most_bytes for receive in receives])), wait)
 
     def _request(self, deal: Deal, offers: list[Offer]) -> None:
         now = self._clock()  # after the read, which must not use up the ack timeout
-        wanted = [receive.most for receive in deal.receives]
-        counts = shares(wanted, self.reader.count(offers)) if len(wanted) > 1 else wanted
+        limits = [receive.most for receive in deal.receives]
+        counts = shares(limits, self.reader.count(offers)) if len(limits) > 1 else limits
         for receive, count in zip(deal.receives, counts, strict=False):
             consumer = receive.consumer
             consumer._leased_at = monotonic()
@@ -243,7 +246,7 @@ class ChannelLeaser:
                 only_fresh=not deal.may_block,
                 suspect_beside=consumer._suspect_beside,
             )
-        self._known, self._before_request = None, (self.listener.token, monotonic())
+        self._cached_state, self._before_request = None, (self.listener.token, monotonic())
 
     # After the transaction
 
@@ -251,17 +254,17 @@ class ChannelLeaser:
         """Sets the results of the receives that got records or an error. Raises WouldBlock if a blocking deal must follow."""
         is_blocked = False
         for receive, request in deal.requests.items():
-            measured = receive.measured
+            measurement = receive.measured
             receive.measured = None
             try:
                 try:
                     if not request.check():
                         raise WouldBlock
-                    self._collect(deal, receive, request, measured[1] if measured else {})
-                except SizesNeeded as needed:
+                    self._collect_grant(deal, receive, request, measurement[1] if measurement else {})
+                except SizesNeeded as size_request:
                     # They are read between two transactions, so the catalog is never locked during a read of the log.
                     if not is_blocked:
-                        receive.measured = self.reader.measure(needed.addresses, receive.most_bytes)
+                        receive.measured = self.reader.measure(size_request.addresses, receive.most_bytes)
                     is_blocked = True
             except WouldBlock:
                 is_blocked = True
@@ -272,28 +275,30 @@ class ChannelLeaser:
         if is_blocked:
             raise WouldBlock
 
-    def _collect(self, deal: Deal, receive: Receive, request: LeaseRequest, measured: dict[Address, Record]) -> None:
+    def _collect_grant(
+        self, deal: Deal, receive: Receive, request: LeaseRequest, measured_records: dict[Address, Record]
+    ) -> None:
         consumer = receive.consumer
         grant = request.grant
         deal.at_end = False
         state = grant.state
-        has_grown = self._learn(deal, state)
+        has_grown = self._apply_state(deal, state)
         if not state.is_registered:  # another consumer declared this one dead, so it joins again
-            _before_blocking(deal)
+            _check_may_block(deal)
             if consumer._consumer_id == request.consumer:
                 consumer._leave()
             return
         if state.ready and not state.paused:
-            _before_blocking(deal)
+            _check_may_block(deal)
         if grant.dead:
             consumer._bury(grant.dead, request.now)
-        if records := self.reader.records(grant, request.now, measured):
+        if records := self.reader.records(grant, request.now, measured_records):
             deal.results[receive] = [
                 Delivery(cast(Channel, consumer), record, lease, lease.attempts, lease.is_suspect)
                 for record, lease in records
             ]
             self.is_behind = len(records) == receive.most and (receive.most >= _BULK_RECORDS or not self.reader.is_live)
-            deal.at_end = self._known is not None and self.reader.is_at_end()
+            deal.at_end = self._cached_state is not None and self.reader.is_at_end()
             return
         self.is_outdated = not deal.results
         if state.in_flight >= consumer.max_in_flight or grant.must_drain:
@@ -307,26 +312,26 @@ class ChannelLeaser:
 
     def _release_dead_holders(self) -> bool:
         self._check_at = monotonic() + CHECK_S
-        return self._release(self._dead(self._state.holders()))
+        return self._release_consumers(self._find_dead_consumers(self._state.holders()))
 
-    def _dead(self, consumers: Iterable[str]) -> list[str]:
-        others = (found := set(consumers)) and found - self.local_consumers()
-        return self._context.coordinator.dead_consumers(self._id, others) if others else []
+    def _find_dead_consumers(self, consumers: Iterable[str]) -> list[str]:
+        other_ids = (consumer_ids := set(consumers)) and consumer_ids - self.local_consumers()
+        return self._context.coordinator.dead_consumers(self._id, other_ids) if other_ids else []
 
-    def _release(self, dead: Iterable[str]) -> bool:
+    def _release_consumers(self, dead_consumers: Iterable[str]) -> bool:
         """Removes dead consumers. Returns whether they held any records."""
         coordinator = self._context.coordinator
-        released = 0
-        for consumer in dead:
-            released += self._state.release(consumer, self._clock(), "its consumer died")
+        released_count = 0
+        for consumer in dead_consumers:
+            released_count += self._state.release(consumer, self._clock(), "its consumer died")
             coordinator.forget_consumer(self._id, consumer)
-        if released:
-            self._known = None
+        if released_count:
+            self._cached_state = None
             coordinator.notify_channel(self._id)
-        return released > 0
+        return released_count > 0
 
 
-def _before_blocking(deal: Deal) -> None:
+def _check_may_block(deal: Deal) -> None:
     if not deal.may_block:
         raise WouldBlock
 

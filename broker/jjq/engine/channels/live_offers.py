@@ -36,9 +36,9 @@ def live_offer(topic: Topic, unread: Unread, start: int, want: int, *, shared: b
             break
         if batch.end - batch.base > want + _SURPLUS_ROWS:
             return None
-        decoded = live_records(topic, partition, batch, None, shared=shared)
-        records += decoded[max(0, start - batch.base) :]
-        size += decoded.size
+        batch_records = live_records(topic, partition, batch, None, shared=shared)
+        records += batch_records[max(0, start - batch.base) :]
+        size += batch_records.size
     offer = Offer(
         partition,
         start,

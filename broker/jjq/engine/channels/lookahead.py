@@ -20,7 +20,7 @@ from jjq.model import Record
 _FIRST_ROWS = 1024
 _MEASURE_ROWS = 64  # decoded at once to find their sizes
 _FETCH_BYTES = 8 << 20  # the most that is fetched ahead for reads by offset
-_GAP = 256  # closer offsets share one read, whose overhead equals a few hundred rows
+_MAX_GAP_ROWS = 256  # closer offsets share one read, whose overhead equals a few hundred rows
 
 
 class Lookahead:
@@ -34,13 +34,13 @@ class Lookahead:
         self._cache = context_of(topic).hot.decoded
         self._row_bytes = BATCH_BYTES // _FIRST_ROWS  # the average in the last read
         self._batch: pa.RecordBatch | None = None
-        self._deferred: dict[int, int] = {}
+        self._due_times: dict[int, int] = {}
         self._max_bytes = 0
         self._sizes: dict[int, int] = {}  # by offset, filled on demand
 
-    def rows_from(self, place: Place) -> int:
+    def rows_from(self, position: Place) -> int:
         """The number of buffered rows from a position on."""
-        return self.end - place[0] if self.start <= place[0] < self.end and self._lineage == place[1] else 0
+        return self.end - position[0] if self.start <= position[0] < self.end and self._lineage == position[1] else 0
 
     def forget(self) -> None:
         if self._batch is not None:
@@ -48,35 +48,42 @@ class Lookahead:
         self._batch = None
         self.start = 0
         self.end = 0
-        self._deferred = {}
+        self._due_times = {}
         self._sizes = {}
 
-    def wanted(self, place: Place, rows: int, read_ahead_bytes: int) -> Wanted:
+    def wanted(self, position: Place, rows: int, read_ahead_bytes: int) -> Wanted:
         """The next read from a position. It exceeds `read_ahead_bytes` only for the `rows` that are needed now."""
         max_bytes = min(BATCH_BYTES, max(read_ahead_bytes, rows * self._row_bytes))
         max_rows = max(16, min(MAX_ROWS, max_bytes // self._row_bytes))
-        return Wanted(self._topic, self.partition, *place, max_rows, min(BATCH_BYTES, 2 * max_bytes))
+        return Wanted(self._topic, self.partition, *position, max_rows, min(BATCH_BYTES, 2 * max_bytes))
 
-    def fill(self, place: Place, batch: pa.RecordBatch) -> None:
+    def fill(self, position: Place, batch: pa.RecordBatch) -> None:
         """Buffers the rows that were read from a position."""
-        offset, lineage = place
+        offset, lineage = position
         self.forget()
         self._max_bytes = max_bytes_of(batch)
         self._batch = batch
         self.start = offset
         self.end = offset + batch.num_rows
         self._lineage = lineage
-        self._deferred = {offset + row: due for row, due in deferred_rows(batch.column("_headers")).items()}
+        self._due_times = {offset + row: due_at for row, due_at in deferred_rows(batch.column("_headers")).items()}
         size = batch.nbytes
         self._row_bytes = max(1, size // batch.num_rows)
         self._cache.charge(self, size)
 
     def offer(self) -> Offer:
         return Offer(
-            self.partition, self.start, self.end, self._lineage, self._deferred, self._key, self._size, self._max_bytes
+            self.partition,
+            self.start,
+            self.end,
+            self._lineage,
+            self._due_times,
+            self._key,
+            self._size_at,
+            self._max_bytes,
         )
 
-    def _size(self, offset: int) -> int:
+    def _size_at(self, offset: int) -> int:
         assert self._batch is not None
         if offset not in self._sizes:
             rows = self._batch.slice(offset - self.start, _MEASURE_ROWS)
@@ -105,27 +112,29 @@ def key_hash(key: bytes | None) -> int | None:
 
 def rows_at(topic: Topic, runs: Iterable[tuple[int, Sequence[int]]]) -> list[Iterator[pa.RecordBatch]]:
     """For each partition and its ascending offsets, the rows with METADATA. Missing rows are omitted."""
-    grouped = [(partition, list(_groups(offsets))) for partition, offsets in runs]
-    wanted = [Wanted(topic, p, each[0], rows=each[-1] + 1 - each[0]) for p, groups in grouped for each in groups]
-    parts = iter(read(wanted, _FETCH_BYTES))
-    return [_chosen_rows([(each, next(parts)) for each in groups]) for _, groups in grouped]
+    grouped_runs = [(partition, list(_group_nearby_offsets(offsets))) for partition, offsets in runs]
+    requests = [
+        Wanted(topic, p, group[0], rows=group[-1] + 1 - group[0]) for p, groups in grouped_runs for group in groups
+    ]
+    reads = iter(read(requests, _FETCH_BYTES))
+    return [_select_rows([(group, next(reads)) for group in groups]) for _, groups in grouped_runs]
 
 
-def _chosen_rows(groups: Sequence[tuple[list[int], Part]]) -> Iterator[pa.RecordBatch]:
-    for offsets, part in groups:
-        wanted = set(offsets)
-        for batch in part.read_surviving():
-            chosen = [row for row, offset in enumerate(batch.column("_offset").to_pylist()) if offset in wanted]
-            if len(chosen) == batch.num_rows:
+def _select_rows(groups: Sequence[tuple[list[int], Part]]) -> Iterator[pa.RecordBatch]:
+    for offsets, group_read in groups:
+        offset_set = set(offsets)
+        for batch in group_read.read_surviving():
+            indices = [row for row, offset in enumerate(batch.column("_offset").to_pylist()) if offset in offset_set]
+            if len(indices) == batch.num_rows:
                 yield batch
-            elif chosen:
-                yield batch.take(integers(chosen, pa.int64()))
+            elif indices:
+                yield batch.take(integers(indices, pa.int64()))
 
 
-def _groups(offsets: Sequence[int]) -> Iterator[list[int]]:
+def _group_nearby_offsets(offsets: Sequence[int]) -> Iterator[list[int]]:
     group: list[int] = []
     for offset in offsets:
-        if group and offset - group[-1] > _GAP:
+        if group and offset - group[-1] > _MAX_GAP_ROWS:
             yield group
             group = []
         group.append(offset)

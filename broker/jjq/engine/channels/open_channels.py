@@ -48,25 +48,27 @@ class OpenChannels:
 
     def survey(self, channel_id: int, max_age_s: float) -> Survey:
         """The summaries of all the channels that have been asked for, except deleted ones."""
-        oldest = monotonic() - max_age_s
+        stale_before = monotonic() - max_age_s
         earlier_failure = self._failure
         with self._mutex:
-            if self._survey.began > oldest and channel_id in self._ids:
+            if self._survey.began > stale_before and channel_id in self._ids:
                 return self._survey
             if self._failure is not None and self._failure is not earlier_failure:
                 raise copy.copy(self._failure)  # or each caller would wait out an outage in turn
             bounds = (channel_id, *self._ids[:1], *self._ids[-1:])
-            began = monotonic()
+            began_at = monotonic()
             try:
                 rows = self._driver.rows("channel_summaries", first=min(bounds), last=max(bounds))
             except JjqError as error:
                 self._failure = copy.copy(error)
                 raise
             channels = {
-                number: Summary(bool(paused), partitions, NEVER if due is None else due, set((holders or "").split()))
-                for number, paused, partitions, due, holders in rows
+                channel_id: Summary(
+                    bool(paused), partitions, NEVER if due_at is None else due_at, set((holders or "").split())
+                )
+                for channel_id, paused, partitions, due_at, holders in rows
             }
-            self._survey, self._ids = Survey(began, channels), range(min(bounds), max(bounds) + 1)
+            self._survey, self._ids = Survey(began_at, channels), range(min(bounds), max(bounds) + 1)
             return self._survey
 
 

@@ -53,7 +53,7 @@ class ChannelOwner:
         consumers = self.consumers = weakref.WeakSet[Consumer]()
         self.leaser = ChannelLeaser(context, topic, row, clock)
         self.leaser.local_consumers = lambda: {consumer._consumer_id for consumer in live_members(consumers)}
-        self.leaser.listener.add_callback(_weakly(self._notified), 0)
+        self.leaser.listener.add_callback(_weak_callback(self._on_notified), 0)
 
     # Receiving
 
@@ -70,7 +70,7 @@ class ChannelOwner:
         With `is_last`, it leaves the queue afterwards, and has seen all earlier changes to the channel. With `directly`,
         the deals ask the store instead of the followers.
         """
-        only = receive if in_main_thread() else None
+        sole_receive = receive if in_main_thread() else None
         try:
             if not (directly or self.leaser.is_behind):
                 self._context.followers.watch.receive()  # or the first deal could return only some of the records
@@ -79,13 +79,13 @@ class ChannelOwner:
                     return
                 self._dealing = self._dealing.start_running(receive)
                 self._join_locked(receive)
-                if not is_last and not self._dealing.needs_deal(is_watching=self._watch()):
+                if not is_last and not self._dealing.needs_deal(is_watching=self._update_watch_lock()):
                     return
-                if not is_last and only is not None and self._dealing.ready[0] is not only:
+                if not is_last and sole_receive is not None and self._dealing.ready[0] is not sole_receive:
                     return  # it waits for its turn
             with self.deal_lock:
                 while receive in self._dealing.ready:  # it leaves the queue when it is done
-                    deal = self._run_deal(only, is_last=is_last, directly=directly)
+                    deal = self._run_deal(sole_receive, is_last=is_last, directly=directly)
                     if deal.at_end and (directly or deal.wait is not None):
                         break
                     if not is_last and self._must_queue(deal):
@@ -157,17 +157,17 @@ class ChannelOwner:
         self.leaser.admit(consumer.topic, consumer.row)
         consumer._register()
         if self._watch_lock is None:
-            self._watch_lock = self._context.coordinator.watch_lock(self._id, _weakly(self._watch_acquired))
+            self._watch_lock = self._context.coordinator.watch_lock(self._id, _weak_callback(self._on_watch_acquired))
 
     # Scheduling
 
-    def _notified(self) -> None:
+    def _on_notified(self) -> None:
         with self._mutex:
             if not self._dealing.is_notified:
                 self._dealing = self._dealing.notify()
                 self._schedule()
 
-    def _watch_acquired(self) -> None:
+    def _on_watch_acquired(self) -> None:
         with self._mutex:
             lock = self._watch_lock
             dealing = self._dealing.notify()
@@ -176,7 +176,7 @@ class ChannelOwner:
             self.leaser.is_outdated = True
             self._schedule()
 
-    def _watch(self) -> bool:
+    def _update_watch_lock(self) -> bool:
         """Whether this process is the one that watches the channel. It tries to be while any receive is ready."""
         lock = self._watch_lock
         if not self._dealing.ready:
@@ -185,16 +185,16 @@ class ChannelOwner:
             return False
         return lock is None or (not self._dealing.may_have_more and lock.acquire()) or lock.is_held
 
-    def _stop_running(self, runner: object, leaving: list[Receive]) -> None:
+    def _stop_running(self, runner: object, ended_receives: list[Receive]) -> None:
         with self._mutex:
             self._dealing = self._dealing.stop_running(runner)
-            if any(not receive.is_done for receive in leaving):
-                self._dealing = self._dealing.leave(leaving)
+            if any(not receive.is_done for receive in ended_receives):
+                self._dealing = self._dealing.leave(ended_receives)
             self._schedule()
 
     def _schedule(self) -> None:
         """Arranges the next deal after any change. The caller holds `_mutex`."""
-        is_watching = self._watch()
+        is_watching = self._update_watch_lock()
         now = monotonic()
         for collect_by, receive in self._dealing.uncollected:
             if now >= collect_by:
@@ -222,17 +222,17 @@ class ChannelOwner:
     def begin_shared_deal(self) -> tuple[list[Request], Callable[[], None]] | None:
         """For the dealer: the requests of a deal that does not block, and the function that ends it."""
         with self._mutex:
-            is_watching = self._watch()
+            is_watching = self._update_watch_lock()
             dealing = self._dealing = self._dealing.check_if_due(monotonic(), is_watching=is_watching)
-            deals = dealing.needs_deal(is_watching=is_watching)
-            has_work = (deals or self._acks) and not dealing.runners
+            needs_deal = dealing.needs_deal(is_watching=is_watching)
+            has_work = (needs_deal or self._acks) and not dealing.runners
             if not has_work or dealing.needs_thread or not self.deal_lock.acquire(False):
                 if has_work:
                     self._dealing = dealing.require_thread()
                 self._schedule()
                 return None
             self._dealing = dealing.start_running(self)
-        deal = self._begin_deal(may_block=False) if deals else Deal((), None, may_block=False)
+        deal = self._begin_deal(may_block=False) if needs_deal else Deal((), None, may_block=False)
         acks = list(self._acks)
 
         def end() -> None:
@@ -246,8 +246,8 @@ class ChannelOwner:
 
     # Deals
 
-    def _run_deal(self, only: Receive | None = None, *, is_last: bool = False, directly: bool = False) -> Deal:
-        deal = self._begin_deal(only, may_block=True, is_last=is_last, directly=directly)
+    def _run_deal(self, sole_receive: Receive | None = None, *, is_last: bool = False, directly: bool = False) -> Deal:
+        deal = self._begin_deal(sole_receive, may_block=True, is_last=is_last, directly=directly)
         self._serve(deal)
         return deal
 
@@ -263,15 +263,21 @@ class ChannelOwner:
             self._end_deal(deal, acks)
 
     def _begin_deal(
-        self, only: Receive | None = None, *, may_block: bool, is_last: bool = False, directly: bool = False
+        self, sole_receive: Receive | None = None, *, may_block: bool, is_last: bool = False, directly: bool = False
     ) -> Deal:
         leaser = self.leaser
         is_standby = self._watch_lock is not None and not self._watch_lock.is_held
         if leaser.is_outdated or is_standby:  # this process may not have read its notifications for a while
             self._context.followers.watch.receive()
         with self._mutex:
-            ready = self._dealing.ready
-            receives = ready[:_DEAL_RECEIVES] if only is None else (only,) if only in ready else ()
+            ready_receives = self._dealing.ready
+            receives = (
+                ready_receives[:_DEAL_RECEIVES]
+                if sole_receive is None
+                else (sole_receive,)
+                if sole_receive in ready_receives
+                else ()
+            )
             if receives:
                 self._dealing = self._dealing.begin_deal()
         deal = Deal(receives, None, may_block)
@@ -291,7 +297,7 @@ class ChannelOwner:
             deal.is_blocked = True
         except Exception as error:  # noqa: BLE001 - the receives raise it
             deal.requests.clear()
-            deal.results = {receive: _copied(error) if index else error for index, receive in enumerate(receives)}
+            deal.results = {receive: _copy_error(error) if index else error for index, receive in enumerate(receives)}
         return deal
 
     def _end_deal(self, deal: Deal, acks: list[FinishRequest]) -> None:
@@ -302,13 +308,13 @@ class ChannelOwner:
             deal.is_blocked = True
             deal.at_end = False
         with self._mutex:
-            finished = [self._acks.pop(request) for request in acks if request.is_served]
-            needs_thread = deal.is_blocked or len(finished) < len(acks)
+            ack_callbacks = [self._acks.pop(request) for request in acks if request.is_served]
+            needs_thread = deal.is_blocked or len(ack_callbacks) < len(acks)
             self._dealing = self._dealing.end_transaction(needs_thread=needs_thread, has_acks=bool(self._acks))
-            unwanted = self._deal_locked(deal) if deal.receives else []
-        for served in finished:
-            served()
-        for consumer, deliveries in unwanted:
+            orphaned_deliveries = self._hand_out_locked(deal) if deal.receives else []
+        for callback in ack_callbacks:
+            callback()
+        for consumer, deliveries in orphaned_deliveries:
             consumer._return_later(deliveries)
 
     def _must_queue(self, deal: Deal) -> bool:
@@ -316,7 +322,7 @@ class ChannelOwner:
         lock = self._watch_lock
         return deal.is_outrun and not deal.results and lock is not None and lock.schedules_checks and not lock.is_held
 
-    def _deal_locked(self, deal: Deal) -> list[tuple[Consumer, list[Delivery]]]:
+    def _hand_out_locked(self, deal: Deal) -> list[tuple[Consumer, list[Delivery]]]:
         """Returns the deliveries of the receives that have ended since the deal began."""
         if must_queue := self._must_queue(deal):
             self.leaser.is_behind = False  # so the next deal arms the listener, whose connection the lock needs
@@ -324,7 +330,7 @@ class ChannelOwner:
         # Until a deal has armed the listener, there may be records that no notification will announce.
         self._dealing = dealing.notify() if deal.wait is None or must_queue else dealing
         now = monotonic()
-        unwanted = []
+        orphaned_deliveries = []
         self._dealing = self._dealing.check_later(
             now + self.leaser.seconds_until_due(self.leaser.listener.is_notified or deal.wait is None),
             math.inf if self._watch_lock is not None and self._watch_lock.schedules_checks else now + STANDBY_S,
@@ -333,7 +339,7 @@ class ChannelOwner:
             if isinstance(result, Exception):
                 receive.error = result
             elif receive.is_done:
-                unwanted.append((receive.consumer, result))
+                orphaned_deliveries.append((receive.consumer, result))
             else:
                 receive.deliveries = result
                 if receive.collect_s is not None:
@@ -343,16 +349,16 @@ class ChannelOwner:
                 receive.wake()
         if deal.results and self._watch_lock is not None:
             self._watch_lock.release()  # the next record goes to another process, if one is waiting
-        return unwanted
+        return orphaned_deliveries
 
 
 def owner_for(consumer: Consumer, context: Context, clock: Callable[[], int]) -> ChannelOwner:
     """The owner that a consumer joins. Consumers with their own clocks cannot share one."""
-    shared = open_channels(context.catalog.driver)
-    with shared.registry:
-        owner = shared.owners.get((consumer.row.id, clock))
+    channels = open_channels(context.catalog.driver)
+    with channels.registry:
+        owner = channels.owners.get((consumer.row.id, clock))
         if not isinstance(owner, ChannelOwner):
-            owner = shared.owners[consumer.row.id, clock] = ChannelOwner(context, consumer.topic, consumer.row, clock)
+            owner = channels.owners[consumer.row.id, clock] = ChannelOwner(context, consumer.topic, consumer.row, clock)
         owner.consumers.add(consumer)
         return owner
 
@@ -364,12 +370,12 @@ def in_background(call: Callable[[], object]) -> None:
         threading.Thread(target=call, name="jjq-channel", daemon=True).start()
 
 
-def _weakly(method: Callable[[], None]) -> Callable[[], None]:
+def _weak_callback(method: Callable[[], None]) -> Callable[[], None]:
     """A callback that does not keep its object alive."""
     reference = weakref.WeakMethod(method)
-    return lambda: None if (alive := reference()) is None else alive()
+    return lambda: None if (live_method := reference()) is None else live_method()
 
 
-def _copied(error: Exception) -> Exception:
+def _copy_error(error: Exception) -> Exception:
     """Each thread raises its own error, because raising changes the traceback."""
     return copy.copy(error) if isinstance(error, JjqError) else error

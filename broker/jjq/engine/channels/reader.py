@@ -40,186 +40,193 @@ class ChannelReader:
         self._state = state
         self._requests = requests
         self._lookaheads: list[Lookahead] = []
-        self._places: dict[int, Place] = {}  # as last read from the catalog
-        self._first = 0  # the partition to try first; rotates for fairness
+        self._positions: dict[int, Place] = {}  # as last read from the catalog
+        self._first_partition = 0  # the partition to try first; rotates for fairness
         self._redactions = RedactionWatch(topic)
         self._followers = context_of(topic).followers
         self._cache = context_of(topic).hot.decoded
-        self._offered: list[Lookahead] = []  # in the current deal
-        self._live: dict[int, LiveOffer] = {}  # by partition, if the last offers came from the followers
-        self._ends: dict[int, Place] | None = None  # likewise
+        self._offered_lookaheads: list[Lookahead] = []  # in the current deal
+        self._live_offers: dict[int, LiveOffer] = {}  # by partition, if the last offers came from the followers
+        self._end_positions: dict[int, Place] | None = None  # likewise
         self._has_buffers = False
 
-    def learn(self, places: Mapping[int, Place]) -> bool:
+    def learn(self, positions: Mapping[int, Place]) -> bool:
         """Updates the channel's positions. Returns whether they include new partitions."""
-        self._places.update(places)
-        known = len(self._lookaheads)
-        if len(self._places) == known:
+        self._positions.update(positions)
+        known_count = len(self._lookaheads)
+        if len(self._positions) == known_count:
             return False
-        self._lookaheads += [Lookahead(self._topic, partition) for partition in sorted(self._places)[known:]]
+        self._lookaheads += [Lookahead(self._topic, partition) for partition in sorted(self._positions)[known_count:]]
         self._topic.catch_up()
         return True
 
     def forget(self) -> None:
         """Frees the read-ahead buffers."""
-        for ahead in self._lookaheads:
-            ahead.forget()
-        self._live = {}
+        for lookahead in self._lookaheads:
+            lookahead.forget()
+        self._live_offers = {}
         self._has_buffers = False
 
     def end_deal(self) -> None:
         """Frees the buffers that the deal has used up."""
-        while self._offered:
-            ahead = self._offered.pop()
-            if not ahead.rows_from(self._places[ahead.partition]):
-                ahead.forget()
-        self._live = {}
+        while self._offered_lookaheads:
+            lookahead = self._offered_lookaheads.pop()
+            if not lookahead.rows_from(self._positions[lookahead.partition]):
+                lookahead.forget()
+        self._live_offers = {}
 
     def count(self, offers: Sequence[Offer]) -> int:
         """The number of offered records that the channel has not yet fetched."""
-        return sum([offer.end - self._places[offer.partition][0] for offer in offers])
+        return sum([offer.end - self._positions[offer.partition][0] for offer in offers])
 
     @property
     def is_live(self) -> bool:
         """Whether the last offers came from the followers."""
-        return self._ends is not None
+        return self._end_positions is not None
 
     def is_at_end(self) -> bool:
         """Whether the channel is known to have fetched all that existed at the last offers."""
-        return self._ends == self._places
+        return self._end_positions == self._positions
 
-    def _is_ahead(self) -> bool:
-        return self._has_buffers and any(ahead.rows_from(self._places[ahead.partition]) for ahead in self._lookaheads)
+    def _has_buffered_rows(self) -> bool:
+        return self._has_buffers and any(
+            lookahead.rows_from(self._positions[lookahead.partition]) for lookahead in self._lookaheads
+        )
 
-    def live_offers(self, want: int, wait: Wait, *, shared: bool) -> list[Offer] | None:
+    def live_offers(self, wanted_rows: int, wait: Wait, *, shared: bool) -> list[Offer] | None:
         """`offers` from the followers alone, or None if the channel is catching up. See `live_records` for `shared`."""
-        self._live = {}
-        self._ends = None
-        if self._is_ahead():
+        self._live_offers = {}
+        self._end_positions = None
+        if self._has_buffered_rows():
             return None
         topic = self._topic
         row = self._topic.row
-        places = self._places
-        order = [*range(self._first, len(places)), *range(self._first)]
-        followed = self._followers.unread([(row, partition, *places[partition]) for partition in order], wait)
-        want = max(want, _ORDERED_ROWS) if self._channel.ordered else want
-        found = {}
-        ends = {}
-        for partition, unread in zip(order, followed, strict=True):
-            offset, lineage = places[partition]
+        positions = self._positions
+        order = [*range(self._first_partition, len(positions)), *range(self._first_partition)]
+        tails = self._followers.unread([(row, partition, *positions[partition]) for partition in order], wait)
+        wanted_rows = max(wanted_rows, _ORDERED_ROWS) if self._channel.ordered else wanted_rows
+        offers = {}
+        end_positions = {}
+        for partition, unread in zip(order, tails, strict=True):
+            offset, lineage = positions[partition]
             if unread is None:
                 return None
-            ends[partition] = unread.offsets.end, lineage
-            if unread.batches and want > 0:
-                if (live := live_offer(topic, unread, offset, want, shared=shared)) is None:
+            end_positions[partition] = unread.offsets.end, lineage
+            if unread.batches and wanted_rows > 0:
+                if (offer := live_offer(topic, unread, offset, wanted_rows, shared=shared)) is None:
                     return None
-                found[partition], want = live, want - len(live.offered)
+                offers[partition], wanted_rows = offer, wanted_rows - len(offer.offered)
         if self._has_buffers:
             self.forget()
-        if found:
-            self._first = (next(iter(found)) + 1) % len(places)
-        self._live = found
-        self._ends = ends
-        return [live.offer for live in found.values()]
+        if offers:
+            self._first_partition = (next(iter(offers)) + 1) % len(positions)
+        self._live_offers = offers
+        self._end_positions = end_positions
+        return [live_offer.offer for live_offer in offers.values()]
 
-    def offers(self, want: int, max_bytes: int, wait: Wait | None) -> tuple[list[Offer], Exception | None]:
-        """Offers from enough partitions to cover `want` records, and the first error of any partition."""
-        if self._redactions.is_due() and self._redactions.check(self._is_ahead()):
+    def offers(self, wanted_rows: int, max_bytes: int, wait: Wait | None) -> tuple[list[Offer], Exception | None]:
+        """Offers from enough partitions to cover `wanted_rows` records, and the first error of any partition."""
+        if self._redactions.is_due() and self._redactions.check(self._has_buffered_rows()):
             self.forget()
-        self._live = {}
-        self._ends = None
+        self._live_offers = {}
+        self._end_positions = None
         self._has_buffers = True
-        found: list[Offer] = []
+        offers: list[Offer] = []
         error: Exception | None = None
         rows = size = 0
         count = len(self._lookaheads)
-        order = self._lookaheads[self._first :] + self._lookaheads[: self._first]
-        parts: dict[int, Part] | None = None
+        order = self._lookaheads[self._first_partition :] + self._lookaheads[: self._first_partition]
+        reads_by_partition: dict[int, Part] | None = None
         if self._channel.ordered:  # it delivers one record of a key at a time
-            want *= log_reader(self._topic).source.read_ahead.ordered_surplus
+            wanted_rows *= log_reader(self._topic).source.read_ahead.ordered_surplus
         step = 0
         while step < len(self._lookaheads):  # reading may discover new partitions, which go last
-            ahead = order[step] if step < count else self._lookaheads[step]
+            lookahead = order[step] if step < count else self._lookaheads[step]
             step += 1
-            is_short = ahead.rows_from(self._places[ahead.partition]) < want - rows
-            if is_short and parts is None:
-                allowed = self._cache.read_ahead_bytes()
-                wanted = [later.wanted(self._places[later.partition], want, allowed) for later in order[step - 1 :]]
+            is_short = lookahead.rows_from(self._positions[lookahead.partition]) < wanted_rows - rows
+            if is_short and reads_by_partition is None:
+                allowed_bytes = self._cache.read_ahead_bytes()
+                requests = [
+                    later.wanted(self._positions[later.partition], wanted_rows, allowed_bytes)
+                    for later in order[step - 1 :]
+                ]
                 try:
-                    read_parts = read(wanted, _OFFER_BYTES, max_rows=want - rows, wait=wait)
-                    parts = {part.wanted.partition: part for part in read_parts}
+                    reads = read(requests, _OFFER_BYTES, max_rows=wanted_rows - rows, wait=wait)
+                    reads_by_partition = {part.wanted.partition: part for part in reads}
                 except StoreError:
-                    if not found:
+                    if not offers:
                         raise
                     break
             try:
-                if is_short and not self._read_ahead(ahead, (parts or {}).get(ahead.partition), want):
+                if is_short and not self._read_ahead(
+                    lookahead, (reads_by_partition or {}).get(lookahead.partition), wanted_rows
+                ):
                     continue
             except FATAL_ERRORS:
                 raise
             except READ_ERRORS as failure:
                 error = error or failure
                 continue
-            found.append(ahead.offer())
-            self._offered.append(ahead)
-            rows += ahead.rows_from(self._places[ahead.partition])
-            size += found[-1].max_bytes
-            if rows >= want or size >= max(max_bytes, _OFFER_BYTES):
+            offers.append(lookahead.offer())
+            self._offered_lookaheads.append(lookahead)
+            rows += lookahead.rows_from(self._positions[lookahead.partition])
+            size += offers[-1].max_bytes
+            if rows >= wanted_rows or size >= max(max_bytes, _OFFER_BYTES):
                 break
-        self._first = (self._first + 1) % count
-        return found, error
+        self._first_partition = (self._first_partition + 1) % count
+        return offers, error
 
-    def _read_ahead(self, ahead: Lookahead, part: Part | None, want: int) -> bool:
+    def _read_ahead(self, lookahead: Lookahead, pending_read: Part | None, wanted_rows: int) -> bool:
         """Reads ahead from the channel's position. Returns False at the end of the partition."""
-        partition = ahead.partition
+        partition = lookahead.partition
         while True:
-            place = offset, lineage = self._places[partition]
-            if part is None or (part.wanted.offset, part.wanted.lineage) != place:
-                part = Part(ahead.wanted(place, want, self._cache.read_ahead_bytes()))
-            found: pa.RecordBatch | Loss | None = part.check()
-            if found is None and part.offsets.lineage <= lineage:
-                if ahead.rows_from(place) >= part.offsets.end - offset:
-                    return offset < part.offsets.end
-                found = part.read()
-            current = max(lineage, part.offsets.lineage)
-            part = None
-            if found is None:
-                self._move(partition, place, (offset, current), 0)
-            elif not isinstance(found, Loss):
-                ahead.fill(place, found)
+            position = offset, lineage = self._positions[partition]
+            if pending_read is None or (pending_read.wanted.offset, pending_read.wanted.lineage) != position:
+                pending_read = Part(lookahead.wanted(position, wanted_rows, self._cache.read_ahead_bytes()))
+            outcome: pa.RecordBatch | Loss | None = pending_read.check()
+            if outcome is None and pending_read.offsets.lineage <= lineage:
+                if lookahead.rows_from(position) >= pending_read.offsets.end - offset:
+                    return offset < pending_read.offsets.end
+                outcome = pending_read.read()
+            newest_lineage = max(lineage, pending_read.offsets.lineage)
+            pending_read = None
+            if outcome is None:
+                self._move_position(partition, position, (offset, newest_lineage), 0)
+            elif not isinstance(outcome, Loss):
+                lookahead.fill(position, outcome)
                 return True
-            elif found.kind == "rewound":
-                self._move_back(partition, place, (found.error.earliest, current))
+            elif outcome.kind == "rewound":
+                self._move_back(partition, position, (outcome.error.earliest, newest_lineage))
             else:
-                self._move(partition, place, (found.error.earliest, current), found.error.lost)
+                self._move_position(partition, position, (outcome.error.earliest, newest_lineage), outcome.error.lost)
 
-    def _move(self, partition: int, place: Place, to: Place, lost: int) -> None:
-        if self._state.place(partition, place, to, lost) and lost:
-            self._warn(partition, lost)
+    def _move_position(self, partition: int, position: Place, new_position: Place, lost_count: int) -> None:
+        if self._state.place(partition, position, new_position, lost_count) and lost_count:
+            self._warn_of_loss(partition, lost_count)
         self.learn(self._state.places())
 
-    def _move_back(self, partition: int, place: Place, to: Place) -> None:
-        lost = self._state.rewind_position(partition, place, to)
-        if lost is not None:
+    def _move_back(self, partition: int, position: Place, new_position: Place) -> None:
+        lost_count = self._state.rewind_position(partition, position, new_position)
+        if lost_count is not None:
             _log.warning(
                 "channel %r of topic %r moves back to offset %d of partition %d, its end after a power cut, a failed "
                 "sync or a restore; %s not acknowledged",
                 self._channel.name,
                 self._topic.name,
-                to[0],
+                new_position[0],
                 partition,
-                counted(lost, "record beyond it was", "records beyond it were"),
+                counted(lost_count, "record beyond it was", "records beyond it were"),
             )
         self.learn(self._state.places())
 
-    def _warn(self, partition: int, lost: int) -> None:
+    def _warn_of_loss(self, partition: int, lost_count: int) -> None:
         _log.warning(
             "channel %r of topic %r: %s of partition %d %s removed before being acknowledged",
             self._channel.name,
             self._topic.name,
-            counted(lost, "record"),
+            counted(lost_count, "record"),
             partition,
-            "was" if lost == 1 else "were",
+            "was" if lost_count == 1 else "were",
         )
 
     def measure(self, addresses: list[Address], max_bytes: int) -> tuple[dict[Address, int], dict[Address, Record]]:
@@ -234,13 +241,13 @@ class ChannelReader:
         for order in [addresses] if addresses == in_log_order else [in_log_order, addresses]:
             sizes = {}
             records = {}
-            left = max_bytes
+            remaining_bytes = max_bytes
             for address, record in self._read_each(order):
                 if record is not None:
                     records[address] = record
                 sizes[address] = size = 0 if record is None else bytes_of(record)
-                left -= size
-                if left < 0:
+                remaining_bytes -= size
+                if remaining_bytes < 0:
                     break
             if len(sizes) == len(addresses):
                 break
@@ -250,24 +257,24 @@ class ChannelReader:
         """Lazily reads the record at each address; None if it is missing or unreadable."""
         runs = _ascending_runs(addresses)
         for (partition, offsets), batches in zip(runs, rows_at(self._topic, runs), strict=True):
-            reading = self._decoded(batches)
+            records = self._decode_batches(batches)
             record = None
             for index, offset in enumerate(offsets):
                 if record is None or record.offset < offset:
                     try:
-                        record = next(reading, None)
+                        record = next(records, None)
                     except _RAISED_AT_ONCE:
                         raise
                     except READ_ERRORS:
                         # The damage may lie between the offsets, so the rest is tried one by one.
-                        reading = self._read_intact(partition, offsets[index:])
-                        record = next(reading, None)
+                        records = self._read_intact(partition, offsets[index:])
+                        record = next(records, None)
                 yield (partition, offset), record if record is not None and record.offset == offset else None
 
     def _read(self, partition: int, offsets: Sequence[int]) -> Iterator[Record]:
-        yield from self._decoded(*rows_at(self._topic, [(partition, offsets)]))
+        yield from self._decode_batches(*rows_at(self._topic, [(partition, offsets)]))
 
-    def _decoded(self, batches: Iterator[pa.RecordBatch]) -> Iterator[Record]:
+    def _decode_batches(self, batches: Iterator[pa.RecordBatch]) -> Iterator[Record]:
         for batch in batches:
             yield from to_records(self._topic.name, batch, self._topic.schema is None)
 
@@ -286,60 +293,64 @@ class ChannelReader:
         Unreadable records are deferred by one ack timeout so that they block no others. Their error is raised only if
         there is nothing to return.
         """
-        found: list[tuple[Record, Lease]] = []
+        redeliveries: list[tuple[Record, Lease]] = []
         error: Exception | None = None
-        for partition in sorted({each.partition for each in grant.redelivered}):
-            leases = [each for each in grant.redelivered if each.partition == partition]
-            holders = {at: lease for lease in leases for at in lease.offsets()}
-            if all((partition, at) in measured for at in holders):
-                found += [(measured[partition, at], holders[at]) for at in sorted(holders)]
+        for partition in sorted({lease.partition for lease in grant.redelivered}):
+            leases = [lease for lease in grant.redelivered if lease.partition == partition]
+            leases_by_offset = {offset: lease for lease in leases for offset in lease.offsets()}
+            if all((partition, offset) in measured for offset in leases_by_offset):
+                redeliveries += [
+                    (measured[partition, offset], leases_by_offset[offset]) for offset in sorted(leases_by_offset)
+                ]
                 continue
             try:
-                found += self._reread(partition, holders, now)
+                redeliveries += self._reread(partition, leases_by_offset, now)
             except _RAISED_AT_ONCE:
                 raise
             except READ_ERRORS as failure:
                 error = error or failure
-                found += self._reread_each(partition, leases, now)
-        fresh: list[tuple[Record, Lease]] = []
+                redeliveries += self._reread_each(partition, leases, now)
+        first_deliveries: list[tuple[Record, Lease]] = []
         for lease in grant.fresh:
-            source = self._live.get(lease.partition) or self._lookaheads[lease.partition]
-            fresh += [(record, lease) for record in source.records(lease)]
+            source = self._live_offers.get(lease.partition) or self._lookaheads[lease.partition]
+            first_deliveries += [(record, lease) for record in source.records(lease)]
         if len(grant.fresh) > 1:
-            fresh.sort(key=lambda each: (each[0].partition, each[0].offset))
-        if error is not None and not found and not fresh:
+            first_deliveries.sort(key=lambda pair: (pair[0].partition, pair[0].offset))
+        if error is not None and not redeliveries and not first_deliveries:
             raise error
-        return found + fresh
+        return redeliveries + first_deliveries
 
     def _reread_each(self, partition: int, leases: Sequence[Lease], now: int) -> list[tuple[Record, Lease]]:
         """Returns the readable records and defers the others."""
-        found: list[tuple[Record, Lease]] = []
+        redeliveries: list[tuple[Record, Lease]] = []
         for lease in leases:
-            mark = Mark(lease.id, lease.attempts, partition, lease.start, 0)
-            why = ""
+            bitmap = Mark(lease.id, lease.attempts, partition, lease.start, 0)
+            reason = ""
             for offset in lease.offsets():
                 try:
-                    found += self._reread(partition, {offset: lease}, now)
+                    redeliveries += self._reread(partition, {offset: lease}, now)
                 except _RAISED_AT_ONCE:
                     raise
                 except READ_ERRORS as failure:
-                    mark.bits |= 1 << (offset - lease.start)
-                    why = why or f"cannot be read: {failure}"
-            if mark.bits:
-                self._state.requeue([mark], now + self._channel.ack_timeout_us, why, now)
-        return found
+                    bitmap.bits |= 1 << (offset - lease.start)
+                    reason = reason or f"cannot be read: {failure}"
+            if bitmap.bits:
+                self._state.requeue([bitmap], now + self._channel.ack_timeout_us, reason, now)
+        return redeliveries
 
-    def _reread(self, partition: int, holders: dict[int, Lease], now: int) -> list[tuple[Record, Lease]]:
-        """Reads the leased offsets and removes them from `holders`. Missing records are counted as lost."""
-        found = [(record, holders.pop(record.offset)) for record in self._read(partition, sorted(holders))]
-        if holders:
-            marks: dict[int, Mark] = {}
-            for offset, lease in holders.items():
-                mark = marks.setdefault(lease.id, Mark(lease.id, lease.attempts, partition, lease.start, 0))
-                mark.bits |= 1 << (offset - lease.start)
-            self._requests.lose(self._state, list(marks.values()), now)
-            self._warn(partition, len(holders))
-        return found
+    def _reread(self, partition: int, leases_by_offset: dict[int, Lease], now: int) -> list[tuple[Record, Lease]]:
+        """Reads the leased offsets and removes them from `leases_by_offset`. Missing records are counted as lost."""
+        redeliveries = [
+            (record, leases_by_offset.pop(record.offset)) for record in self._read(partition, sorted(leases_by_offset))
+        ]
+        if leases_by_offset:
+            bitmaps: dict[int, Mark] = {}
+            for offset, lease in leases_by_offset.items():
+                bitmap = bitmaps.setdefault(lease.id, Mark(lease.id, lease.attempts, partition, lease.start, 0))
+                bitmap.bits |= 1 << (offset - lease.start)
+            self._requests.lose(self._state, list(bitmaps.values()), now)
+            self._warn_of_loss(partition, len(leases_by_offset))
+        return redeliveries
 
 
 def _ascending_runs(addresses: Sequence[Address]) -> list[tuple[int, list[int]]]:

@@ -26,69 +26,80 @@ def resolve_positions(topic: Topic, start: Any, on_data_loss: str, *, with_base:
 
     `with_base` is for a consumer that reads with `Wanted.with_base`.
     """
-    bounds = {each.partition: each for each in topic.offsets()}
+    bounds = {offsets.partition: offsets for offsets in topic.offsets()}
     offsets = topic.resolve(start, partitions=list(bounds))
     bases = bases_of(topic) if with_base else {}  # last, so that they have any records that the log has just dropped
     if bases:
         bounds |= {p: replace(bounds[p], start=base.start) for p, base in bases.items()}
-        asked = parse_for(start, topic.partitions, now=topic._log.now_us())
-        found = seek_in_bases(topic, {p: each.us for p, each in asked.items() if isinstance(each, At)})
-        offsets |= {p: offset for p, (offset, _) in found.items()}
+        starts = parse_for(start, topic.partitions, now=topic._log.now_us())
+        base_hits = seek_in_bases(
+            topic, {p: requested_start.us for p, requested_start in starts.items() if isinstance(requested_start, At)}
+        )
+        offsets |= {p: offset for p, (offset, _) in base_hits.items()}
         for p in bases:
-            if not isinstance(one := asked.get(p, Edge.EARLIEST), (At, int)):
-                offsets[p] = offset_of(one, bounds[p], topic.name, lambda _: None, False)
-    places: dict[int, Place] = {}
+            if not isinstance(requested_start := starts.get(p, Edge.EARLIEST), (At, int)):
+                offsets[p] = offset_of(requested_start, bounds[p], topic.name, lambda _: None, False)
+    positions: dict[int, Place] = {}
     for partition, offset in offsets.items():
         earliest = bounds[partition].start
         if offset < earliest and on_data_loss != "skip":
             loss = log_reader(topic).lost(partition, offset, earliest, bounds[partition].end)
             raise DataLoss(f"{loss.message}; start at 'earliest' to read the remaining records", **loss.details)
-        places[partition] = (max(offset, earliest), bounds[partition].lineage)
-    return places
+        positions[partition] = (max(offset, earliest), bounds[partition].lineage)
+    return positions
 
 
 def lags_of(topic: Topic, positions: Mapping[int, Place]) -> list[PartitionLag]:
     """The lag from each position to the end of its partition, in the order of partitions."""
-    ordered = sorted(positions.items())
+    sorted_positions = sorted(positions.items())
     reader = log_reader(topic)
-    pinned = pin_readers([(reader, OffsetRange(partition, at[0], MAX_OFFSET)) for partition, at in ordered])
-    reader = next(filter(None, pinned), reader)
+    pinned_readers = pin_readers(
+        [(reader, OffsetRange(partition, position[0], MAX_OFFSET)) for partition, position in sorted_positions]
+    )
+    reader = next(filter(None, pinned_readers), reader)
     if topic._switches == "to consume" and reader.pinned_name != topic.name:
         topic.catch_up()  # a subscriber asks again if this moves it to a successor
-    unread = [_unread(reader, partition, at) for partition, at in ordered]
-    fetch_streams((reader, _oldest(each.slices)) for each in unread)
-    return [_lag(topic, reader, at[0], each) for (_, at), each in zip(ordered, unread, strict=True)]
+    backlogs = [_plan_backlog(reader, partition, position) for partition, position in sorted_positions]
+    fetch_streams((reader, _plan_oldest_record(backlog.slices)) for backlog in backlogs)
+    return [
+        _measure_lag(topic, reader, position[0], backlog)
+        for (_, position), backlog in zip(sorted_positions, backlogs, strict=True)
+    ]
 
 
-class _Unread(NamedTuple):
+class _Backlog(NamedTuple):
     bounds: PartitionOffsets
     slices: list[Slice]
     lost: int
 
 
-def _unread(reader: LogReader, partition: int, place: Place) -> _Unread:
+def _plan_backlog(reader: LogReader, partition: int, cursor: Place) -> _Backlog:
     bounds = reader.offsets(partition)
-    position = place[0]
-    overtaken = reader.check_lineage(partition, position, place[1])
-    first = min(max(position if overtaken is None else overtaken, bounds.start), bounds.end)
-    slices = reader.plan(partition, first, bounds.end, skip_lost=True)
-    before = max(0, bounds.start - position) if overtaken is None else position - overtaken
+    position = cursor[0]
+    reused_offset = reader.check_lineage(partition, position, cursor[1])
+    first_offset = min(max(position if reused_offset is None else reused_offset, bounds.start), bounds.end)
+    slices = reader.plan(partition, first_offset, bounds.end, skip_lost=True)
+    lost_before = max(0, bounds.start - position) if reused_offset is None else position - reused_offset
     # Includes records that retention removed between reading the offsets and planning.
-    return _Unread(bounds, slices, before + bounds.end - first - sum(each.end - each.start for each in slices))
+    return _Backlog(
+        bounds,
+        slices,
+        lost_before + bounds.end - first_offset - sum(log_slice.end - log_slice.start for log_slice in slices),
+    )
 
 
-def _oldest(slices: list[Slice]) -> list[Slice]:
-    return [each.part(each.start, each.start + 1) for each in slices[:1]]
+def _plan_oldest_record(slices: list[Slice]) -> list[Slice]:
+    return [log_slice.part(log_slice.start, log_slice.start + 1) for log_slice in slices[:1]]
 
 
-def _lag(topic: Topic, reader: LogReader, position: int, unread: _Unread) -> PartitionLag:
-    bounds, slices, lost = unread
+def _measure_lag(topic: Topic, reader: LogReader, position: int, backlog: _Backlog) -> PartitionLag:
+    bounds, slices, lost = backlog
     seconds: float | None = 0.0
     if slices and (segment := slices[0].segment) and segment.key:
         seconds = max(0, topic._log.now_us() - estimate_timestamp(segment, slices[0].start)) / 1_000_000
     elif slices:
         try:
-            batch = next(reader.read(_oldest(slices), pa.schema([]), ("_timestamp",), 1 << 20))
+            batch = next(reader.read(_plan_oldest_record(slices), pa.schema([]), ("_timestamp",), 1 << 20))
             seconds = max(0, topic._log.now_us() - batch.column(0).cast(pa.int64())[0].as_py()) / 1_000_000
         except DamagedSegment:
             seconds = None
@@ -97,8 +108,8 @@ def _lag(topic: Topic, reader: LogReader, position: int, unread: _Unread) -> Par
         position=position,
         start=bounds.start,
         end=bounds.end,
-        records=sum(each.end - each.start for each in slices),
-        bytes=sum(each.bytes for each in slices),
+        records=sum(log_slice.end - log_slice.start for log_slice in slices),
+        bytes=sum(log_slice.bytes for log_slice in slices),
         seconds=seconds,
         lost=lost,
     )

@@ -42,8 +42,8 @@ class _ByteBudget:
 
     __slots__ = ("_counted", "_counted_bytes", "_full", "_most", "_others_bytes")
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, max_bytes: int) -> None:
+        self._most = max_bytes
         self._counted = self._counted_bytes = 0  # the number and size of the records measured so far
         self._others_bytes = 0  # an upper bound for the other taken records
         self._full = False
@@ -57,22 +57,22 @@ class _ByteBudget:
         """A lower bound of the remaining bytes."""
         return self._most - self._counted_bytes - self._others_bytes
 
-    def fitting(self, taken: list[Record], window: Window, count: int) -> int:
+    def fitting(self, taken_records: list[Record], window: Window, count: int) -> int:
         """Reserves space for up to `count` records and returns how many fit. The first of a take always fits."""
         if window.most_bytes <= self.left:
             self._others_bytes += window.most_bytes
             return count
-        self._counted_bytes += sum(map(bytes_of, itertools.islice(taken, self._counted, None)))
-        self._others_bytes = fit = 0
+        self._counted_bytes += sum(map(bytes_of, itertools.islice(taken_records, self._counted, None)))
+        self._others_bytes = fit_count = 0
         for record in itertools.islice(window.ready, count):
             size = bytes_of(record)
-            if size > self.left and (taken or fit):
+            if size > self.left and (taken_records or fit_count):
                 self._full = True
                 break
             self._counted_bytes += size
-            fit += 1
-        self._counted = len(taken) + fit
-        return fit
+            fit_count += 1
+        self._counted = len(taken_records) + fit_count
+        return fit_count
 
 
 class Feed:
@@ -100,46 +100,46 @@ class Feed:
         self._columns = columns
         self._shared = shared
         self._context = context_of(topic)
-        self._live: set[int] = set()  # the partitions whose followers have answered for the running call
-        self._newest: LiveRecords | None = None
+        self._live_partitions: set[int] = set()  # the partitions whose followers have answered for the running call
+        self._newest_batch: LiveRecords | None = None
         self._topic = topic
         self._reader = WindowReader(topic, columns, pins)
         self._new_partitions = new_partitions
         self._new_positions = new_positions
         self.recheck_s = self._reader.read_ahead.recheck_s
-        self._windows = {partition: Window(partition, *place) for partition, place in sorted(places.items())}
+        self._windows = {partition: Window(partition, *position) for partition, position in sorted(places.items())}
         self._order = list(self._windows)
         self._index = {partition: index for index, partition in enumerate(self._order)}
         # The partition to try first, which rotates with each take. It is derived from the positions, so that consumers
         # which create a feed for every record are fair too.
-        self._first = sum(window.offset for window in self._windows.values()) % max(1, len(self._order))
+        self._first_index = sum(window.offset for window in self._windows.values()) % max(1, len(self._order))
         self._reader.share(len(self._windows))
-        self._filled: deque[int] = deque()  # the partitions that had records at the last refresh
+        self._filled_partitions: deque[int] = deque()  # the partitions that had records at the last refresh
         self._recheck_at = 0.0
         self._redactions = RedactionWatch(topic)
-        self._held: dict[int, tuple[JjqError, dict[int, int]]] = {}  # see `hold`
-        self._raised: JjqError | None = None
+        self._postponed_errors: dict[int, tuple[JjqError, dict[int, int]]] = {}  # see `hold`
+        self._raised_error: JjqError | None = None
 
     def __repr__(self) -> str:
         return f"<Feed of {self._topic.name!r} at {self.places()}>"
 
-    def _grow(self) -> bool:
+    def _add_new_partitions(self) -> bool:
         """Adds the topic's new partitions. Returns whether there were any, or the handle has switched to a successor."""
-        if self._live:  # their followers have shown the topic's name and partitions
+        if self._live_partitions:  # their followers have shown the topic's name and partitions
             return False
         topic_id = self._topic.id
         self._topic.catch_up()  # before clearing the flag, so that a failure is retried
         self._reader.may_have_grown = False
-        known = len(self._windows)
-        if self._new_partitions and self._topic.partitions != known:
+        known_count = len(self._windows)
+        if self._new_partitions and self._topic.partitions != known_count:
             starts = dict.fromkeys(range(self._topic.partitions), (0, 0))
-            for partition, place in (starts if self._new_positions is None else self._new_positions()).items():
+            for partition, position in (starts if self._new_positions is None else self._new_positions()).items():
                 if partition not in self._windows:
-                    self._add(partition, place)
-        return len(self._windows) > known or self._topic.id != topic_id
+                    self._add_window(partition, position)
+        return len(self._windows) > known_count or self._topic.id != topic_id
 
-    def _add(self, partition: int, place: Place) -> None:
-        self._windows[partition] = Window(partition, *place)
+    def _add_window(self, partition: int, position: Place) -> None:
+        self._windows[partition] = Window(partition, *position)
         self._index[partition] = len(self._order)
         self._order.append(partition)
         self._reader.share(len(self._windows))
@@ -151,16 +151,16 @@ class Feed:
         window = self._windows[partition]
         return window.offset, window.lineage
 
-    def move(self, partition: int, place: Place) -> bool:
+    def move(self, partition: int, position: Place) -> bool:
         """Sets a partition's position, keeping any usable read-ahead. Returns whether the position changed."""
         window = self._windows.get(partition)
         if window is None:
-            self._add(partition, place)
+            self._add_window(partition, position)
             return True
-        if (window.offset, window.lineage) == place:
+        if (window.offset, window.lineage) == position:
             return False
-        self._held.pop(partition, None)
-        offset, lineage = place
+        self._postponed_errors.pop(partition, None)
+        offset, lineage = position
         if lineage != window.lineage or offset < window.offset:
             window.clear()
         while window.ready and window.ready[0].offset < offset:
@@ -172,45 +172,45 @@ class Feed:
         window.checked = False
         return True
 
-    def skip_to(self, partition: int, place: Place) -> None:
+    def skip_to(self, partition: int, position: Place) -> None:
         """Like `move`, but only forwards and only in a known partition."""
         window = self._windows.get(partition)
-        if window is not None and window.offset < place[0]:
-            self.move(partition, place)
+        if window is not None and window.offset < position[0]:
+            self.move(partition, position)
 
     def is_drained(self) -> bool:
         """Whether the feed holds no read-ahead and no postponed error."""
-        return not self._held and not any(each.has_records() for each in self._windows.values())
+        return not self._postponed_errors and not any(window.has_records() for window in self._windows.values())
 
-    def _follow(self, wait: Wait) -> bool:
+    def _fill_from_followers(self, wait: Wait) -> bool:
         """Fills the empty windows from their followers. Returns whether the feed is known to have nothing."""
         self._context.check_open()
         self._drop_redacted()
         topic = self._topic
         row = self._topic.row
         windows = self._windows.values()
-        if self._held or (self._new_partitions and len(windows) != row.partitions):
+        if self._postponed_errors or (self._new_partitions and len(windows) != row.partitions):
             return False
-        empty = [window for window in windows if not window.has_records()]
-        if not (is_quiet := 0 < len(empty) == len(windows)):
+        empty_windows = [window for window in windows if not window.has_records()]
+        if not (is_quiet := 0 < len(empty_windows) == len(windows)):
             if self.recheck_s:  # a refresh costs no more
                 return False
             dispatch_all()  # a busy consumer never sleeps, which is when notifications are read
-        positions = [(row, window.partition, window.offset, window.lineage) for window in empty]
+        positions = [(row, window.partition, window.offset, window.lineage) for window in empty_windows]
         for window, unread in zip(
-            empty, self._context.followers.unread(positions, wait, whole_topic=True), strict=True
+            empty_windows, self._context.followers.unread(positions, wait, whole_topic=True), strict=True
         ):
             if unread is None:
                 is_quiet = False
                 continue
-            self._live.add(window.partition)
+            self._live_partitions.add(window.partition)
             if unread.batches:
-                found = [
+                batches = [
                     live_records(topic, window.partition, batch, self._columns, shared=self._shared)
                     for batch in unread.batches
                 ]
-                self._reader.fill_with(window, found)
-                self._newest = found[-1]
+                self._reader.fill_with(window, batches)
+                self._newest_batch = batches[-1]
                 is_quiet = False
         return is_quiet
 
@@ -226,37 +226,41 @@ class Feed:
     def wake(self) -> None:
         """Reads enough for the next take and starts prefetching."""
         self._refresh({})
-        for partition in self._enough(deque(self._rotation()), MAX_INT, DECODE_ROWS, TAKE_BYTES):
+        for partition in self._load_next_partitions(deque(self._rotation()), MAX_INT, DECODE_ROWS, TAKE_BYTES):
             if self._windows[partition].wants_prefetch:
                 self._reader.prefetch(self._windows[partition])
 
     def sleep(self) -> None:
         """Frees the read-ahead and its cached segments."""
         self.forget()
-        self._held.clear()  # the errors may be out of date by the next read
+        self._postponed_errors.clear()  # the errors may be out of date by the next read
         self._reader.release()
 
     def waiting(self, wait: Wait | None = None) -> int | None:
         """The next partition in rotation that has a record, or None if all are at their ends."""
         try:
-            return None if wait and not self._has_next() and self._follow(wait) else self._waiting()
+            return (
+                None
+                if wait and not self._has_next() and self._fill_from_followers(wait)
+                else self._find_waiting_partition()
+            )
         finally:
-            self._live.clear()
+            self._live_partitions.clear()
 
     def _has_next(self) -> bool:
-        return bool(self._order and self._windows[self._order[self._first]].ready)
+        return bool(self._order and self._windows[self._order[self._first_index]].ready)
 
-    def _waiting(self) -> int | None:
+    def _find_waiting_partition(self) -> int | None:
         if self._reader.may_have_grown:
-            self._grow()
+            self._add_new_partitions()
         while True:
-            self._raise_held()
+            self._raise_postponed_error()
             self._refresh({})
-            found = next((partition for partition in self._rotation() if self._has(partition)), None)
-            if found is None:
-                self._raise_held(nothing_else=True)
-            if found is not None or not self._grow():
-                return found
+            next_partition = next((partition for partition in self._rotation() if self._load_window(partition)), None)
+            if next_partition is None:
+                self._raise_postponed_error(nothing_else=True)
+            if next_partition is not None or not self._add_new_partitions():
+                return next_partition
 
     def ready(self) -> int | None:
         """The next partition in rotation that has a decoded record, if any. After None, use `waiting`."""
@@ -270,56 +274,66 @@ class Feed:
         After None, the caller must use `waiting` or `take_many`. The cost does not depend on the number of partitions.
         """
         self._drop_redacted()
-        filled = self._filled
-        if filled and not self._held and time.monotonic() < self._recheck_at:
-            while filled:
-                if self._windows[partition := filled[0]].ready or self._has(partition):
-                    filled.rotate(-1)
+        filled_partitions = self._filled_partitions
+        if filled_partitions and not self._postponed_errors and time.monotonic() < self._recheck_at:
+            while filled_partitions:
+                if self._windows[partition := filled_partitions[0]].ready or self._load_window(partition):
+                    filled_partitions.rotate(-1)
                     return partition
-                filled.popleft()
+                filled_partitions.popleft()
         return None
 
-    def _refresh(self, ends: dict[int, int]) -> bool:
+    def _refresh(self, end_offsets: dict[int, int]) -> bool:
         """Refreshes the empty windows together. Returns whether there were any.
 
-        `ends` collects the ends that the caller has seen. A window that has reached its end is not checked again.
+        `end_offsets` collects the ends that the caller has seen. A window that has reached its end is not checked again.
         """
         self._drop_redacted()
         if not self.recheck_s:  # each window is checked when it is read
             return False
-        windows = [self._windows[partition] for partition in self._rotation() if partition not in self._held]
-        empty = [each for each in windows if not each.has_records() and each.offset < ends.get(each.partition, MAX_INT)]
-        filled = sum(each.has_records() for each in windows)
+        windows = [
+            self._windows[partition] for partition in self._rotation() if partition not in self._postponed_errors
+        ]
+        empty_windows = [
+            window
+            for window in windows
+            if not window.has_records() and window.offset < end_offsets.get(window.partition, MAX_INT)
+        ]
+        filled_count = sum(window.has_records() for window in windows)
         try:
-            ends |= self._reader.refresh(empty, filled) if empty else {}
+            end_offsets |= self._reader.refresh(empty_windows, filled_count) if empty_windows else {}
         except StoreError:
-            if not filled:
+            if not filled_count:
                 raise
-            empty = []  # the buffered records come first
-        self._filled = deque(each.partition for each in windows if each.has_records())
+            empty_windows = []  # the buffered records come first
+        self._filled_partitions = deque(window.partition for window in windows if window.has_records())
         self._recheck_at = time.monotonic() + self.recheck_s
-        return bool(empty)
+        return bool(empty_windows)
 
     def _rotation(self) -> list[int]:
-        order = self._order[self._first :] + self._order[: self._first]
-        live = self._live
-        return [each for each in order if each not in live or self._windows[each].ready] if live else order
+        order = self._order[self._first_index :] + self._order[: self._first_index]
+        live_partitions = self._live_partitions
+        return (
+            [partition for partition in order if partition not in live_partitions or self._windows[partition].ready]
+            if live_partitions
+            else order
+        )
 
-    def _after(self, partition: int) -> None:
-        self._first = (self._index[partition] + 1) % len(self._order)
+    def _rotate_past(self, partition: int) -> None:
+        self._first_index = (self._index[partition] + 1) % len(self._order)
 
     def has(self, partition: int) -> bool:
         """Whether a partition has a record. Read errors are held."""
         self._drop_redacted()
         if not self._windows[partition].has_records():
             self._refresh({})
-        return self._has(partition)
+        return self._load_window(partition)
 
-    def _has(self, partition: int, rows: int = DECODE_ROWS) -> bool:
+    def _load_window(self, partition: int, rows: int = DECODE_ROWS) -> bool:
         """Like `has`, without a refresh. `rows` is how many records the caller wants."""
-        if partition in self._held:
+        if partition in self._postponed_errors:
             return False
-        if partition in self._live:
+        if partition in self._live_partitions:
             return bool(self._windows[partition].ready)
         try:
             return self._reader.load(self._windows[partition], rows)
@@ -332,28 +346,32 @@ class Feed:
 
         Returns False if this error has just been raised after such a postponement.
         """
-        if error is self._raised:
-            self._raised = None
+        if error is self._raised_error:
+            self._raised_error = None
             return False
-        before: dict[int, int] = {}
-        others = [other for other in self._windows if other != partition]
+        end_offsets: dict[int, int] = {}
+        other_partitions = [other for other in self._windows if other != partition]
         with contextlib.suppress(JjqError):  # reading those partitions will report it
-            reader = log_reader(self._topic).pinned(OffsetRange(other, 0, 0) for other in others)
-            for other in others:
+            reader = log_reader(self._topic).pinned(OffsetRange(other, 0, 0) for other in other_partitions)
+            for other in other_partitions:
                 with contextlib.suppress(JjqError):
-                    before[other] = reader.offsets(other).end
-        self._held[partition] = error.with_traceback(None), before  # a traceback would keep the caller alive
+                    end_offsets[other] = reader.offsets(other).end
+        self._postponed_errors[partition] = (
+            error.with_traceback(None),
+            end_offsets,
+        )  # a traceback would keep the caller alive
         return True
 
-    def _raise_held(self, *, nothing_else: bool = False) -> None:
+    def _raise_postponed_error(self, *, nothing_else: bool = False) -> None:
         """Raises the first held error that is due."""
-        for partition, (error, before) in self._held.items():
+        for partition, (error, end_offsets) in self._postponed_errors.items():
             if nothing_else or all(
-                other in self._held or self._windows[other].offset >= end for other, end in before.items()
+                other in self._postponed_errors or self._windows[other].offset >= end
+                for other, end in end_offsets.items()
             ):
-                del self._held[partition]
-                self._after(partition)
-                self._raised = error if isinstance(error, DataLoss) else None
+                del self._postponed_errors[partition]
+                self._rotate_past(partition)
+                self._raised_error = error if isinstance(error, DataLoss) else None
                 raise error
 
     def head(self, partition: int) -> Record:
@@ -370,7 +388,7 @@ class Feed:
             window.end_charge()
         if window.wants_prefetch:
             self._reader.prefetch(window)
-        self._after(partition)
+        self._rotate_past(partition)
         return record
 
     def take_many(self, most: int, most_bytes: int = TAKE_BYTES, wait: Wait | None = None) -> list[Record]:
@@ -378,101 +396,115 @@ class Feed:
 
         It stops at the first record that does not fit, but always takes at least one if there is any.
         """
-        begun: dict[int, int] = {}
+        start_offsets: dict[int, int] = {}
         try:
             try:
-                if wait and not (most == 1 and self._has_next()) and self._follow(wait):
+                if wait and not (most == 1 and self._has_next()) and self._fill_from_followers(wait):
                     return []
-                taken = self._take_many(most, most_bytes, begun)
-                newest = self._newest
-                is_batch = newest and len(taken) == len(newest) and all(map(operator.is_, taken, newest))
-                return newest if newest and is_batch and self._shared else taken
+                records = self._take_many(most, most_bytes, start_offsets)
+                newest_batch = self._newest_batch
+                is_batch = (
+                    newest_batch and len(records) == len(newest_batch) and all(map(operator.is_, records, newest_batch))
+                )
+                return newest_batch if newest_batch and is_batch and self._shared else records
             finally:
-                self._newest = None
-                self._live.clear()
+                self._newest_batch = None
+                self._live_partitions.clear()
         except JjqError:
             raise
         except BaseException:  # after an interrupt the caller gets nothing, so rewind
-            for partition, position in begun.items():
+            for partition, position in start_offsets.items():
                 self._windows[partition].offset = position
                 self.forget(partition)
             raise
 
-    def _take_many(self, most: int, most_bytes: int, begun: dict[int, int]) -> list[Record]:
-        """`begun` collects the positions before the take."""
-        if checked := self._reader.may_have_grown:  # one query for each take is enough
-            self._grow()
-        self._raise_held()
-        even = -(-most // max(1, len(self._order)))
-        taken: list[Record] = []
-        budget = _ByteBudget(most_bytes)
-        ends: dict[int, int] = {}
+    def _take_many(self, max_records: int, max_bytes: int, start_offsets: dict[int, int]) -> list[Record]:
+        """`start_offsets` collects the positions before the take."""
+        if has_checked := self._reader.may_have_grown:  # one query for each take is enough
+            self._add_new_partitions()
+        self._raise_postponed_error()
+        even_share = -(-max_records // max(1, len(self._order)))
+        records: list[Record] = []
+        budget = _ByteBudget(max_bytes)
+        end_offsets: dict[int, int] = {}
         try:
-            self._refresh(ends)
+            self._refresh(end_offsets)
             while True:
-                before, unseen = len(taken), deque(self._rotation())
-                while unseen and len(taken) < most and not budget.is_full():
-                    live = self._enough(unseen, most - len(taken), even, budget.left)
-                    begun |= {each: self._windows[each].offset for each in live if each not in begun}
-                    self._take_evenly(taken, live, most, budget)
-                if len(taken) in (before, most) or budget.is_full() or not self._refresh(ends):
+                count_before, candidates = len(records), deque(self._rotation())
+                while candidates and len(records) < max_records and not budget.is_full():
+                    partitions = self._load_next_partitions(
+                        candidates, max_records - len(records), even_share, budget.left
+                    )
+                    start_offsets |= {
+                        partition: self._windows[partition].offset
+                        for partition in partitions
+                        if partition not in start_offsets
+                    }
+                    self._take_evenly(records, partitions, max_records, budget)
+                if len(records) in (count_before, max_records) or budget.is_full() or not self._refresh(end_offsets):
                     break
         except JjqError:
-            if not taken:
+            if not records:
                 raise
-            return taken  # they have left their windows; the error recurs on the next call
-        if not taken:
-            self._raise_held(nothing_else=True)
-        return taken if taken or checked or not self._grow() else self._take_many(most, most_bytes, begun)
+            return records  # they have left their windows; the error recurs on the next call
+        if not records:
+            self._raise_postponed_error(nothing_else=True)
+        return (
+            records
+            if records or has_checked or not self._add_new_partitions()
+            else self._take_many(max_records, max_bytes, start_offsets)
+        )
 
-    def _take_evenly(self, taken: list[Record], live: list[int], most: int, budget: _ByteBudget) -> None:
-        while live and len(taken) < most and not budget.is_full():
-            share = -(-(most - len(taken)) // len(live))
-            for partition in list(live):
-                if not self._take_into(taken, partition, min(share, most - len(taken)), budget):
-                    live.remove(partition)
+    def _take_evenly(self, records: list[Record], partitions: list[int], max_records: int, budget: _ByteBudget) -> None:
+        while partitions and len(records) < max_records and not budget.is_full():
+            share = -(-(max_records - len(records)) // len(partitions))
+            for partition in list(partitions):
+                if not self._take_into(records, partition, min(share, max_records - len(records)), budget):
+                    partitions.remove(partition)
                 if budget.is_full():
                     break
 
-    def _enough(self, unseen: deque[int], most: int, rows: int, most_bytes: int) -> list[int]:
-        """Loads the next partitions that have records, stopping at `most` partitions or `most_bytes` in memory."""
-        found: list[int] = []
-        held = 0
-        while unseen and (not found or (len(found) < most and held < most_bytes)):
-            partition = unseen.popleft()
-            if self._has(partition, rows):
-                found.append(partition)
-                held += self._windows[partition].bytes
-        return found
+    def _load_next_partitions(
+        self, candidates: deque[int], max_partitions: int, rows: int, max_bytes: int
+    ) -> list[int]:
+        """Loads the next partitions that have records, stopping at `max_partitions` partitions or `max_bytes` in memory."""
+        partitions: list[int] = []
+        buffered_bytes = 0
+        while candidates and (not partitions or (len(partitions) < max_partitions and buffered_bytes < max_bytes)):
+            partition = candidates.popleft()
+            if self._load_window(partition, rows):
+                partitions.append(partition)
+                buffered_bytes += self._windows[partition].bytes
+        return partitions
 
-    def _take_into(self, taken: list[Record], partition: int, count: int, budget: _ByteBudget) -> bool:
+    def _take_into(self, records: list[Record], partition: int, count: int, budget: _ByteBudget) -> bool:
         """Returns False at the end of the partition."""
         window = self._windows[partition]
-        while count and self._has(partition, count):
-            part = budget.fitting(taken, window, min(count, len(window.ready)))
-            if not part:
-                self._keep_some(window)
+        while count and self._load_window(partition, count):
+            fit_count = budget.fitting(records, window, min(count, len(window.ready)))
+            if not fit_count:
+                self._clear_if_over_budget(window)
                 return True
-            if part == len(window.ready):
-                taken += window.ready
+            if fit_count == len(window.ready):
+                records += window.ready
                 window.ready.clear()
             else:
-                taken += [window.ready.popleft() for _ in range(part)]
+                records += [window.ready.popleft() for _ in range(fit_count)]
                 window.at_end = False  # the log may grow before the rest is taken
-            window.offset = taken[-1].offset + 1
+            window.offset = records[-1].offset + 1
             window.end_charge()
             if window.wants_prefetch:
                 self._reader.prefetch(window)
-            self._after(partition)
-            count -= part
+            self._rotate_past(partition)
+            count -= fit_count
             # Skip a second read at the end of the log, which would double the latency of a wake-up.
             if window.at_end and not window.ready:
                 return False
         return not count
 
-    def _keep_some(self, window: Window) -> None:
+    def _clear_if_over_budget(self, window: Window) -> None:
         """Keeps a window's records for the next take, unless too much is already buffered."""
-        if sum(each.bytes for each in self._windows.values() if each.ready) > _LARGE_BYTES:
+        if sum(other.bytes for other in self._windows.values() if other.ready) > _LARGE_BYTES:
             window.clear()
 
 
@@ -485,12 +517,12 @@ def follow(
     new_partitions: bool = True,
 ) -> Iterator[list[Record]]:
     """See `Store.follow`. With `new_partitions`, added partitions are read from their start."""
-    feed = Feed(topic, places, columns, new_partitions=new_partitions)
+    fetcher = Feed(topic, places, columns, new_partitions=new_partitions)
     listener = context.listen(lambda: [topic])
     try:
         while True:
-            found = wait_for_records(lambda wait: feed.take_many(_FOLLOW_ROWS, wait=wait), None, listener)
-            assert found is not None
-            yield found
+            records = wait_for_records(lambda wait: fetcher.take_many(_FOLLOW_ROWS, wait=wait), None, listener)
+            assert records is not None
+            yield records
     finally:
         listener.close()

@@ -26,17 +26,19 @@ def find_all(context: Context, topics: Collection[str] | None) -> list[GroupInfo
     states = catalog.states()
     offsets = catalog.all_offsets()
     groups = {name: (states.get(name, GroupState()), offsets.get(name, [])) for name in names}
-    used = {topic for state, committed in groups.values() for topic in _topics(state, committed)}
+    used_topics = {topic for state, commits in groups.values() for topic in _topics_of_group(state, commits)}
     if topics is not None:
-        used = used.intersection(topics)
-    current = _offsets(context, used)
-    found = [_describe(context, name, state, committed, current) for name, (state, committed) in groups.items()]
-    _add_bases(context, found, current)
-    _discount_moved(context, found)
+        used_topics = used_topics.intersection(topics)
+    topic_offsets = _read_topic_offsets(context, used_topics)
+    descriptions = [
+        _describe_group(context, name, state, commits, topic_offsets) for name, (state, commits) in groups.items()
+    ]
+    _add_bases(context, descriptions, topic_offsets)
+    _discount_moved(context, descriptions)
     if topics is None:
-        return found
-    limited = [group.limited_to(topics) for group in found]
-    return [group for group in limited if group.topics]
+        return descriptions
+    limited_groups = [group.limited_to(topics) for group in descriptions]
+    return [group for group in limited_groups if group.topics]
 
 
 def find(context: Context, name: str) -> GroupInfo:
@@ -45,11 +47,11 @@ def find(context: Context, name: str) -> GroupInfo:
         raise not_found(name)
     state = catalog.state(name)
     offsets = catalog.offsets(name)
-    current = _offsets(context, _topics(state, offsets))
-    found = _describe(context, name, state, offsets, current)
-    _add_bases(context, [found], current)
-    _discount_moved(context, [found])
-    return found
+    topic_offsets = _read_topic_offsets(context, _topics_of_group(state, offsets))
+    group = _describe_group(context, name, state, offsets, topic_offsets)
+    _add_bases(context, [group], topic_offsets)
+    _discount_moved(context, [group])
+    return group
 
 
 def reset(context: Context, name: str, start: Any, topic: str | None, create: bool) -> GroupInfo:
@@ -59,10 +61,12 @@ def reset(context: Context, name: str, start: Any, topic: str | None, create: bo
     if not names or (isinstance(start, Mapping) and len(names) > 1):
         raise InvalidArgument(f"group {name!r} has {len(names)} topics; name the one to reset")
     offsets = []
-    for each in (find_topic(context, each) for each in names):
-        places = resolve_positions(each, start, "error", with_base=True)
-        chosen = start if isinstance(start, Mapping) else places
-        offsets += [GroupOffset(each.id, each.name, partition, *places[partition], b"") for partition in chosen]
+    for handle in (find_topic(context, topic_name) for topic_name in names):
+        positions = resolve_positions(handle, start, "error", with_base=True)
+        partitions = start if isinstance(start, Mapping) else positions
+        offsets += [
+            GroupOffset(handle.id, handle.name, partition, *positions[partition], b"") for partition in partitions
+        ]
     context.catalog.groups.reset(name, offsets, create=create)
     return find(context, name)
 
@@ -75,42 +79,42 @@ def delete(context: Context, name: str, topic: str | None) -> None:
         raise not_found(name)
 
 
-def _topics(state: GroupState, offsets: list[GroupOffset]) -> set[str]:
-    return state.topics | {each.topic for each in offsets}
+def _topics_of_group(state: GroupState, offsets: list[GroupOffset]) -> set[str]:
+    return state.topics | {offset.topic for offset in offsets}
 
 
-def _offsets(context: Context, topics: set[str]) -> dict[str, TopicOffsets | None]:
+def _read_topic_offsets(context: Context, topics: set[str]) -> dict[str, TopicOffsets | None]:
     """Those of the topics that exist, with None for a damaged one."""
     try:
         return dict(context.storage.topics.offsets(sorted(topics), None)) if topics else {}
     except DamagedSegment:
         if len(topics) == 1:
             return dict.fromkeys(topics)
-        return {name: found for each in topics for name, found in _offsets(context, {each}).items()}
+        return {name: offsets for topic in topics for name, offsets in _read_topic_offsets(context, {topic}).items()}
 
 
-def _add_bases(context: Context, groups: list[GroupInfo], current: dict[str, TopicOffsets | None]) -> None:
+def _add_bases(context: Context, groups: list[GroupInfo], topic_offsets: dict[str, TopicOffsets | None]) -> None:
     """Corrects the counts of groups that are behind the start of a log: the rows of its base are lag, not loss."""
-    behind = []
+    lags_before_start = []
     for group in groups:
         for index, lag in enumerate(group.partitions):
-            topic = current[lag.topic]
+            topic = topic_offsets[lag.topic]
             if topic and (lag.position or 0) < topic.partitions[lag.partition].start:
-                behind.append((group, index, topic.id))
-    if not behind:
+                lags_before_start.append((group, index, topic.id))
+    if not lags_before_start:
         return
-    topic_ids = {topic_id for _, _, topic_id in behind}
+    topic_ids = {topic_id for _, _, topic_id in lags_before_start}
     only_topic = topic_ids.pop() if len(topic_ids) == 1 else None
     bases = {(base.topic_id, base.partition): base for base in context.catalog.snapshots.bases(only_topic)}
-    with_base = []
+    lags_with_base = []
     positions = []
-    for group, index, topic_id in behind:
+    for group, index, topic_id in lags_before_start:
         lag = group.partitions[index]
         if base := bases.get((topic_id, lag.partition)):
-            with_base.append((group, index, base))
+            lags_with_base.append((group, index, base))
             positions.append((lag.topic, base, lag.position or 0))
     counts = unread_rows(context, positions)
-    for (group, index, base), base_rows in zip(with_base, counts, strict=True):
+    for (group, index, base), base_rows in zip(lags_with_base, counts, strict=True):
         lag = group.partitions[index]
         lost = 0 if lag.position is None else max(base.start - lag.position, 0)
         log_records = max(lag.end - base.end, 0)
@@ -125,53 +129,61 @@ def _discount_moved(context: Context, groups: list[GroupInfo]) -> None:
     for group in groups:
         for index, lag in enumerate(group.partitions):
             if lag.lost and lag.position is not None and lag.topic in topics:
-                unused = translate(topics[lag.topic], None, lag.partition, lag.position).offset - lag.position
-                group.partitions[index] = replace(lag, lost=max(lag.lost - unused, 0))
+                unused_offsets = translate(topics[lag.topic], None, lag.partition, lag.position).offset - lag.position
+                group.partitions[index] = replace(lag, lost=max(lag.lost - unused_offsets, 0))
 
 
-def _describe(
-    context: Context, name: str, state: GroupState, offsets: list[GroupOffset], current: dict[str, TopicOffsets | None]
+def _describe_group(
+    context: Context,
+    name: str,
+    state: GroupState,
+    offsets: list[GroupOffset],
+    topic_offsets: dict[str, TopicOffsets | None],
 ) -> GroupInfo:
-    """Describes a group's members and its lag. `current` has None for a damaged topic."""
-    topics = sorted(_topics(state, offsets))
+    """Describes a group's members and its lag. `topic_offsets` has None for a damaged topic."""
+    topics = sorted(_topics_of_group(state, offsets))
     membership = state.membership
-    stable = membership is not None and membership.state == "Stable"
+    is_stable = membership is not None and membership.state == "Stable"
     protocol = None if membership is None else membership.kind
-    reading = stable or protocol == "consumer"
+    is_reading = is_stable or protocol == "consumer"
     members = []
     owners = {}
     for member in state.members:
-        assigned = member.partitions if reading else {}
+        assignment = member.partitions if is_reading else {}
         members.append(
-            GroupMember(member.id, member.instance_id, member.client_id, member.host, member.topics, assigned)
+            GroupMember(member.id, member.instance_id, member.client_id, member.host, member.topics, assignment)
         )
-        for topic_name, numbers in assigned.items():
+        for topic_name, numbers in assignment.items():
             for number in numbers:
                 owners[topic_name, number] = member.id
-    committed = {(stored.topic_id, stored.partition): stored for stored in offsets if stored.offset >= 0}
+    commits = {(commit.topic_id, commit.partition): commit for commit in offsets if commit.offset >= 0}
 
-    def partition(topic: TopicOffsets, bounds: PartitionOffsets) -> GroupPartition:
-        stored = committed.get((topic.id, bounds.partition))
-        position = None if stored is None else stored.offset
-        if stored is not None and stored.lineage != bounds.lineage:
-            reused = context.reader(topic.id, topic.name).check_lineage(bounds.partition, stored.offset, stored.lineage)
-            if reused is not None:
-                position = reused
-        first = bounds.start if position is None else position
-        records = max(bounds.end - max(first, bounds.start), 0)
-        lost = max(bounds.start - first, 0)
+    def describe_partition(topic: TopicOffsets, bounds: PartitionOffsets) -> GroupPartition:
+        commit = commits.get((topic.id, bounds.partition))
+        position = None if commit is None else commit.offset
+        if commit is not None and commit.lineage != bounds.lineage:
+            reused_offset = context.reader(topic.id, topic.name).check_lineage(
+                bounds.partition, commit.offset, commit.lineage
+            )
+            if reused_offset is not None:
+                position = reused_offset
+        first_offset = bounds.start if position is None else position
+        records = max(bounds.end - max(first_offset, bounds.start), 0)
+        lost = max(bounds.start - first_offset, 0)
         owner = owners.get((topic.name, bounds.partition))
         return GroupPartition(topic.name, bounds.partition, position, bounds.end, records, lost, owner)
 
     if membership is None:
         status = "empty"
-    elif stable:
+    elif is_stable:
         status = "stable"
     else:
         status = "rebalancing"
     partitions = []
     for topic_name in topics:
-        if found := current.get(topic_name):
-            partitions += [partition(found, bounds) for bounds in found.partitions]
-    damaged = [topic_name for topic_name in topics if topic_name in current and current[topic_name] is None]
-    return GroupInfo(name, status, state.used_at, topics, members, partitions, damaged, protocol)
+        if topic := topic_offsets.get(topic_name):
+            partitions += [describe_partition(topic, bounds) for bounds in topic.partitions]
+    damaged_topics = [
+        topic_name for topic_name in topics if topic_name in topic_offsets and topic_offsets[topic_name] is None
+    ]
+    return GroupInfo(name, status, state.used_at, topics, members, partitions, damaged_topics, protocol)

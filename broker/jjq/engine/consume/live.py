@@ -28,12 +28,16 @@ def live_records(
 
     def decode() -> LiveRecords:
         is_raw = topic.schema is None and columns is None
-        if columns is None and (found := batch.values(topic.schema_version)):
-            stamps, keys, headers, *own = found
-            values = own[0] if is_raw else map(dict, map(zip, repeat(batch.codec.types), zip(*own, strict=True)))
-            return LiveRecords(plain_records(topic.name, partition, batch.base, stamps, keys, values, headers))
-        user = topic.select(topic._with_deleted(columns))
-        return LiveRecords(to_records(topic.name, batch.columns(topic.name, partition, user, METADATA), is_raw))
+        if columns is None and (all_columns := batch.values(topic.schema_version)):
+            timestamps, keys, headers, *user_columns = all_columns
+            values = (
+                user_columns[0]
+                if is_raw
+                else map(dict, map(zip, repeat(batch.codec.types), zip(*user_columns, strict=True)))
+            )
+            return LiveRecords(plain_records(topic.name, partition, batch.base, timestamps, keys, values, headers))
+        user_schema = topic.select(topic._with_deleted(columns))
+        return LiveRecords(to_records(topic.name, batch.columns(topic.name, partition, user_schema, METADATA), is_raw))
 
     if not shared or columns is not None:
         return decode()

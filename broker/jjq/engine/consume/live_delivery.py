@@ -15,7 +15,7 @@ from jjq.storage.following.waiting import Waiting
 from jjq.system.notification import Listener
 
 
-class _Ended(Exception):
+class _LiveDeliveryEnded(Exception):
     """The consumer needs an ordinary read."""
 
 
@@ -31,24 +31,24 @@ def take_live(followers: Followers, topic: Topic, listener: Listener, credit: Cr
         return None
 
     def attempt(wait: Wait) -> list[LiveRecords]:
-        found = []
-        most = credit.most
-        most_bytes = credit.most_bytes
-        followed = followers.unread(positions, wait, whole_topic=True)
+        batches = []
+        remaining_records = credit.most
+        remaining_bytes = credit.most_bytes
+        tails = followers.unread(positions, wait, whole_topic=True)
         if listener.changes != credit.epoch or listener.is_closed or not listener.is_notified:
-            raise _Ended
-        for unread, (_, partition, offset, _) in zip(followed, positions, strict=True):
+            raise _LiveDeliveryEnded
+        for unread, (_, partition, offset, _) in zip(tails, positions, strict=True):
             # An ordinary read shares the limits fairly among the partitions.
-            if unread is None or (most := most - (unread.offsets.end - offset)) < 0:
-                raise _Ended
+            if unread is None or (remaining_records := remaining_records - (unread.offsets.end - offset)) < 0:
+                raise _LiveDeliveryEnded
             for batch in unread.batches:
                 records = live_records(topic, partition, batch, None, shared=True)
-                found.append(records if offset <= batch.base else LiveRecords(records[offset - batch.base :]))
-                if (most_bytes := most_bytes - found[-1].size) < 0:
-                    raise _Ended
-        return found
+                batches.append(records if offset <= batch.base else LiveRecords(records[offset - batch.base :]))
+                if (remaining_bytes := remaining_bytes - batches[-1].size) < 0:
+                    raise _LiveDeliveryEnded
+        return batches
 
     try:
         return Waiting(listener, credit.seconds).until(attempt, lambda: followers.watch.poll_s, is_armed=True)
-    except _Ended:
+    except _LiveDeliveryEnded:
         return None

@@ -27,7 +27,7 @@ _subscriptions: weakref.WeakSet[EnginePubSub] = weakref.WeakSet()
 
 
 @dataclass(slots=True)
-class _Reading:
+class _TopicReading:
     """One topic that a subscription follows, for its name, for patterns, or for both."""
 
     topic: Topic
@@ -42,20 +42,23 @@ class EnginePubSub(PubSub):
     def __init__(self, context: Context, **settings: Any) -> None:
         super().__init__(context, **settings)
         self._context = context
-        self._readings: dict[str, _Reading] = {}  # by topic ID
-        self._left: dict[str, tuple[TopicRow, dict[int, Place]]] = {}  # by name, topics that may have a successor
+        self._readings: dict[str, _TopicReading] = {}  # by topic ID
+        self._departures: dict[str, tuple[TopicRow, dict[int, Place]]] = {}  # by name, topics that may have a successor
         self._registration = context.coordinator.registration()
-        self._first = 0  # the index of the topic to try first; rotates for fairness
+        self._first_index = 0  # the index of the topic to try first; rotates for fairness
         self._catalog_seen: tuple[tuple[str, str], ...] = ()
-        self._inherited = False  # forked from a parent process and not yet used in this one
+        self._is_inherited = False  # forked from a parent process and not yet used in this one
         self._renew_locks()
         _subscriptions.add(self)
 
     def _renew_locks(self) -> None:
         self._mutex = threading.RLock()
-        self._listed = -1, 0.0  # the listener's `other_wakes` at the last check of the topics, and when that expires
+        self._last_listing = (
+            -1,
+            0.0,
+        )  # the listener's `other_wakes` at the last check of the topics, and when that expires
         self._listener = self._context.listen(
-            lambda: [each.topic for each in list(self._readings.values())], topic_list=True
+            lambda: [reading.topic for reading in list(self._readings.values())], topic_list=True
         )
 
     @property
@@ -67,13 +70,13 @@ class EnginePubSub(PubSub):
             self._names.discard(name)
         elif kind == "punsubscribe":
             self._patterns.pop(name, None)
-        self._follow_topics()  # new topics that match the existing interest must be read from their start
+        self._update_readings()  # new topics that match the existing interest must be read from their start
         if kind == "subscribe":
             self._names.add(name)
         elif kind == "psubscribe":
             self._patterns[name] = glob(name)
         if kind in ("subscribe", "psubscribe"):
-            self._begin()
+            self._start_and_announce()
         elif self.subscribed:
             self._registration.announce(self._names, self._patterns)
         else:
@@ -84,62 +87,62 @@ class EnginePubSub(PubSub):
         self._listener.wake()
 
     def _get_message(self, seconds: float | None) -> Message | None:
-        return wait_for_records(self._next, seconds, self._listener)
+        return wait_for_records(self._next_message, seconds, self._listener)
 
     async def _prefetch(self) -> None:
         await Waiting(self._listener).until_in_thread(lambda wait: self._has_message(wait) or not self.subscribed)
 
-    def _begin(self) -> None:
+    def _start_and_announce(self) -> None:
         """Takes positions before announcing, so that every message that `publish` counts is delivered."""
-        self._follow_topics(joining=True)
+        self._update_readings(joining=True)
         self._registration.announce(self._names, self._patterns)
 
-    def _follow_topics(self, joining: bool = False) -> None:
+    def _update_readings(self, joining: bool = False) -> None:
         """Updates the feeds. New topics are read from their start, or from their end if the interest is new."""
         topics = all_topics(self._context)
-        missed = set()
-        known = dict(self._catalog_seen)
-        names = {each.id: each.name for each in topics.values()}
+        missed_names = set()
+        previous_names = dict(self._catalog_seen)
+        names = {topic.id: topic.name for topic in topics.values()}
         for topic_id in [
-            topic_id for topic_id, each in self._readings.items() if names.get(topic_id) != each.topic.name
+            topic_id for topic_id, reading in self._readings.items() if names.get(topic_id) != reading.topic.name
         ]:
-            self._leave(topic_id)
+            self._leave_topic(topic_id)
         for topic_id, topic in topics.items():
-            named = topic.name in self._names
+            is_named = topic.name in self._names
             patterns = [pattern for pattern, regex in self._patterns.items() if regex.match(topic.name)]
             reading = self._readings.get(topic_id)
-            if not named and not patterns:
+            if not is_named and not patterns:
                 if reading is not None:
-                    self._leave(topic_id)
+                    self._leave_topic(topic_id)
                 continue
             if reading is None:
-                fresh = not joining and known.get(topic_id) != topic.name
+                is_new = not joining and previous_names.get(topic_id) != topic.name
                 with contextlib.suppress(TopicDeleted):
                     holder = ephemeral.Holder(self._context, topic) if topic.config.ephemeral else None
-                    places = self._first_places(topic, fresh)
-                    self._readings[topic_id] = reading = _Reading(topic, Feed(topic, places), holder)
+                    positions = self._start_positions(topic, is_new)
+                    self._readings[topic_id] = reading = _TopicReading(topic, Feed(topic, positions), holder)
             if reading is not None:
-                reading.named = named
+                reading.named = is_named
                 reading.patterns = patterns
             else:  # it may have been corrected again
-                missed.add(topic.name)
+                missed_names.add(topic.name)
         self._catalog_seen = tuple(names.items())
-        self._left = {name: left for name, left in self._left.items() if name in missed}
+        self._departures = {name: departure for name, departure in self._departures.items() if name in missed_names}
 
-    def _first_places(self, topic: Topic, is_new: bool) -> dict[int, Place]:
+    def _start_positions(self, topic: Topic, is_new: bool) -> dict[int, Place]:
         offsets = topic.offsets()
-        left = self._left.get(topic.name)
-        if left and topic.row.continues(left[0]):
-            return resumed(topic.row, offsets, *left)
-        return {at.partition: (at.start if is_new else at.end, at.lineage) for at in offsets}
+        departure = self._departures.get(topic.name)
+        if departure and topic.row.continues(departure[0]):
+            return resumed(topic.row, offsets, *departure)
+        return {bounds.partition: (bounds.start if is_new else bounds.end, bounds.lineage) for bounds in offsets}
 
-    def _leave(self, topic_id: str) -> None:
+    def _leave_topic(self, topic_id: str) -> None:
         reading = self._readings.pop(topic_id)
-        self._left[reading.topic.name] = reading.topic.row, reading.feed.places()
+        self._departures[reading.topic.name] = reading.topic.row, reading.feed.places()
         if reading.holder is not None:
             reading.holder.release()
 
-    def _next(self, wait: Wait | None = None) -> Message | None:
+    def _next_message(self, wait: Wait | None = None) -> Message | None:
         with self._mutex:
             return self._waiting.popleft() if self._has_message(wait) else None
 
@@ -152,11 +155,11 @@ class EnginePubSub(PubSub):
     def _buffer_next(self, wait: Wait | None = None) -> Message | None:
         if not self.subscribed:
             return None
-        if self._take(wait):
+        if self._buffer_record(wait):
             return self._waiting[-1]
         if self._have_topics_changed(wait):
-            self._follow_topics()
-            if self._take(wait):
+            self._update_readings()
+            if self._buffer_record(wait):
                 return self._waiting[-1]
             self._listener.wake()  # the caller must rearm the listener to include the new topics
         return None
@@ -167,25 +170,25 @@ class EnginePubSub(PubSub):
         followers = self._context.followers
         wakes = listener.other_wakes
         now = time.monotonic()
-        if wait is not None and not wait.is_last and wakes == self._listed[0] and now < self._listed[1]:
+        if wait is not None and not wait.is_last and wakes == self._last_listing[0] and now < self._last_listing[1]:
             return False
         is_armed = listener.is_notified and followers.has_reader(listener)
         has_changed = tuple(self._context.catalog.topic_ids().items()) != self._catalog_seen
-        self._listed = wakes if is_armed and not has_changed else -1, now + followers.watch.poll_s
+        self._last_listing = wakes if is_armed and not has_changed else -1, now + followers.watch.poll_s
         return has_changed
 
-    def _take(self, wait: Wait | None) -> bool:
+    def _buffer_record(self, wait: Wait | None) -> bool:
         """Buffers the next record of some topic, as one message for each match."""
         readings = list(self._readings.values())
         now = time.monotonic()
-        order = [(self._first + step) % len(readings) for step in range(len(readings))]
+        order = [(self._first_index + step) % len(readings) for step in range(len(readings))]
         order.sort(key=lambda index: readings[index].idle_until > now)
         for index in order:
             reading = readings[index]
             try:
-                partition = self._waiting_in(reading, wait)
+                partition = self._find_waiting_partition(reading, wait)
             except TopicDeleted:
-                self._leave(reading.topic.id)
+                self._leave_topic(reading.topic.id)
                 continue
             reading.idle_until = time.monotonic() + reading.feed.recheck_s if partition is None else 0.0
             if partition is None:
@@ -195,15 +198,15 @@ class EnginePubSub(PubSub):
             if reading.named:
                 self._waiting.append(self._message("message", None, channel, record.value))
             self._waiting.extend(
-                self._message("pmessage", each.encode(), channel, record.value) for each in reading.patterns
+                self._message("pmessage", pattern.encode(), channel, record.value) for pattern in reading.patterns
             )
-            self._first = index + 1
+            self._first_index = index + 1
             if reading.holder is not None:  # after buffering, because this can fail
                 reading.holder.at({partition: record.offset + 1})
             return True
         return False
 
-    def _waiting_in(self, reading: _Reading, wait: Wait | None) -> int | None:
+    def _find_waiting_partition(self, reading: _TopicReading, wait: Wait | None) -> int | None:
         """A partition with a record, if any. Skips and counts records that a bounded topic has dropped."""
         while True:
             try:
@@ -220,19 +223,19 @@ class EnginePubSub(PubSub):
                 return
             self._closed = True
             with contextlib.suppress(JjqError):
-                if not self._inherited:
-                    self._follow_topics()  # so that recently created ephemeral topics are released too
-            with contextlib.ExitStack() as rest:  # runs in reverse order, and continues after a failure
+                if not self._is_inherited:
+                    self._update_readings()  # so that recently created ephemeral topics are released too
+            with contextlib.ExitStack() as cleanup:  # runs in reverse order, and continues after a failure
                 for topic_id in list(self._readings):
-                    rest.callback(self._leave, topic_id)
-                rest.callback(self._registration.withdraw)  # first, or it would keep the topics alive
+                    cleanup.callback(self._leave_topic, topic_id)
+                cleanup.callback(self._registration.withdraw)  # first, or it would keep the topics alive
             super().close()
 
     def _check_open(self, write: bool = False) -> None:
         super()._check_open(write)
-        if self._inherited:
-            self._inherited = False
-            self._begin()
+        if self._is_inherited:
+            self._is_inherited = False
+            self._start_and_announce()
 
     def _after_fork(self) -> None:
         """The parent keeps the subscription. On first use, the child gets its own with the same names and patterns."""
@@ -243,12 +246,12 @@ class EnginePubSub(PubSub):
                 reading.holder.forget()
         self._readings.clear()
         self._waiting.clear()
-        self._inherited = self.subscribed and not self._closed
+        self._is_inherited = self.subscribed and not self._closed
 
 
 def _after_fork_in_child() -> None:
-    for each in list(_subscriptions):
-        each._after_fork()
+    for subscription in list(_subscriptions):
+        subscription._after_fork()
 
 
 register_at_fork(after_in_child=_after_fork_in_child)

@@ -41,13 +41,13 @@ class EngineSubscriber(Subscriber):
         super().__init__(context, topic, row)
         self._context = context
         self._lock: Lock | None = None
-        self._pinned: int | None = None  # the partition that peek showed, for the next pop
+        self._peeked_partition: int | None = None  # the partition that peek showed, for the next pop
         self._popping: Feed | None = None
         self._polling: Feed | None = None
-        self._polled: dict[int, Place] = {}  # the last committed polling position
+        self._committed_positions: dict[int, Place] = {}  # the last committed polling position
         self._recheck_at = 0.0  # when `_polling` is next compared with the cursor
         self.seeks = 0  # the subscriber's count of seeks, as known to `_polling`
-        self._fenced = False  # `_polling` predates another handle's seek or takeover, and must not be committed
+        self._is_fenced = False  # `_polling` predates another handle's seek or takeover, and must not be committed
         self._listener = context.listen(lambda: [topic])
         self.shares_records = False  # set by a broker, which never modifies them
         self._cursor_checks: dict[bool, tuple[int, float]] = {}  # see `_must_check_cursor`
@@ -66,8 +66,8 @@ class EngineSubscriber(Subscriber):
         """Whether an attempt that found nothing must look for a seek or a deletion. Both notify the listener."""
         changes = self._listener.changes
         now = time.monotonic()
-        seen, due_at = self._cursor_checks.get(pops, (-1, 0.0))
-        if wait is not None and not wait.is_last and seen == changes and now < due_at:
+        seen_changes, due_at = self._cursor_checks.get(pops, (-1, 0.0))
+        if wait is not None and not wait.is_last and seen_changes == changes and now < due_at:
             return False
         if self._listener.is_notified and self._context.followers.has_reader(self._listener):
             self._cursor_checks[pops] = changes, now + safety_s()
@@ -75,68 +75,68 @@ class EngineSubscriber(Subscriber):
 
     def _pop_once(self, wait: Wait | None = None) -> Record | None:
         with self._mutex:
-            feed = self._at_cursor()
-            while (partition := self._next_of(feed, wait)) is not None:
-                offset, lineage = feed.place(partition)
+            fetcher = self._ensure_pop_fetcher()
+            while (partition := self._next_partition(fetcher, wait)) is not None:
+                offset, lineage = fetcher.place(partition)
                 if self._context.catalog.move_cursor(self.id, partition, offset, offset + 1, lineage):
-                    self._pinned = None
+                    self._peeked_partition = None
                     # This handle must not also poll the record.
                     if self._polling is not None:
                         self._polling.skip_to(partition, (offset + 1, lineage))
-                    return feed.take(partition)
+                    return fetcher.take(partition)
                 # Another consumer moved the cursor, or the lineage changed.
-                if not self._align_with_cursor(feed):
-                    feed.forget(partition)
+                if not self._align_with_cursor(fetcher):
+                    fetcher.forget(partition)
             return None
 
     def _peek_once(self, wait: Wait | None = None) -> Record | None:
         with self._mutex:
-            feed = self._at_cursor()
-            self._align_with_cursor(feed)
-            self._pinned = self._next_of(feed, wait)
-            return None if self._pinned is None else feed.head(self._pinned)
+            fetcher = self._ensure_pop_fetcher()
+            self._align_with_cursor(fetcher)
+            self._peeked_partition = self._next_partition(fetcher, wait)
+            return None if self._peeked_partition is None else fetcher.head(self._peeked_partition)
 
-    def _at_cursor(self) -> Feed:
+    def _ensure_pop_fetcher(self) -> Feed:
         self._check_open()
         if self._popping is None:
-            self._popping = self._feed(self.cursors())
+            self._popping = self._create_fetcher(self.cursors())
         return self._popping
 
-    def _next_of(self, feed: Feed, wait: Wait | None) -> int | None:
+    def _next_partition(self, fetcher: Feed, wait: Wait | None) -> int | None:
         """The partition to pop from next, allowing for cursor moves by other consumers."""
         while True:
             try:
-                if self._pinned is not None and feed.has(self._pinned):
-                    return self._pinned
-                partition = feed.waiting(wait)
+                if self._peeked_partition is not None and fetcher.has(self._peeked_partition):
+                    return self._peeked_partition
+                partition = fetcher.waiting(wait)
                 # Before giving up, check whether the cursor has moved back.
                 if partition is not None or not (
-                    self._must_check_cursor(wait, pops=True) and self._align_with_cursor(feed)
+                    self._must_check_cursor(wait, pops=True) and self._align_with_cursor(fetcher)
                 ):
                     return partition
             except DataLoss as loss:
-                self._skip_loss(feed, loss, durable=True)
+                self._skip_loss(fetcher, loss, durable=True)
 
-    def _align_with_cursor(self, feed: Feed) -> bool:
+    def _align_with_cursor(self, fetcher: Feed) -> bool:
         """Moves the feed to the cursor. Returns whether they differed.
 
         A feed that has checked the cursor's offset against a later lineage, as after a restore, stays in that lineage.
         """
-        places = feed.places()
-        moved = False
+        positions = fetcher.places()
+        has_moved = False
         for partition, (offset, lineage) in self.cursors().items():
-            if partition not in places or places[partition][0] != offset or places[partition][1] < lineage:
-                moved |= feed.move(partition, (offset, lineage))
-        return moved
+            if partition not in positions or positions[partition][0] != offset or positions[partition][1] < lineage:
+                has_moved |= fetcher.move(partition, (offset, lineage))
+        return has_moved
 
     def cursors(self) -> dict[int, Place]:
-        found = self._context.catalog.cursors(self.id)
-        if not found:
+        positions = self._context.catalog.cursors(self.id)
+        if not positions:
             self._cursor_checks.clear()
-            raise self._gone()
-        return found
+            raise self._deleted_error()
+        return positions
 
-    def _gone(self) -> TopicDeleted | SubscriberNotFound:
+    def _deleted_error(self) -> TopicDeleted | SubscriberNotFound:
         if self._context.catalog.topic_by_id(self.row.topic_id) is None:
             return TopicDeleted(
                 f"topic {self._topic.name!r} was deleted, and its subscriber {self.name!r} with it",
@@ -147,18 +147,18 @@ class EngineSubscriber(Subscriber):
 
     def _next_record(self) -> Record:
         with self._mutex:
-            if (feed := self._polling) is not None and time.monotonic() < self._recheck_at:
+            if (fetcher := self._polling) is not None and time.monotonic() < self._recheck_at:
                 try:
-                    if (partition := feed.buffered()) is not None:
-                        return feed.take(partition)
+                    if (partition := fetcher.buffered()) is not None:
+                        return fetcher.take(partition)
                 except DataLoss:
                     pass  # the poll meets it again, and applies the policy
         return self._poll(1, None, TAKE_BYTES)[0]
 
     async def _apoll(self, most: int, seconds: float | None, most_bytes: int, *, iterating: bool) -> list[Record]:
         take = functools.partial(with_lock, self._mutex, lambda: self._take_ready(most, most_bytes))
-        if iterating and time.monotonic() < self._recheck_at and (found := await take()):
-            return found
+        if iterating and time.monotonic() < self._recheck_at and (records := await take()):
+            return records
         import asyncio
 
         read_ahead = functools.partial(self._read_ahead, most)
@@ -166,103 +166,107 @@ class EngineSubscriber(Subscriber):
             async with asyncio.timeout(seconds):
                 while seconds != 0:
                     await Waiting(self._listener).until_in_thread(read_ahead)
-                    if found := await take():
-                        return found
+                    if records := await take():
+                        return records
         while await in_thread(lambda: read_ahead(None)):
-            if found := await take():
-                return found
+            if records := await take():
+                return records
         return []
 
-    def _take_ready(self, most: int, most_bytes: int) -> list[Record]:
+    def _take_ready(self, max_records: int, max_bytes: int) -> list[Record]:
         """Takes decoded records without I/O, under the mutex."""
         self._check_open()
-        found: list[Record] = []
-        while len(found) < most:
-            feed = self._polling
-            if feed is None:
+        records: list[Record] = []
+        while len(records) < max_records:
+            fetcher = self._polling
+            if fetcher is None:
                 break
-            partition = feed.ready()
+            partition = fetcher.ready()
             if partition is None:
                 break
-            if most > 1:
-                most_bytes -= bytes_of(feed.head(partition))
-                if most_bytes < 0 and found:  # the first record is taken whatever its size
+            if max_records > 1:
+                max_bytes -= bytes_of(fetcher.head(partition))
+                if max_bytes < 0 and records:  # the first record is taken whatever its size
                     break
-            found.append(feed.take(partition))
-        return found
+            records.append(fetcher.take(partition))
+        return records
 
-    def _read_ahead(self, most: int, wait: Wait | None) -> bool:
+    def _read_ahead(self, max_records: int, wait: Wait | None) -> bool:
         """Reads ahead without taking a record. Returns whether there is one."""
 
-        def read(feed: Feed) -> bool:
-            if feed.buffered() is None and feed.waiting(wait) is None:
+        def read(fetcher: Feed) -> bool:
+            if fetcher.buffered() is None and fetcher.waiting(wait) is None:
                 return False
-            for partition in feed.places() if most > 1 else ():
+            for partition in fetcher.places() if max_records > 1 else ():
                 with contextlib.suppress(JjqError):  # it recurs after the records of the other partitions
-                    feed.has(partition)
+                    fetcher.has(partition)
             return True
 
-        return self._polled_by(read, wait)
+        return self._poll_with(read, wait)
 
-    def _poll_once(self, most: int, most_bytes: int = TAKE_BYTES, wait: Wait | None = None) -> list[Record]:
-        return self._polled_by(lambda feed: feed.take_many(most, most_bytes, wait), wait)
+    def _poll_once(self, max_records: int, max_bytes: int = TAKE_BYTES, wait: Wait | None = None) -> list[Record]:
+        return self._poll_with(lambda fetcher: fetcher.take_many(max_records, max_bytes, wait), wait)
 
-    def _polling_feed(self) -> Feed:
+    def _ensure_poll_fetcher(self) -> Feed:
         self._check_open()
         if self._polling is None:
             self.poll_from({})
         assert self._polling is not None
         return self._polling
 
-    def _polled_by(self, act: Callable[[Feed], Result], wait: Wait | None) -> Result:
+    def _poll_with(self, read: Callable[[Feed], Result], wait: Wait | None) -> Result:
         with self._mutex:
-            feed = self._polling_feed()
+            fetcher = self._ensure_poll_fetcher()
             if time.monotonic() >= self._recheck_at:
-                self._drop_emptied(feed)
+                self._drop_emptied(fetcher)
             while True:
                 try:
-                    found = act(feed)
+                    outcome = read(fetcher)
                 except DataLoss as loss:
-                    self._skip_loss(feed, loss, durable=False)
+                    self._skip_loss(fetcher, loss, durable=False)
                     continue
-                if not found and self._must_check_cursor(wait, pops=False):
+                if not outcome and self._must_check_cursor(wait, pops=False):
                     self.cursors()  # raises when the subscriber is gone
-                return found
+                return outcome
 
-    def _drop_emptied(self, feed: Feed) -> None:
+    def _drop_emptied(self, fetcher: Feed) -> None:
         """Drops read-ahead that the cursor has passed, as after `Topic.empty`. A drained feed finds out by reading."""
-        if not feed.is_drained():
+        if not fetcher.is_drained():
             with contextlib.suppress(StoreError):  # an outage does not withhold buffered records
-                places = feed.places()
+                positions = fetcher.places()
                 for partition, cursor in self.cursors().items():
-                    if partition in places and cursor[1] == places[partition][1]:
-                        feed.skip_to(partition, cursor)
+                    if partition in positions and cursor[1] == positions[partition][1]:
+                        fetcher.skip_to(partition, cursor)
         self._recheck_at = time.monotonic() + RECHECK_S
 
-    def _feed(self, places: Mapping[int, Place]) -> Feed:
+    def _create_fetcher(self, positions: Mapping[int, Place]) -> Feed:
         new_positions = functools.partial(self._context.catalog.cursors, self.id)  # must not keep this handle alive
         pins = self._context.hot.pins(self.name)
-        return Feed(self._topic, places, pins=pins, new_positions=new_positions, shared=self.shares_records)
+        return Feed(self._topic, positions, pins=pins, new_positions=new_positions, shared=self.shares_records)
 
     def _commit(self) -> bool:
         if self._polling is not None:
             self._commit_locked(self._polling.places())
-        return bool(self._polled) or self._popping is not None
+        return bool(self._committed_positions) or self._popping is not None
 
-    def _commit_locked(self, places: Mapping[int, Place]) -> None:
-        if self._fenced:
+    def _commit_locked(self, positions: Mapping[int, Place]) -> None:
+        if self._is_fenced:
             raise fenced()
-        moved = {partition: place for partition, place in places.items() if place != self._polled.get(partition)}
-        if moved:
-            self._set_cursors(moved, only_forward=True, seeks=self.seeks)
-            self._polled = {**self._polled, **moved}
+        moved_positions = {
+            partition: position
+            for partition, position in positions.items()
+            if position != self._committed_positions.get(partition)
+        }
+        if moved_positions:
+            self._set_cursors(moved_positions, only_forward=True, seeks=self.seeks)
+            self._committed_positions = {**self._committed_positions, **moved_positions}
 
-    def _set_cursors(self, places: Mapping[int, Place], *, only_forward: bool, seeks: int | None = None) -> None:
+    def _set_cursors(self, positions: Mapping[int, Place], *, only_forward: bool, seeks: int | None = None) -> None:
         try:
-            if not self._context.catalog.set_cursors(self.id, places, only_forward=only_forward, seeks=seeks):
-                raise self._gone()
+            if not self._context.catalog.set_cursors(self.id, positions, only_forward=only_forward, seeks=seeks):
+                raise self._deleted_error()
         except SubscriberBusy:
-            self._fenced = True
+            self._is_fenced = True
             raise
 
     def polled(self) -> dict[int, Place]:
@@ -275,9 +279,9 @@ class EngineSubscriber(Subscriber):
         with self._mutex:
             self._check_open()
             self.seeks = self._context.catalog.seeks(self.id)  # before the cursors, so that no seek is missed
-            self._polled = self.cursors()
-            self._fenced |= seeks not in (None, self.seeks)
-            self._polling = self._feed({**self._polled, **places})
+            self._committed_positions = self.cursors()
+            self._is_fenced |= seeks not in (None, self.seeks)
+            self._polling = self._create_fetcher({**self._committed_positions, **places})
             self._recheck_at = time.monotonic() + RECHECK_S
 
     def begin_live(self) -> int | None:
@@ -305,22 +309,24 @@ class EngineSubscriber(Subscriber):
     def skip_delivered(self, places: Mapping[int, Place], seeks: int | None) -> None:
         """Advances the polling position past the records that a client got live, unless a seek has followed them."""
         with self._mutex:
-            if (feed := self._polling) is not None and seeks == self.seeks:
-                for partition, (_, lineage) in feed.places().items():
+            if (fetcher := self._polling) is not None and seeks == self.seeks:
+                for partition, (_, lineage) in fetcher.places().items():
                     if partition in places and places[partition][1] == lineage:
-                        feed.skip_to(partition, places[partition])
+                        fetcher.skip_to(partition, places[partition])
 
     def commit_to(self, places: Mapping[int, Place]) -> None:
         with self._mutex:
             self._check_open()  # under the mutex, so that a concurrent close cannot look like a successful commit
             if self._polling is not None:
-                polled = self._polling.places()
-                self._commit_locked({p: min(place, polled[p]) for p, place in places.items() if p in polled})
+                polled_positions = self._polling.places()
+                self._commit_locked(
+                    {p: min(position, polled_positions[p]) for p, position in places.items() if p in polled_positions}
+                )
             else:
                 self.cursors()  # raises when the subscriber is gone
 
     def _lacks_lock(self) -> bool:
-        return self._fenced or (self._lock is None and not self._context.read_only)
+        return self._is_fenced or (self._lock is None and not self._context.read_only)
 
     def _take_lock(self) -> None:
         with self._mutex:
@@ -329,12 +335,12 @@ class EngineSubscriber(Subscriber):
 
     def _reset_if_fenced(self) -> None:
         """Drops the polling position, and the lock, which may have expired."""
-        if self._fenced:
+        if self._is_fenced:
             lock = self._lock
             self._lock = None
             self._polling = None
-            self._polled = {}
-            self._fenced = False
+            self._committed_positions = {}
+            self._is_fenced = False
             if lock is not None:
                 lock.close()
 
@@ -344,10 +350,10 @@ class EngineSubscriber(Subscriber):
             self._check_open()
             # A read-only store needs no lock, because its cursors never move.
             if self._lock is None and not self._context.read_only:
-                self._lock = self._consumer_lock()
+                self._lock = self._acquire_consumer_lock()
                 self._polls = True
 
-    def _consumer_lock(self) -> Lock:
+    def _acquire_consumer_lock(self) -> Lock:
         lock = self._context.coordinator.lock_subscriber(self.id)
         if lock is None:
             raise SubscriberBusy(
@@ -359,27 +365,27 @@ class EngineSubscriber(Subscriber):
         with self._mutex:  # held throughout, so that a concurrent poll does not collide with the consumer lock
             self._check_writable("seek")
             self._reset_if_fenced()
-            held = self._lock or self._consumer_lock()
+            lock = self._lock or self._acquire_consumer_lock()
             try:
-                places = resolve_positions(self._topic, start, self.on_data_loss)
+                positions = resolve_positions(self._topic, start, self.on_data_loss)
                 if isinstance(start, Mapping):
-                    places = {partition: place for partition, place in places.items() if partition in start}
-                self._fenced = True  # until the feed has moved too, since a seek that fails may have taken effect
-                self._set_cursors(places, only_forward=False)
+                    positions = {partition: position for partition, position in positions.items() if partition in start}
+                self._is_fenced = True  # until the feed has moved too, since a seek that fails may have taken effect
+                self._set_cursors(positions, only_forward=False)
                 if self._polling is not None:
-                    for partition, place in places.items():
-                        self._polling.move(partition, place)
-                        self._polled[partition] = place
-                expected = self.seeks + 1
+                    for partition, position in positions.items():
+                        self._polling.move(partition, position)
+                        self._committed_positions[partition] = position
+                expected_seeks = self.seeks + 1
                 self.seeks = self._context.catalog.seeks(self.id)
-                self._fenced = self._polling is not None and self.seeks != expected
+                self._is_fenced = self._polling is not None and self.seeks != expected_seeks
                 self._context.coordinator.notify_topic(self._topic.id)
-                self._pinned = None
+                self._peeked_partition = None
                 if self._popping is not None:
                     self._align_with_cursor(self._popping)
             finally:
-                if held is not self._lock:
-                    held.close()
+                if lock is not self._lock:
+                    lock.close()
 
     def positions(self) -> dict[int, int]:
         self._check_open()
@@ -389,19 +395,19 @@ class EngineSubscriber(Subscriber):
         self._check_open()
         return self._topic._on_one_topic(lambda: lags_of(self._topic, self.cursors()))
 
-    def _skip_loss(self, feed: Feed, loss: DataLoss, *, durable: bool) -> None:
+    def _skip_loss(self, fetcher: Feed, loss: DataLoss, *, durable: bool) -> None:
         """Applies `on_data_loss`, unless the cursor has moved, as after `Topic.empty` or a seek.
 
         In that case the feed moves to the cursor. A polling feed moves only forwards.
         """
         partition = loss.partition
         cursor = self.cursors()[partition]
-        place = feed.place(partition)
-        if (cursor[1], cursor[0]) > (place[1], place[0]) or (durable and cursor != place):
-            feed.move(partition, cursor)
+        position = fetcher.place(partition)
+        if (cursor[1], cursor[0]) > (position[1], position[0]) or (durable and cursor != position):
+            fetcher.move(partition, cursor)
             return
         if self.on_data_loss != "skip":
-            if not feed.hold(partition, loss):
+            if not fetcher.hold(partition, loss):
                 hint = Hint(
                     f"continue with store.subscriber({self.name!r}).seek({{{partition}: {loss.earliest}}})",
                     cli=f"continue with `jjq subscriber seek {self.name} {partition}={loss.earliest}`",
@@ -413,29 +419,29 @@ class EngineSubscriber(Subscriber):
         if (
             durable
             and not self._context.read_only
-            and not self._context.catalog.move_cursor(self.id, partition, place[0], *target)
+            and not self._context.catalog.move_cursor(self.id, partition, position[0], *target)
         ):
-            self._align_with_cursor(feed)  # another consumer moved it first
+            self._align_with_cursor(fetcher)  # another consumer moved it first
             return
-        feed.move(partition, target)
+        fetcher.move(partition, target)
         self.skipped += loss.lost
         _log.warning("subscriber %r continues at offset %d: %s", self.name, loss.earliest, loss)
 
     def sleep(self) -> None:
         with self._mutex:
-            for feed in (self._popping, self._polling):
-                if feed is not None:
-                    feed.sleep()
+            for fetcher in (self._popping, self._polling):
+                if fetcher is not None:
+                    fetcher.sleep()
             if not self._closed:
                 warming.set_asleep(self._context, self.id, True)
 
     def wakeup(self) -> None:
         with self._mutex:
-            self._at_cursor()
-            for feed in (self._popping, self._polling):
+            self._ensure_pop_fetcher()
+            for fetcher in (self._popping, self._polling):
                 with contextlib.suppress(DataLoss):  # the next pop or poll reports it
-                    if feed is not None:
-                        feed.wake()
+                    if fetcher is not None:
+                        fetcher.wake()
             warming.set_asleep(self._context, self.id, False)
 
     def close(self) -> None:
@@ -453,4 +459,4 @@ class EngineSubscriber(Subscriber):
         topic = self._topic  # the listener must not keep this handle alive
         self._mutex, self._listener, self._polls = threading.RLock(), self._context.listen(lambda: [topic]), False
         self._cursor_checks = {}
-        self._lock = self._consumer = self._iterating = self._pinned = self._popping = self._polling = None
+        self._lock = self._consumer = self._iterating = self._peeked_partition = self._popping = self._polling = None

@@ -22,28 +22,28 @@ def create(
 ) -> Subscriber:
     """See `Store.create_subscriber`."""
     policy = on_data_loss or "error"
-    chosen = f"sub-{uuid.uuid4().hex[:16]}" if name is None else name
-    row = SubscriberRow(uuid.uuid4().hex, chosen, topic.id, policy, context.now_us(), topic.name)
-    known = context.catalog.subscriber(chosen)
-    if known is None and context.catalog.add_subscriber(row, resolve_positions(topic, start, policy), topic.name):
+    chosen_name = f"sub-{uuid.uuid4().hex[:16]}" if name is None else name
+    row = SubscriberRow(uuid.uuid4().hex, chosen_name, topic.id, policy, context.now_us(), topic.name)
+    stored_row = context.catalog.subscriber(chosen_name)
+    if stored_row is None and context.catalog.add_subscriber(row, resolve_positions(topic, start, policy), topic.name):
         return EngineSubscriber(context, topic, row)
-    known = known or context.catalog.subscriber(chosen)
-    if known is not None and known.topic == topic.name and known.topic_id != topic.id:
+    stored_row = stored_row or context.catalog.subscriber(chosen_name)
+    if stored_row is not None and stored_row.topic == topic.name and stored_row.topic_id != topic.id:
         topic = find_topic(context, topic.name)  # a correction has just moved the subscriber
-    if exist_ok and known is not None and topic.row.stands_for(known.topic_id):
-        if on_data_loss not in (None, known.on_data_loss):
+    if exist_ok and stored_row is not None and topic.row.stands_for(stored_row.topic_id):
+        if on_data_loss not in (None, stored_row.on_data_loss):
             raise InvalidArgument(
-                f"on_data_loss: {policy!r} was requested, but subscriber {chosen!r} has {known.on_data_loss!r}; omit "
+                f"on_data_loss: {policy!r} was requested, but subscriber {chosen_name!r} has {stored_row.on_data_loss!r}; omit "
                 "it to use the subscriber as it is, or create another"
             )
-        return EngineSubscriber(context, topic, known)
-    of = f" of topic {known.topic!r}" if known is not None else ""
-    other = known is not None and known.topic_id != topic.id
-    reuse = Hint(f"open it with store.subscriber({chosen!r})", cli="add --exist-ok to use it", http="")
+        return EngineSubscriber(context, topic, stored_row)
+    of_topic = f" of topic {stored_row.topic!r}" if stored_row is not None else ""
+    has_other_topic = stored_row is not None and stored_row.topic_id != topic.id
+    reuse_hint = Hint(f"open it with store.subscriber({chosen_name!r})", cli="add --exist-ok to use it", http="")
     raise SubscriberExists(
-        f"subscriber {chosen!r}{of} already exists",
-        hint=Hint("choose another name") if other else reuse,
-        topic=known and known.topic,
+        f"subscriber {chosen_name!r}{of_topic} already exists",
+        hint=Hint("choose another name") if has_other_topic else reuse_hint,
+        topic=stored_row and stored_row.topic,
     )
 
 
@@ -51,9 +51,9 @@ def find(context: Context, name: str) -> Subscriber:
     """See `Store.subscriber`."""
     row = context.catalog.subscriber(name)
     if row is None:
-        names = [each.name for each in context.catalog.subscribers()]
+        names = [subscriber.name for subscriber in context.catalog.subscribers()]
         is_topic = context.catalog.topic(name) is not None
-        similar = "" if is_topic else which(name, names)
+        suggestion = "" if is_topic else which(name, names)
         arguments = f"{name} NAME" if is_topic else f"TOPIC {name}"
         hint = Hint(
             "create a subscriber with create_subscriber",
@@ -62,7 +62,7 @@ def find(context: Context, name: str) -> Subscriber:
         )
         raise SubscriberNotFound(
             f"there is no subscriber {name!r} in {context.location}{'; that is a topic' if is_topic else ''}",
-            hint=Hint(similar) if similar else hint,
+            hint=Hint(suggestion) if suggestion else hint,
         )
     try:
         topic = find_topic(context, row.topic)
@@ -87,9 +87,9 @@ def find_all(context: Context, topic: str | None) -> list[Subscriber]:
 
 def delete(context: Context, name: str) -> None:
     """See `Store.delete_subscriber`."""
-    found = find(context, name)
-    if not context.catalog.drop_subscriber(found.id):
+    subscriber = find(context, name)
+    if not context.catalog.drop_subscriber(subscriber.id):
         raise SubscriberNotFound(f"there is no subscriber {name!r} in {context.location}")
-    warming.set_asleep(context, found.id, False)
-    context.coordinator.forget_subscriber(found.id)
-    context.coordinator.notify_topic(found.topic.id)
+    warming.set_asleep(context, subscriber.id, False)
+    context.coordinator.forget_subscriber(subscriber.id)
+    context.coordinator.notify_topic(subscriber.topic.id)

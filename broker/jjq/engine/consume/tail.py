@@ -29,20 +29,22 @@ def tail(
 
     It ends early at an error or loss, or if the record before a place is gone. A planned read then tells the reason.
     """
-    wanted = {partition: Wanted(topic, partition, *place) for partition, place in places.items()}
-    version = -1
-    with WaitingRead(context, seconds) as reading, contextlib.suppress(JjqError):
-        while reading.left_s:
-            for part in reading.parts(list(wanted.values()), BATCH_BYTES):
+    requests = {partition: Wanted(topic, partition, *position) for partition, position in places.items()}
+    shown_version = -1
+    with WaitingRead(context, seconds) as waiting_read, contextlib.suppress(JjqError):
+        while waiting_read.left_s:
+            for part in waiting_read.parts(list(requests.values()), BATCH_BYTES):
                 if not part.has_news():
                     continue
                 if 0 < part.position <= part.offsets.start or isinstance(
-                    found := part.batches(columns, metadata), Loss
+                    batches := part.batches(columns, metadata), Loss
                 ):
                     return
                 partition, lineage = part.wanted.partition, part.offsets.lineage
-                slices = [] if isinstance(part, LivePart) and part.recent[-1].version <= version else part.slices
-                version = max([version, *(each.segment.schema_version for each in slices if each.segment)])
-                for batch in found:
+                slices = [] if isinstance(part, LivePart) and part.recent[-1].version <= shown_version else part.slices
+                shown_version = max(
+                    [shown_version, *(log_slice.segment.schema_version for log_slice in slices if log_slice.segment)]
+                )
+                for batch in batches:
                     yield partition, (part.position, lineage), slices, batch
-                wanted[partition] = Wanted(topic, partition, part.position, lineage)
+                requests[partition] = Wanted(topic, partition, part.position, lineage)

@@ -33,5 +33,7 @@ def warm(context: Context) -> None:
         with contextlib.suppress(JjqError):  # the subscriber's next read reports it
             reader = context.reader(subscriber.topic_id, subscriber.topic)
             for partition, (offset, _) in cursors.items():
-                if any(each.key for each in catalog.segments(subscriber.topic_id, partition, offset, offset + 1)[1]):
+                if any(
+                    segment.key for segment in catalog.segments(subscriber.topic_id, partition, offset, offset + 1)[1]
+                ):
                     context.hot.pins(subscriber.name).ask(reader, partition, offset, 1)

@@ -79,15 +79,15 @@ class WindowReader:
         self._columns = columns
         self._pins = pins
         self._cache = context_of(topic).hot.decoded
-        self._raw = topic.schema is None and columns is None
-        self._bytes = _WINDOW_BYTES[1]
+        self._is_raw = topic.schema is None and columns is None
+        self._window_bytes = _WINDOW_BYTES[1]
         self.read_ahead = log_reader(topic).source.read_ahead
         self.may_have_grown = False  # partitions may have been added since the feed last reset this
 
     def share(self, windows: int) -> None:
         """Divides the read-ahead among this many windows."""
-        low, high = _WINDOW_BYTES
-        self._bytes = max(low, min(high, self.read_ahead.max_bytes // max(1, windows)))
+        min_bytes, max_bytes = _WINDOW_BYTES
+        self._window_bytes = max(min_bytes, min(max_bytes, self.read_ahead.max_bytes // max(1, windows)))
 
     def release(self) -> None:
         if self._pins is not None:
@@ -97,19 +97,19 @@ class WindowReader:
         """Whether a window has a decoded record, after reading and decoding about `rows` if necessary."""
         return bool(window.ready) or self._decode(window, rows) or (self._fill(window) and self._decode(window, rows))
 
-    def refresh(self, empty: Collection[Window], filled: int) -> dict[int, int]:
+    def refresh(self, empty_windows: Collection[Window], filled_count: int) -> dict[int, int]:
         """Prepares the next fill of several windows in one read. Returns their partitions' ends.
 
-        `filled` is the number of other windows that hold records.
+        `filled_count` is the number of other windows that hold records.
         """
         self.may_have_grown = True
-        high = _WINDOW_BYTES[1]
-        budget = max(self.read_ahead.max_bytes - filled * high, self._bytes * len(empty))
+        window_bytes = _WINDOW_BYTES[1]
+        budget = max(self.read_ahead.max_bytes - filled_count * window_bytes, self._window_bytes * len(empty_windows))
         max_bytes = self._cache.read_ahead_bytes()
-        parts = read([self._wanted(window, max_bytes) for window in empty], budget)
-        for window, part in zip(empty, parts, strict=True):
+        parts = read([self._read_request(window, max_bytes) for window in empty_windows], budget)
+        for window, part in zip(empty_windows, parts, strict=True):
             window.part = part
-        return {each.wanted.partition: each.offsets.end for each in parts}
+        return {part.wanted.partition: part.offsets.end for part in parts}
 
     def fill_with(self, window: Window, batches: Sequence[LiveRecords]) -> None:
         """Gives an empty window the records from its position to the end of the partition."""
@@ -123,18 +123,18 @@ class WindowReader:
         window.ready.extend(records)
         self._pin_active(window)
 
-    def _wanted(self, window: Window, max_bytes: int) -> Wanted:
+    def _read_request(self, window: Window, max_bytes: int) -> Wanted:
         return Wanted(self._topic, window.partition, window.offset, window.lineage, window.rows, max_bytes)
 
     def _decode(self, window: Window, rows: int) -> bool:
         while window.batch is not None and not window.ready:
-            part = window.batch.slice(window.decoded, max(rows, DECODE_ROWS))
+            chunk = window.batch.slice(window.decoded, max(rows, DECODE_ROWS))
             size = window.batch_bytes
-            while size > _DECODE_BYTES and (size := part.nbytes) > _DECODE_BYTES and part.num_rows > 1:
-                part = part.slice(0, max(1, min(part.num_rows // 2, part.num_rows * _DECODE_BYTES // size)))
-            records = to_records(self._topic.name, part, self._raw)
-            window.bytes, window.most_bytes = size, size if self._raw else self._most_bytes(part, size)
-            window.decoded += part.num_rows  # as in `take`
+            while size > _DECODE_BYTES and (size := chunk.nbytes) > _DECODE_BYTES and chunk.num_rows > 1:
+                chunk = chunk.slice(0, max(1, min(chunk.num_rows // 2, chunk.num_rows * _DECODE_BYTES // size)))
+            records = to_records(self._topic.name, chunk, self._is_raw)
+            window.bytes, window.most_bytes = size, size if self._is_raw else self._max_record_bytes(chunk, size)
+            window.decoded += chunk.num_rows  # as in `take`
             window.ready.extend(records)
             if window.decoded >= window.batch.num_rows:
                 window.batch = None
@@ -144,14 +144,14 @@ class WindowReader:
                 window.ready.popleft()
         return bool(window.ready)
 
-    def _most_bytes(self, part: pa.RecordBatch, size: int) -> int:
+    def _max_record_bytes(self, chunk: pa.RecordBatch, size: int) -> int:
         """An upper bound of `bytes_of` for typed rows."""
-        own = part.num_columns - len(METADATA)
+        user_columns = chunk.num_columns - len(METADATA)
         # Nested values have no cheap bound: each element counts, but may take only a bit in Arrow.
-        if any(pa.types.is_nested(part.schema.field(index).type) for index in range(own)):
+        if any(pa.types.is_nested(chunk.schema.field(index).type) for index in range(user_columns)):
             return MAX_INT
-        values: int = own * part.num_rows
-        return size + values * _VALUE_BYTES
+        value_count: int = user_columns * chunk.num_rows
+        return size + value_count * _VALUE_BYTES
 
     def _fill(self, window: Window) -> bool:
         """Reads ahead from the position. Returns False at the end of the partition."""
@@ -160,66 +160,68 @@ class WindowReader:
             if part.wanted.offset != window.offset:
                 return False
             window.part = None  # after an error, the next refresh checks the partition again
-            found = self._read(window, part)
+            has_batch = self._read(window, part)
             window.part = part
-            return found
+            return has_batch
         partition = window.partition
         reader = log_reader(self._topic)
-        if window.checked and self._raw:
-            rows, last = reader.live.singles(partition, window.offset)
-            if rows and self._same_file(window):
-                window.at_end = last
+        if window.checked and self._is_raw:
+            rows, is_at_end = reader.live.singles(partition, window.offset)
+            if rows and self._is_on_checked_file(window):
+                window.at_end = is_at_end
                 self._pin_active(window)
-                at = window.offset
-                stamps, keys, values = zip(*rows, strict=True)
+                base_offset = window.offset
+                timestamps, keys, values = zip(*rows, strict=True)
                 window.bytes = sum(map(len, filter(None, values))) + sum(map(len, filter(None, keys)))
                 window.most_bytes = window.bytes
-                window.ready.extend(plain_records(self._topic.name, partition, at, stamps, keys, values))
-                window.end = at + len(rows)
+                window.ready.extend(plain_records(self._topic.name, partition, base_offset, timestamps, keys, values))
+                window.end = base_offset + len(rows)
                 window.wants_prefetch = False
                 return True
         if window.checked:
-            user = self._topic.select(self._topic._with_deleted(self._columns))
-            live = reader.live.tail(partition, window.offset, window.rows, user, METADATA, self._bytes)
-            if live is not None and self._same_file(window):
+            user_schema = self._topic.select(self._topic._with_deleted(self._columns))
+            live_batch = reader.live.tail(
+                partition, window.offset, window.rows, user_schema, METADATA, self._window_bytes
+            )
+            if live_batch is not None and self._is_on_checked_file(window):
                 self._pin_active(window)
-                return self._buffer(window, live, self._bytes)
+                return self._buffer(window, live_batch, self._window_bytes)
         # Adding partitions closes all active files, so every reader passes here afterwards.
         self.may_have_grown = True
-        part = Part(self._wanted(window, min(self._bytes, self._cache.read_ahead_bytes())))
+        part = Part(self._read_request(window, min(self._window_bytes, self._cache.read_ahead_bytes())))
         part.offsets  # noqa: B018 - opens the active file
-        if not self._same_file(window) and (active := reader.live.segments(partition)):
-            window.checked, window.file = False, active[0].uuid
+        if not self._is_on_checked_file(window) and (active_segments := reader.live.segments(partition)):
+            window.checked, window.file = False, active_segments[0].uuid
             part = Part(part.wanted)  # the lineage must be read after the file is noted
         return self._read(window, part)
 
     def _read(self, window: Window, part: Part) -> bool:
         """Buffers a part's batch. Returns False if there is none, and raises DataLoss."""
         # Later archived segments are left to prefetching, which a peek does not start.
-        found = part.read(self._columns, max_objects=1, pins=self._pins)
-        if not isinstance(found, Loss) or found.kind != "rewound":
+        outcome = part.read(self._columns, max_objects=1, pins=self._pins)
+        if not isinstance(outcome, Loss) or outcome.kind != "rewound":
             window.lineage = max(window.lineage, part.offsets.lineage)
-        if isinstance(found, Loss):
-            raise found.error
+        if isinstance(outcome, Loss):
+            raise outcome.error
         window.checked = True
-        if found is None:
+        if outcome is None:
             return False
-        self._buffer(window, found, part.max_bytes)
+        self._buffer(window, outcome, part.max_bytes)
         if self._pins is not None:
             reader = part.reader.origin
             slices = part.slices
             self._pins.enter(
                 reader, window.partition, [s.segment for s in slices if s.segment and s.start < window.end]
             )
-            here = next((each for each in slices if window.end < each.end), slices[-1]).segment
+            segment = next((log_slice for log_slice in slices if window.end < log_slice.end), slices[-1]).segment
             window.crossed = True
-            if here is not None and window.end < part.offsets.end:
-                stop = window.end + window.rows
-                compressed = self._topic.config.compression is not None
-                window.wants_prefetch = reader.is_worth_loading(window.partition, here, stop, compressed)
+            if segment is not None and window.end < part.offsets.end:
+                stop_offset = window.end + window.rows
+                is_compressed = self._topic.config.compression is not None
+                window.wants_prefetch = reader.is_worth_loading(window.partition, segment, stop_offset, is_compressed)
         return True
 
-    def _same_file(self, window: Window) -> bool:
+    def _is_on_checked_file(self, window: Window) -> bool:
         """Whether the shared live reader is still on the checked file. Another consumer may have moved it on."""
         return log_reader(self._topic).live.mapped(window.partition, window.file) is not None
 

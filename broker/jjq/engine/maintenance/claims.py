@@ -22,17 +22,17 @@ def hold_topic(context: Context, topic: TopicRow, wait_s: float) -> Iterator[boo
     In a shared store, segments are still sealed and expired. The caller must plan again if one of its inputs is gone.
     """
     coordinator = context.coordinator
-    until = time.monotonic() + wait_s
-    with contextlib.ExitStack() as held:
+    deadline = time.monotonic() + wait_s
+    with contextlib.ExitStack() as locks:
         if not coordinator.shares_maintenance:
-            yield held.enter_context(wait_for(coordinator.maintenance_lock, wait_s))
+            yield locks.enter_context(wait_for(coordinator.maintenance_lock, wait_s))
             return
-        missing = {partition_name(topic.id, partition) for partition in range(topic.partitions)}
+        unclaimed_partitions = {partition_name(topic.id, partition) for partition in range(topic.partitions)}
         # Without this claim, two callers could each hold some of the partitions.
-        if held.enter_context(wait_for(lambda: coordinator.claim("rewrite", [topic.id]), wait_s)):
+        if locks.enter_context(wait_for(lambda: coordinator.claim("rewrite", [topic.id]), wait_s)):
             while True:
-                missing -= held.enter_context(coordinator.claim("merge", missing))
-                if not missing or time.monotonic() >= until:
+                unclaimed_partitions -= locks.enter_context(coordinator.claim("merge", unclaimed_partitions))
+                if not unclaimed_partitions or time.monotonic() >= deadline:
                     break
                 time.sleep(RETRY_S)
-        yield not missing
+        yield not unclaimed_partitions

@@ -33,32 +33,35 @@ class Run:
 
     @property
     def bytes(self) -> int:
-        return sum(each.length for each in self.inputs)
+        return sum(segment.length for segment in self.inputs)
 
     @property
     def is_merge(self) -> bool:
-        return any(each.kind == "arrow" for each in self.inputs)
+        return any(segment.kind == "arrow" for segment in self.inputs)
 
 
 def plan_with_sizes(
     segments: Sequence[Segment], sizes: Sequence[int], config: TopicConfig, skip: frozenset[str], *, fewest_files: bool
 ) -> list[Run]:
     """Plans a partition as if its segments had these sizes, such as those before compression."""
-    originals = {segment.uuid: segment for segment in segments}
-    resized = [
+    segments_by_id = {segment.uuid: segment for segment in segments}
+    resized_segments = [
         segment if size == segment.length else replace(segment, length=size)
         for segment, size in zip(segments, sizes, strict=True)
     ]
     return [
-        replace(run, inputs=tuple(originals[segment.uuid] for segment in run.inputs))
-        for run in plan_partition(resized, config, skip, fewest_files=fewest_files)
+        replace(run, inputs=tuple(segments_by_id[segment.uuid] for segment in run.inputs))
+        for run in plan_partition(resized_segments, config, skip, fewest_files=fewest_files)
     ]
 
 
-def plan_alone(segments: Sequence[Segment], chosen: Sequence[Segment]) -> list[Run]:
+def plan_alone(segments: Sequence[Segment], to_rewrite: Sequence[Segment]) -> list[Run]:
     """Plans a rewrite of each chosen segment by itself."""
-    by_end = {segment.end: segment for segment in segments}
-    return [Run((segment,), segment.level, _before(by_end.get(segment.base), segment)) for segment in chosen]
+    segments_by_end = {segment.end: segment for segment in segments}
+    return [
+        Run((segment,), segment.level, _max_ts_before(segments_by_end.get(segment.base), segment))
+        for segment in to_rewrite
+    ]
 
 
 def plan_partition(
@@ -66,25 +69,25 @@ def plan_partition(
 ) -> list[Run]:
     """Plans each period separately, because a segment expires only with its last record."""
     planner = plan_fewest_files if fewest_files else plan
-    by_end = {segment.end: segment for segment in segments}
+    segments_by_end = {segment.end: segment for segment in segments}
     return [
-        replace(run, prefix_max_ts=_before(by_end.get(run.inputs[0].base), run.inputs[0]))
-        for own, ended in _periods(segments, config)
-        for run in planner(own, config.segment_bytes, skip, ended=ended)
+        replace(run, prefix_max_ts=_max_ts_before(segments_by_end.get(run.inputs[0].base), run.inputs[0]))
+        for period_segments, has_ended in _group_by_period(segments, config)
+        for run in planner(period_segments, config.segment_bytes, skip, ended=has_ended)
     ]
 
 
-def _periods(segments: Sequence[Segment], config: TopicConfig) -> Iterator[tuple[Sequence[Segment], bool]]:
+def _group_by_period(segments: Sequence[Segment], config: TopicConfig) -> Iterator[tuple[Sequence[Segment], bool]]:
     """Yields the segments of each period, and whether the partition has moved on to another period."""
-    if (length := merge_period_us(config)) is None:
+    if (period_us := merge_period_us(config)) is None:
         yield segments, False
         return
-    for period, group in itertools.groupby(segments, lambda segment: segment.appended_at // length):
-        own = list(group)
-        ended = period != segments[-1].appended_at // length
-        if config.timestamps == "producer" or own[0].min_ts < period * length:
-            yield [own.pop(0)], ended  # it may have begun in an earlier period
-        yield own, ended
+    for period, group in itertools.groupby(segments, lambda segment: segment.appended_at // period_us):
+        period_segments = list(group)
+        has_ended = period != segments[-1].appended_at // period_us
+        if config.timestamps == "producer" or period_segments[0].min_ts < period * period_us:
+            yield [period_segments.pop(0)], has_ended  # it may have begun in an earlier period
+        yield period_segments, has_ended
 
 
 def plan(
@@ -94,7 +97,7 @@ def plan(
 
     Segments whose IDs are in `skip` are left alone. `ended` means that no more will join, so even two are merged.
     """
-    rolled: list[Sequence[Segment]] = []
+    seals: list[Sequence[Segment]] = []
     merges: list[Sequence[Segment]] = []
 
     def category(segment: Segment) -> tuple[str | None, int]:
@@ -102,21 +105,25 @@ def plan(
         return None if is_full or segment.uuid in skip else segment.kind, segment.schema_version
 
     for (kind, _), group in itertools.groupby(segments, category):
-        stretch = list(group)
+        neighbours = list(group)
         if kind == "arrows":  # their sealed size is unknown, so `SegmentWriter.write` decides where to stop
-            rolled += [stretch[start : start + MAX_INPUTS] for start in range(0, len(stretch), MAX_INPUTS)]
+            seals += [neighbours[start : start + MAX_INPUTS] for start in range(0, len(neighbours), MAX_INPUTS)]
         elif kind == "arrow":
-            for tier in [stretch] if ended else _tiers(stretch):
+            for tier in [neighbours] if ended else _group_by_tier(neighbours):
                 merges += [
                     inputs
-                    for inputs, size in _fill(tier, segment_bytes)
+                    for inputs, size in _group_by_size(tier, segment_bytes)
                     if len(inputs) >= (2 if ended or size >= segment_bytes // 2 else FAN_IN)
                 ]
-    by_end = {segment.end: segment for segment in segments}
+    segments_by_end = {segment.end: segment for segment in segments}
     # Sealing comes first, so that a rolled file does not divide the neighbours that it can then be merged with.
     return [
-        Run(tuple(inputs), 0 if rolled else _level(inputs), _before(by_end.get(inputs[0].base), inputs[0]))
-        for inputs in rolled or merges
+        Run(
+            tuple(inputs),
+            0 if seals else _merged_level(inputs),
+            _max_ts_before(segments_by_end.get(inputs[0].base), inputs[0]),
+        )
+        for inputs in seals or merges
     ]
 
 
@@ -127,36 +134,36 @@ def plan_fewest_files(
 
     Every committed file closes the active segment, so a mix of files and pushes leaves many tiny rolled ones.
     """
-    originals = {each.uuid: each for each in segments}
-    as_sealed = [replace(each, kind="arrow") if each.kind == "arrows" else each for each in segments]
+    segments_by_id = {segment.uuid: segment for segment in segments}
+    as_sealed = [replace(segment, kind="arrow") if segment.kind == "arrows" else segment for segment in segments]
     merges = [
-        replace(run, inputs=tuple(originals[each.uuid] for each in run.inputs))
+        replace(run, inputs=tuple(segments_by_id[segment.uuid] for segment in run.inputs))
         for run in plan(as_sealed, segment_bytes, skip, ended=ended)
     ]
-    mixed = [
+    mixed_runs = [
         run
         for run in merges
-        if len({each.kind for each in run.inputs}) > 1
-        and all(each.kind == "arrow" or each.length < _SMALL_ROLLED_BYTES for each in run.inputs)
+        if len({segment.kind for segment in run.inputs}) > 1
+        and all(segment.kind == "arrow" or segment.length < _SMALL_ROLLED_BYTES for segment in run.inputs)
     ]
-    skip = skip.union(each.uuid for run in mixed for each in run.inputs)
-    return mixed + plan(segments, segment_bytes, skip, ended=ended)
+    skip = skip.union(segment.uuid for run in mixed_runs for segment in run.inputs)
+    return mixed_runs + plan(segments, segment_bytes, skip, ended=ended)
 
 
-def _tiers(stretch: Sequence[Segment]) -> list[list[Segment]]:
+def _group_by_tier(neighbours: Sequence[Segment]) -> list[list[Segment]]:
     """Groups files by the highest level among themselves and the later ones.
 
     A file that precedes a higher level can gain no more neighbours of its own level, so it joins the higher one.
     """
     tiers: list[list[Segment]] = []
-    for segment in reversed(stretch):
+    for segment in reversed(neighbours):
         if not tiers or segment.level > tiers[-1][0].level:
             tiers.append([])
         tiers[-1].append(segment)
     return [tier[::-1] for tier in reversed(tiers)]
 
 
-def _fill(tier: Sequence[Segment], segment_bytes: int) -> Iterator[tuple[list[Segment], int]]:
+def _group_by_size(tier: Sequence[Segment], segment_bytes: int) -> Iterator[tuple[list[Segment], int]]:
     """Divides files into groups that fit in one segment, and yields each with its size."""
     group: list[Segment] = []
     size = 0
@@ -170,13 +177,13 @@ def _fill(tier: Sequence[Segment], segment_bytes: int) -> Iterator[tuple[list[Se
     yield group, size
 
 
-def _level(inputs: Sequence[Segment]) -> int:
+def _merged_level(inputs: Sequence[Segment]) -> int:
     """A file that only absorbs lower levels keeps its own."""
-    *_, second, highest = sorted(segment.level for segment in inputs)
-    return max(highest, second + 1)
+    *_, second_level, highest_level = sorted(segment.level for segment in inputs)
+    return max(highest_level, second_level + 1)
 
 
-def _before(previous: Segment | None, segment: Segment) -> int:
+def _max_ts_before(previous: Segment | None, segment: Segment) -> int:
     """Returns the maximum timestamp before a segment.
 
     For the oldest segment, this is known only if it exceeds the segment's own. Otherwise it does not matter.

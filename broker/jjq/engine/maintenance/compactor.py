@@ -66,10 +66,10 @@ class Compactor:
         self._report = run.report
         self._stop = run.stop
         self._meter = ProgressMeter(run.progress, label="compact")
-        self._skipped: set[str] = set()  # the inputs of failed jobs wait for the next run
-        self._failed: set[PartitionRow] = set()
+        self._skipped_ids: set[str] = set()  # the inputs of failed jobs wait for the next run
+        self._failed_partitions: set[PartitionRow] = set()
         self._bucket_is_down = False
-        self._written: list[tuple[_Job, SegmentWriter]] = []
+        self._pending_outputs: list[tuple[_Job, SegmentWriter]] = []
 
     def compact(
         self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow], *, merge: bool = True
@@ -78,37 +78,49 @@ class Compactor:
 
         Segments beyond the rows' ends are left for the next run, so that a busy writer cannot prolong this one.
         """
-        jobs = self._plan(topics, rows, merge)
+        jobs = self._plan_jobs(topics, rows, merge)
         self._meter.total += sum(job.run.bytes for job in jobs)
         while jobs and not self._is_stopped():
             if self._context.coordinator.shares_maintenance:
                 self._share(jobs)
             else:
                 self._run(jobs)
-            jobs = self._plan(topics, list(dict.fromkeys(job.row for job in jobs)), merge)
-        return [] if self._is_stopped() or self._bucket_is_down else [row for row in rows if row not in self._failed]
+            jobs = self._plan_jobs(topics, list(dict.fromkeys(job.row for job in jobs)), merge)
+        return (
+            []
+            if self._is_stopped() or self._bucket_is_down
+            else [row for row in rows if row not in self._failed_partitions]
+        )
 
     def _is_stopped(self) -> bool:
         return self._stop is not None and self._stop.is_set()
 
-    def _plan(self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow], merge: bool) -> list[_Job]:
-        configs = {each: TopicConfig.from_dict(topics[each].config) for each in {row.topic_id for row in rows}}
+    def _plan_jobs(self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow], merge: bool) -> list[_Job]:
+        configs = {
+            topic_id: TopicConfig.from_dict(topics[topic_id].config) for topic_id in {row.topic_id for row in rows}
+        }
         fewest_files = self._housekeeping.writes_to_bucket
         partitions = [(row, configs[row.topic_id]) for row in rows]
         jobs = []
-        for row, segments, skipped in self._housekeeping.compactable(partitions, bucket_is_down=self._bucket_is_down):
+        for row, segments, skipped_ids in self._housekeeping.compactable(
+            partitions, bucket_is_down=self._bucket_is_down
+        ):
             if not merge:
-                skipped.update(each.uuid for each in segments if each.kind == "arrow")
+                skipped_ids.update(segment.uuid for segment in segments if segment.kind == "arrow")
             config = configs[row.topic_id]
-            skip = frozenset(self._skipped | skipped)
+            skip = frozenset(self._skipped_ids | skipped_ids)
             sizes = self._context.storage.counted_bytes(row.topic_id, row.partition, segments)
             runs = compaction.plan_with_sizes(segments, sizes, config, skip, fewest_files=fewest_files)
             is_requested = merge and self._stop is None  # rewriting a whole topic would hold up a background run
             if not runs and config.compression and is_requested:
-                plain = [segment for segment, size in zip(segments, sizes, strict=True) if size == segment.length]
+                plain_segments = [
+                    segment for segment, size in zip(segments, sizes, strict=True) if size == segment.length
+                ]
                 topic = topics[row.topic_id]
-                chosen = [segment for segment in plain if self._awaits_compression(topic, row.partition, segment)]
-                runs = compaction.plan_alone(segments, chosen)
+                to_compress = [
+                    segment for segment in plain_segments if self._awaits_compression(topic, row.partition, segment)
+                ]
+                runs = compaction.plan_alone(segments, to_compress)
             if runs:
                 files = self._context.storage.segments(topics[row.topic_id], row.partition)
                 jobs += [_Job(row, files, run) for run in runs]
@@ -117,7 +129,7 @@ class Compactor:
     def _awaits_compression(self, topic: TopicRow, partition: int, segment: Segment) -> bool:
         """Whether a segment that is only on local disk was sealed before its topic was given a compression."""
         is_local_file = segment.kind == "arrow" and segment.key is None
-        if not is_local_file or segment.length < _WORTH_COMPRESSING_BYTES or segment.uuid in self._skipped:
+        if not is_local_file or segment.length < _WORTH_COMPRESSING_BYTES or segment.uuid in self._skipped_ids:
             return False
         source = self._context.reader(topic.id, topic.name).source
         try:
@@ -129,37 +141,39 @@ class Compactor:
         """Runs the jobs that no other process has claimed or finished."""
         coordinator = self._context.coordinator
         catalog = self._context.catalog
-        for number, group in enumerate(_groups(jobs)):
+        for number, group in enumerate(_group_for_claims(jobs)):
             if self._is_stopped() or self._bucket_is_down:
                 return
-            with coordinator.claim("merge" if group[0].run.is_merge else "seal", [job.name for job in group]) as held:
-                if taken := [job for job in group if job.name not in held]:
+            with coordinator.claim(
+                "merge" if group[0].run.is_merge else "seal", [job.name for job in group]
+            ) as claimed_names:
+                if jobs_of_others := [job for job in group if job.name not in claimed_names]:
                     self._report.busy = True
-                    self._postpone(taken)
-                own = [job for job in group if job.name in held]
+                    self._postpone(jobs_of_others)
+                claimed_jobs = [job for job in group if job.name in claimed_names]
                 # After the first group, the plan may be stale, so check that each job's input still exists.
-                self._run([job for job in own if number == 0 or catalog.segment(job.run.inputs[0].uuid)])
+                self._run([job for job in claimed_jobs if number == 0 or catalog.segment(job.run.inputs[0].uuid)])
 
     def _postpone(self, jobs: Sequence[_Job]) -> None:
-        self._skipped.update(each.uuid for job in jobs for each in job.run.inputs)
-        self._failed.update(job.row for job in jobs)
+        self._skipped_ids.update(segment.uuid for job in jobs for segment in job.run.inputs)
+        self._failed_partitions.update(job.row for job in jobs)
 
     def _run(self, jobs: Sequence[_Job]) -> None:
         was_down = self._bucket_is_down
         try:
-            with contextlib.closing(_ReadAhead(self._context, jobs)) as ahead:
+            with contextlib.closing(_ReadAhead(self._context, jobs)) as read_ahead:
                 for job in jobs:
                     # After an outage begins, plan again, rather than wait for the bucket in every job.
                     if self._is_stopped() or self._bucket_is_down != was_down:
                         break
-                    with self._reporting([job]):
-                        self._rewrite(job, ahead)
-            self._swap_written()
+                    with self._reporting_failure([job]):
+                        self._rewrite(job, read_ahead)
+            self._swap_pending_outputs()
         finally:
-            self._discard_written()
+            self._discard_pending_outputs()
 
     @contextlib.contextmanager
-    def _reporting(self, jobs: Sequence[_Job]) -> Iterator[None]:
+    def _reporting_failure(self, jobs: Sequence[_Job]) -> Iterator[None]:
         """Reports a failure of these jobs instead of raising it."""
         try:
             yield
@@ -176,98 +190,105 @@ class Compactor:
         if not isinstance(error.__cause__ or error, FileNotFoundError):
             return False
         with contextlib.suppress(JjqError):
-            return all(any(self._context.catalog.segment(each.uuid) is None for each in job.run.inputs) for job in jobs)
+            return all(
+                any(self._context.catalog.segment(segment.uuid) is None for segment in job.run.inputs) for job in jobs
+            )
         return False
 
-    def _rewrite(self, job: _Job, ahead: _ReadAhead) -> None:
+    def _rewrite(self, job: _Job, read_ahead: _ReadAhead) -> None:
         context = self._context
         files = job.files
-        remaining = job.run.inputs
-        prefix = job.run.prefix_max_ts
-        while remaining:
+        remaining_inputs = job.run.inputs
+        prefix_max_ts = job.run.prefix_max_ts
+        while remaining_inputs:
             output = SegmentWriter(
-                context.sink, context.metadata(files.topic.id), files, remaining[0], prefix, job.run.level
+                context.sink, context.metadata(files.topic.id), files, remaining_inputs[0], prefix_max_ts, job.run.level
             )
             try:
-                inputs = output.write(remaining, partial(self._scan, files, ahead), persist=False)
+                inputs = output.write(remaining_inputs, partial(self._scan, files, read_ahead), persist=False)
             except BaseException:
                 with contextlib.suppress(OSError, JjqError):
                     output.discard()
                 raise
-            self._written.append((job, output))
-            if not self._has_room() and not self._swap_written():
+            self._pending_outputs.append((job, output))
+            if not self._has_room() and not self._swap_pending_outputs():
                 return  # the next plan shows what is left
-            remaining = remaining[len(inputs) :]
-            prefix = inputs[-1].prefix_max_ts
+            remaining_inputs = remaining_inputs[len(inputs) :]
+            prefix_max_ts = inputs[-1].prefix_max_ts
 
-    def _scan(self, files: PartitionSegments, ahead: _ReadAhead, segment: Segment) -> Batches:
-        if (opened := ahead.take(segment)) is None:
+    def _scan(self, files: PartitionSegments, read_ahead: _ReadAhead, segment: Segment) -> Batches:
+        if (file := read_ahead.take(segment)) is None:
             batches = files.scan(segment)
         else:
-            batches = refuse_shifted(opened.scan(segment.base, segment.end), opened.location)
-        for base, batch in batches:
-            yield base, batch
+            batches = refuse_shifted(file.scan(segment.base, segment.end), file.location)
+        for base_offset, batch in batches:
+            yield base_offset, batch
             self._meter.advance(segment.length * batch.num_rows // segment.rows)
 
     def _has_room(self) -> bool:
-        sizes = [each.length for _, output in self._written for each in output.segments]
+        sizes = [segment.length for _, output in self._pending_outputs for segment in output.segments]
         if self._housekeeping.writes_to_bucket:
             return len(sizes) < _UPLOAD_FILES and sum(sizes) < _UPLOAD_BYTES
         space = self._context.storage.space
         if space is not None and space.is_short():
             return False  # the next output may need the space of these inputs
-        inputs = sum(len(output.rewrite.inputs) for _, output in self._written)
-        return inputs < _SWAP_INPUTS and sum(output.counted_bytes for _, output in self._written) < SYNC_BYTES
+        input_count = sum(len(output.rewrite.inputs) for _, output in self._pending_outputs)
+        return (
+            input_count < _SWAP_INPUTS and sum(output.counted_bytes for _, output in self._pending_outputs) < SYNC_BYTES
+        )
 
-    def _swap_written(self) -> bool:
+    def _swap_pending_outputs(self) -> bool:
         """Makes the waiting outputs durable and swaps them in. Returns False if any was given up."""
-        waiting = len(self._written)
-        swapped = 0
-        if waiting:
-            with self._reporting([job for job, _ in self._written]):
-                SegmentWriter.persist([output for _, output in self._written])
-                while self._written:
-                    count = 1 if self._housekeeping.writes_to_bucket else waiting
-                    group, self._written = self._written[:count], self._written[count:]
-                    with self._reporting([job for job, _ in group]):
-                        swapped += self._swap([output for _, output in group])
-            self._discard_written()
+        pending_count = len(self._pending_outputs)
+        swapped_count = 0
+        if pending_count:
+            with self._reporting_failure([job for job, _ in self._pending_outputs]):
+                SegmentWriter.persist([output for _, output in self._pending_outputs])
+                while self._pending_outputs:
+                    group_size = 1 if self._housekeeping.writes_to_bucket else pending_count
+                    group, self._pending_outputs = (
+                        self._pending_outputs[:group_size],
+                        self._pending_outputs[group_size:],
+                    )
+                    with self._reporting_failure([job for job, _ in group]):
+                        swapped_count += self._swap([output for _, output in group])
+            self._discard_pending_outputs()
             self._after_swap()
-        return swapped == waiting
+        return swapped_count == pending_count
 
-    def _discard_written(self) -> None:
-        while self._written:
+    def _discard_pending_outputs(self) -> None:
+        while self._pending_outputs:
             with contextlib.suppress(OSError, JjqError):  # a later run cleans up
-                self._written.pop()[1].discard()
+                self._pending_outputs.pop()[1].discard()
 
     def _swap(self, outputs: Sequence[SegmentWriter]) -> int:
         """Swaps outputs in with one transaction, and returns how many were still needed."""
         catalog = self._context.catalog
-        rewrites = [each.rewrite for each in outputs]
+        rewrites = [output.rewrite for output in outputs]
         try:
             if len(rewrites) > 1:
-                swapped = catalog.history.swap_all(rewrites, self._due_at())
+                outcomes = catalog.history.swap_all(rewrites, self._due_at())
             else:
-                swapped = [catalog.history.swap(*rewrites[0], segment_keys(*rewrites[0][:3]), self._due_at())]
+                outcomes = [catalog.history.swap(*rewrites[0], segment_keys(*rewrites[0][:3]), self._due_at())]
         except BaseException:
             # A failed transaction may still have committed. If this check also fails, a later run cleans up.
             with contextlib.suppress(OSError, JjqError):
                 for output in outputs:
-                    if not any(catalog.segment(each.uuid) for each in output.segments):
+                    if not any(catalog.segment(segment.uuid) for segment in output.segments):
                         output.discard()
             raise
-        for output, rewrite, is_swapped in zip(outputs, rewrites, swapped, strict=True):
+        for output, rewrite, is_swapped in zip(outputs, rewrites, outcomes, strict=True):
             if not is_swapped:  # the inputs were dropped in the meantime
                 output.discard()
                 continue
             self._report.compacted += len(rewrite.inputs)
             self._report.compacted_into += len(rewrite.outputs)
-            self._report.bytes_read += sum(each.length for each in rewrite.inputs)
-            self._report.bytes_written += sum(each.length for each in rewrite.outputs)
-        return sum(swapped)
+            self._report.bytes_read += sum(segment.length for segment in rewrite.inputs)
+            self._report.bytes_written += sum(segment.length for segment in rewrite.outputs)
+        return sum(outcomes)
 
 
-def _groups(jobs: Sequence[_Job]) -> Iterator[list[_Job]]:
+def _group_for_claims(jobs: Sequence[_Job]) -> Iterator[list[_Job]]:
     """Divides jobs into those that are claimed together. Sealing comes first, and never shares a claim with a merge."""
     for is_merge in (False, True):
         group = list[_Job]()
@@ -283,7 +304,7 @@ def _groups(jobs: Sequence[_Job]) -> Iterator[list[_Job]]:
             yield group
 
 
-_Opener = tuple[Segment, Callable[[], SealedReader]]
+_OpenRequest = tuple[Segment, Callable[[], SealedReader]]
 
 
 class _ReadAhead:
@@ -291,13 +312,13 @@ class _ReadAhead:
 
     def __init__(self, context: Context, jobs: Sequence[_Job]) -> None:
         self._context = context
-        self._packs = PackDownloads(context.cold.objects, (each for job in jobs for each in job.run.inputs))
-        openers: list[_Opener] = []
+        self._packs = PackDownloads(context.cold.objects, (segment for job in jobs for segment in job.run.inputs))
+        openers: list[_OpenRequest] = []
         for job in jobs:
             with contextlib.suppress(JjqError):  # the job meets the same error, and reports it
-                openers += [(each, opener) for each in job.run.inputs if (opener := self._opener(job, each))]
-        self._pending = {segment.uuid for segment, _ in openers}
-        self._opened = ObjectStore.map(self._open, openers, lambda each: each[0].length)
+                openers += [(segment, opener) for segment in job.run.inputs if (opener := self._opener(job, segment))]
+        self._pending_ids = {segment.uuid for segment, _ in openers}
+        self._opened_files = ObjectStore.map(self._open, openers, lambda request: request[0].length)
 
     def _opener(self, job: _Job, segment: Segment) -> Callable[[], SealedReader] | None:
         if not self._packs.has(segment):
@@ -308,11 +329,11 @@ class _ReadAhead:
 
     def close(self) -> None:
         with contextlib.closing(self._packs):
-            self._opened.close()
+            self._opened_files.close()
 
     @staticmethod
-    def _open(wanted: _Opener) -> tuple[str, SealedReader | Exception]:
-        segment, opener = wanted
+    def _open(request: _OpenRequest) -> tuple[str, SealedReader | Exception]:
+        segment, opener = request
         try:
             file = opener()
             if isinstance(file, ColdReader):
@@ -323,11 +344,11 @@ class _ReadAhead:
 
     def take(self, segment: Segment) -> SealedReader | None:
         """Returns a segment's open file, if it was fetched ahead, and drops the earlier ones."""
-        while segment.uuid in self._pending:
-            uuid, opened = next(self._opened)
-            self._pending.remove(uuid)
+        while segment.uuid in self._pending_ids:
+            uuid, file_or_error = next(self._opened_files)
+            self._pending_ids.remove(uuid)
             if uuid == segment.uuid:
-                if isinstance(opened, Exception):
-                    raise opened
-                return opened
+                if isinstance(file_or_error, Exception):
+                    raise file_or_error
+                return file_or_error
         return None

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from jjq.base.backoff import Backoff
 
-_FIRST_S = 20.0
-_LONGEST_S = 900.0
+_FIRST_DELAY_S = 20.0
+_MAX_DELAY_S = 900.0
 
 
 class _Failure(NamedTuple):
@@ -30,7 +30,7 @@ class FailedBuilds:
         return failure.errors if failure is not None and time.monotonic() < failure.retry_at else ()
 
     def record(self, build: Hashable, errors: Sequence[str]) -> None:
-        last = self._failures.pop(build, None)
+        last_failure = self._failures.pop(build, None)
         if errors:
-            backoff = Backoff(_FIRST_S, _LONGEST_S) if last is None else last.backoff
+            backoff = Backoff(_FIRST_DELAY_S, _MAX_DELAY_S) if last_failure is None else last_failure.backoff
             self._failures[build] = _Failure(errors, time.monotonic() + backoff.next(), backoff)

@@ -11,7 +11,7 @@ from jjq.errors import StoreError
 from jjq.storage.context import Context
 from jjq.storage.upkeep import Housekeeping, MaintenanceRun
 
-_BATCH = 1000  # rows dropped per transaction
+_BATCH_ROWS = 1000  # rows dropped per transaction
 
 
 class Garbage:
@@ -22,7 +22,7 @@ class Garbage:
         self._housekeeping = housekeeping
         self._run = run
         self._grace_us = GRACE_US if run.grace_us is None else run.grace_us
-        self._is_prompt = run.grace_us is None and not housekeeping.writes_to_bucket
+        self._removes_promptly = run.grace_us is None and not housekeeping.writes_to_bucket
 
     def dropped_due_at(self) -> int:
         """When files that are dropped now may be deleted. `collect` applies a grace period shorter than the default."""
@@ -32,7 +32,7 @@ class Garbage:
 
     def rewritten_due_at(self) -> int:
         """When files that are rewritten now may be deleted."""
-        if self._is_prompt:
+        if self._removes_promptly:
             return self._context.now_us() + REWRITTEN_GRACE_US
         return self.dropped_due_at()
 
@@ -52,17 +52,17 @@ class Garbage:
 
     def _collect(self, due_by: int | None) -> None:
         history = self._context.catalog.history
-        due = self._context.catalog.garbage(due_by)
+        due_keys = self._context.catalog.garbage(due_by)
         self._housekeeping.begin_collection()
-        for start in range(0, len(due), _BATCH):
-            keys = due[start : start + _BATCH]
+        for start in range(0, len(due_keys), _BATCH_ROWS):
+            keys = due_keys[start : start + _BATCH_ROWS]
             # The row of a staged file outlives it, because the row is what rejects a second commit of that file.
-            staged = {key for key in keys if self._is_prompt and self._housekeeping.was_staged(key)}
-            removed = {key for key in keys if self._remove(key)}
-            if removed & staged:
-                self._postpone(removed & staged)
-            if removed - staged:
-                history.drop_garbage(sorted(removed - staged))
+            staged_keys = {key for key in keys if self._removes_promptly and self._housekeeping.was_staged(key)}
+            removed_keys = {key for key in keys if self._remove(key)}
+            if removed_keys & staged_keys:
+                self._postpone(removed_keys & staged_keys)
+            if removed_keys - staged_keys:
+                history.drop_garbage(sorted(removed_keys - staged_keys))
 
     def _postpone(self, keys: set[str]) -> None:
         with self._context.catalog.driver.write(durable=False) as tx:

@@ -54,55 +54,65 @@ class History:
     ) -> Iterator[tuple[TopicRow, list[Expired], Mapping[tuple[str, int], Floor]]]:
         """The topics with segments older than their history, and the consumers that those wait for."""
         configs = {topic.id: (topic, TopicConfig.from_dict(topic.config)) for topic in topics}
-        limited = [
-            (topic, TopicConfig(retention_us=each.history_us)) for topic, each in configs.values() if each.history_us
+        history_limits = [
+            (topic, TopicConfig(retention_us=config.history_us))
+            for topic, config in configs.values()
+            if config.history_us
         ]
-        found: dict[str, list[Expired]] = {}
-        for each in self._housekeeping.expired(limited):
-            found.setdefault(each.topic_id, []).append(each)
-        floors = self._catalog.history.floors({each: configs[each][1].retention_waits for each in found})
-        return ((configs[topic_id][0], expired, floors) for topic_id, expired in found.items())
+        expired_by_topic: dict[str, list[Expired]] = {}
+        for expired in self._housekeeping.expired(history_limits):
+            expired_by_topic.setdefault(expired.topic_id, []).append(expired)
+        floors = self._catalog.history.floors(
+            {topic_id: configs[topic_id][1].retention_waits for topic_id in expired_by_topic}
+        )
+        return ((configs[topic_id][0], expired, floors) for topic_id, expired in expired_by_topic.items())
 
     def drop(self, topic: TopicRow, expired: Sequence[Expired], floors: Mapping[tuple[str, int], Floor]) -> None:
         """Moves the bases past the expired segments that the awaited consumers have read."""
         config = TopicConfig.from_dict(topic.config)
         ranges = []
-        for each in expired:
-            floor = floors.get((topic.id, each.partition))
-            if floor is not None and floor.offset < each.end:
+        for expired_range in expired:
+            floor = floors.get((topic.id, expired_range.partition))
+            if floor is not None and floor.offset < expired_range.end:
                 self._report.waiting.append(
-                    f"{topic.name} partition {each.partition}: keeping history for {floor.consumer}, which is at offset {floor.offset}"
+                    f"{topic.name} partition {expired_range.partition}: keeping history for {floor.consumer}, which is at offset {floor.offset}"
                 )
-            ranges.append(OffsetRange(each.partition, 0, each.end if floor is None else min(each.end, floor.offset)))
-        bases = {each.partition: each for each in self._catalog.snapshots.bases(topic.id)}
+            ranges.append(
+                OffsetRange(
+                    expired_range.partition,
+                    0,
+                    expired_range.end if floor is None else min(expired_range.end, floor.offset),
+                )
+            )
+        bases = {base.partition: base for base in self._catalog.snapshots.bases(topic.id)}
         parts = []
-        starts = {}
-        for wanted, (offsets, segments) in zip(
+        start_offsets = {}
+        for drop_range, (offsets, segments) in zip(
             ranges, self._context.reader(topic.id, topic.name).source.cover(ranges), strict=True
         ):
-            base = bases.get(wanted.partition)
-            end = max((each.end for each in segments if each.end <= wanted.end), default=offsets.start)
-            if end > offsets.start and (base is None or self._is_worth_it(base, end, config)):
+            base = bases.get(drop_range.partition)
+            end = max((segment.end for segment in segments if segment.end <= drop_range.end), default=offsets.start)
+            if end > offsets.start and (base is None or self._is_worth_moving(base, end, config)):
                 start = offsets.start if base is None else base.start
-                starts[wanted.partition] = offsets.start
-                parts.append(TablePart(wanted.partition, start, end, offsets.lineage, ((start, end),)))
+                start_offsets[drop_range.partition] = offsets.start
+                parts.append(TablePart(drop_range.partition, start, end, offsets.lineage, ((start, end),)))
             elif end > offsets.start and self._run.stop is None:
                 self._report.waiting.append(
-                    f"{topic.name} partition {wanted.partition}: keeping a few old records, because the base in object "
+                    f"{topic.name} partition {drop_range.partition}: keeping a few old records, because the base in object "
                     "storage was rewritten recently"
                 )
         space = self._context.storage.space
         if parts and space is not None and space.is_short():
-            self._move_singly(topic, parts, starts)
+            self._move_singly(topic, parts, start_offsets)
         elif parts:
-            self._build(topic, parts, partial(self._commit, topic, starts))
+            self._build_bases(topic, parts, partial(self._commit_bases, topic, start_offsets))
 
-    def _move_singly(self, topic: TopicRow, parts: Sequence[TablePart], starts: Mapping[int, int]) -> None:
+    def _move_singly(self, topic: TopicRow, parts: Sequence[TablePart], start_offsets: Mapping[int, int]) -> None:
         """Moves one base at a time, so that each can use the space that the earlier ones have freed."""
         refusal = None
         for part in sorted(parts, key=lambda part: part.end - part.start):
             try:
-                self._move_in_steps(topic, part, starts[part.partition])
+                self._move_in_steps(topic, part, start_offsets[part.partition])
             except StoreError as error:
                 if not is_out_of_space(error):
                     raise
@@ -117,7 +127,7 @@ class History:
             self._remove_obsolete()
             step = part._replace(end=end_offset, spans=((part.start, end_offset),))
             try:
-                self._build(topic, [step], partial(self._commit, topic, {part.partition: start_offset}))
+                self._build_bases(topic, [step], partial(self._commit_bases, topic, {part.partition: start_offset}))
             except StoreError as error:
                 if not is_out_of_space(error):
                     raise
@@ -143,27 +153,27 @@ class History:
 
     def expired_deletes(self, topics: Sequence[TopicRow]) -> list[tuple[TopicRow, list[TableSnapshot]]]:
         """The bases to pass to `drop_deletes`. A recent one is left out, because its next move drops them too."""
-        found: dict[str, list[TableSnapshot]] = {}
-        by_id = {topic.id: topic for topic in topics}
+        bases_by_topic: dict[str, list[TableSnapshot]] = {}
+        topics_by_id = {topic.id: topic for topic in topics}
         for base in self._tombstones.update(topics, self._run.now):
-            if not self._is_recent(base, TopicConfig.from_dict(by_id[base.topic_id].config)):
-                found.setdefault(base.topic_id, []).append(base)
-        return [(by_id[topic_id], bases) for topic_id, bases in found.items()]
+            if not self._is_recent(base, TopicConfig.from_dict(topics_by_id[base.topic_id].config)):
+                bases_by_topic.setdefault(base.topic_id, []).append(base)
+        return [(topics_by_id[topic_id], bases) for topic_id, bases in bases_by_topic.items()]
 
     def drop_deletes(self, topic: TopicRow, bases: Sequence[TableSnapshot]) -> None:
         """Rewrites those of the bases that have expired deletes, without moving them."""
 
-        def commit(written: list[TableSnapshot]) -> None:
-            self._commit(topic, {each.partition: each.end for each in written}, written)
-            self._tombstones.note_removal(written)
+        def commit(new_bases: list[TableSnapshot]) -> None:
+            self._commit_bases(topic, {base.partition: base.end for base in new_bases}, new_bases)
+            self._tombstones.note_removal(new_bases)
 
         with contextlib.suppress(BaseReplaced):  # the topic has just been emptied
-            due = list(filter(partial(self._tombstones.has_expired, open_topic(self._context, topic)), bases))
-            self._tombstones.note_removal([each for each in bases if each not in due])
-            if parts := [TablePart(b.partition, b.start, b.end, b.lineage, ((b.start, b.end),)) for b in due]:
-                self._build(topic, parts, commit, has_deletes=True)
+            due_bases = list(filter(partial(self._tombstones.has_expired, open_topic(self._context, topic)), bases))
+            self._tombstones.note_removal([base for base in bases if base not in due_bases])
+            if parts := [TablePart(b.partition, b.start, b.end, b.lineage, ((b.start, b.end),)) for b in due_bases]:
+                self._build_bases(topic, parts, commit, has_deletes=True)
 
-    def _build(
+    def _build_bases(
         self,
         topic: TopicRow,
         parts: Sequence[TablePart],
@@ -171,18 +181,22 @@ class History:
         *,
         has_deletes: bool = False,
     ) -> None:
-        kept_from = self._tombstones.kept_from(topic)
-        if has_deletes or kept_from or moved_keys.can_hide(open_topic(self._context, topic)):
+        deletes_from = self._tombstones.kept_from(topic)
+        if has_deletes or deletes_from or moved_keys.can_hide(open_topic(self._context, topic)):
             # A cache beyond the new base would keep the keys that the base erases. An earlier one may lack its deletes.
-            ends = {each.partition: 0 if kept_from else each.end for each in parts}
-            found = self._catalog.snapshots.usable(topic.id, list(ends))
-            if caches := [each for each in found if not each.is_base and each.end > ends.get(each.partition, each.end)]:
+            end_offsets = {part.partition: 0 if deletes_from else part.end for part in parts}
+            snapshots = self._catalog.snapshots.usable(topic.id, list(end_offsets))
+            if caches := [
+                snapshot
+                for snapshot in snapshots
+                if not snapshot.is_base and snapshot.end > end_offsets.get(snapshot.partition, snapshot.end)
+            ]:
                 self._catalog.snapshots.drop(caches, self._snapshots.dropped_due_at())
         with contextlib.suppress(DataLoss):  # the topic has just been emptied
-            self._snapshots.build(topic, parts, commit, is_base=True, deletes_from=kept_from)
+            self._snapshots.build(topic, parts, commit, is_base=True, deletes_from=deletes_from)
         self._housekeeping.save_topic(topic)
 
-    def _is_worth_it(self, base: TableSnapshot, end: int, config: TopicConfig) -> bool:
+    def _is_worth_moving(self, base: TableSnapshot, end: int, config: TopicConfig) -> bool:
         return not self._is_recent(base, config) or end - base.end >= base.rows * TAIL_SHARE
 
     def _is_recent(self, base: TableSnapshot, config: TopicConfig) -> bool:
@@ -191,34 +205,36 @@ class History:
         Background maintenance waits for `history_step_us`. A bucket keeps each replaced base for the grace period, so
         a large base there must also be older than half of the default one. A longer one must not prolong the history.
         """
-        least_age = 0 if self._run.stop is None else config.history_step_us
+        min_age_us = 0 if self._run.stop is None else config.history_step_us
         if base.key is not None and base.length > _SMALL_BASE_BYTES:
-            least_age = max(least_age, (cold.GRACE_US if self._run.grace_us is None else self._run.grace_us) // 2)
-        return 0 <= self._run.now() - base.created_at < least_age
+            min_age_us = max(min_age_us, (cold.GRACE_US if self._run.grace_us is None else self._run.grace_us) // 2)
+        return 0 <= self._run.now() - base.created_at < min_age_us
 
-    def _commit(self, topic: TopicRow, starts: dict[int, int], bases: list[TableSnapshot]) -> None:
+    def _commit_bases(self, topic: TopicRow, start_offsets: dict[int, int], bases: list[TableSnapshot]) -> None:
         waits = TopicConfig.from_dict(topic.config).retention_waits
-        references = dict(self._references(topic, bases))
+        references = dict(self._find_object_references(topic, bases))
         is_due = partial(retention.has_same_limits, topic)
         due_at = self._snapshots.dropped_due_at()
         snapshots = self._catalog.snapshots
-        dropped = snapshots.add_bases(bases, starts, references, waits, due_at, is_due) or []
-        self._report.expired += len(dropped)
-        self._report.expired_records += sum(each.rows for _, each in dropped if each.kind != LOST)
-        self._report.expired_bytes += sum(each.length for _, each in dropped)
+        dropped_segments = snapshots.add_bases(bases, start_offsets, references, waits, due_at, is_due) or []
+        self._report.expired += len(dropped_segments)
+        self._report.expired_records += sum(segment.rows for _, segment in dropped_segments if segment.kind != LOST)
+        self._report.expired_bytes += sum(segment.length for _, segment in dropped_segments)
 
-    def _references(self, topic: TopicRow, bases: Sequence[TableSnapshot]) -> Iterator[tuple[str, bool]]:
+    def _find_object_references(self, topic: TopicRow, bases: Sequence[TableSnapshot]) -> Iterator[tuple[str, bool]]:
         """Each reference to a large object below the bases' ends, and whether its record is in the base."""
         references = self._catalog.snapshots.references(topic.id)
         for base in bases:
-            if own := {
-                name: at
-                for name, (partition, at) in references.items()
-                if partition == base.partition and at < base.end
+            if offsets_by_name := {
+                name: offset
+                for name, (partition, offset) in references.items()
+                if partition == base.partition and offset < base.end
             }:
-                rows = SnapshotFile(self._context, topic.name, base).rows(
+                batches = SnapshotFile(self._context, topic.name, base).rows(
                     [(0, base.end)], pa.schema([]), ("_headers", "_offset")
                 )
-                offsets = pa.chunked_array([each.drop_null()["_offset"] for each in rows], pa.int64())
-                kept = set(offsets.filter(pc.is_in(offsets, pa.array(own.values(), pa.int64()))).to_pylist())
-                yield from ((name, at in kept) for name, at in own.items())
+                offsets = pa.chunked_array([batch.drop_null()["_offset"] for batch in batches], pa.int64())
+                retained_offsets = set(
+                    offsets.filter(pc.is_in(offsets, pa.array(offsets_by_name.values(), pa.int64()))).to_pylist()
+                )
+                yield from ((name, offset in retained_offsets) for name, offset in offsets_by_name.items())

@@ -29,27 +29,27 @@ def can_hide(topic: TopicState) -> bool:
 
 def base_filter(locator: Locator, planned: reading.Planned) -> Callable[[pa.RecordBatch], pa.RecordBatch]:
     """Returns a function that removes the deletes which the planned bases do not need."""
-    deleted = [
+    deleted_keys = [
         rows["_key"].filter(rows[_VALUE].is_null()).drop_null()
         for _, batches in reading.winning_records(locator, planned, RAW, _METADATA)
         for rows in batches
     ]
-    needed = _with_rows(locator, pa.chunked_array(deleted, pa.binary()))
-    return lambda rows: rows.filter(pc.or_(rows[_VALUE].is_valid(), pc.is_in(rows["_key"], needed)))
+    live_keys = _find_keys_with_rows(locator, pa.chunked_array(deleted_keys, pa.binary()))
+    return lambda rows: rows.filter(pc.or_(rows[_VALUE].is_valid(), pc.is_in(rows["_key"], live_keys)))
 
 
-def _with_rows(locator: Locator, keys: pa.ChunkedArray) -> pa.ChunkedArray:
+def _find_keys_with_rows(locator: Locator, keys: pa.ChunkedArray) -> pa.ChunkedArray:
     """Those of the keys that have a row in any partition. A row that is written later is newer than the delete."""
     if not len(keys):
         return keys
     offsets = locator.topic.offsets()
-    starts = table_starts(offsets, locator.context.catalog.snapshots.bases(locator.topic.id))
-    spans = ((each, (starts[each.partition], each.end)) for each in offsets)
-    parts = [TablePart(each.partition, *span, each.lineage, (span,)) for each, span in spans if span[0] < span[1]]
+    start_offsets = table_starts(offsets, locator.context.catalog.snapshots.bases(locator.topic.id))
+    spans = ((bounds, (start_offsets[bounds.partition], bounds.end)) for bounds in offsets)
+    parts = [TablePart(bounds.partition, *span, bounds.lineage, (span,)) for bounds, span in spans if span[0] < span[1]]
     # Arrow hashes all of `keys` again for each batch, so each batch is much larger than `keys`.
     request = TableRead(parts, RAW, ("_key",), skip=True, unfiltered=True, target_bytes=max(8 << 20, 8 * keys.nbytes))
-    found = [
+    live_keys = [
         rows["_key"].filter(pc.and_(rows[_VALUE].is_valid(), pc.is_in(rows["_key"], keys)))
         for rows in reading.read(locator.context, locator.topic, request)
     ]
-    return pa.chunked_array(found, pa.binary())
+    return pa.chunked_array(live_keys, pa.binary())

@@ -31,18 +31,18 @@ class _Pause:
 
 def reclaimer(context: Context) -> Reclaim:
     """Return the function that reclaims a store's space. It lets an unclosed store be garbage collected."""
-    reference = weakref.ref(context)
+    context_ref = weakref.ref(context)
     pause = _Pause()
 
     def reclaim(has_room: Callable[[], bool], stop: threading.Event) -> None:
-        current = reference()
-        if current is None:
+        live_context = context_ref()
+        if live_context is None:
             return
         try:
-            _reclaim(current, has_room, stop, pause)
+            _reclaim(live_context, has_room, stop, pause)
         except (JjqError, OSError) as error:  # the writer reports the lack of space
-            if not current.closed:
-                _log.warning("could not reclaim space in %s: %s", current.location, error)
+            if not live_context.closed:
+                _log.warning("could not reclaim space in %s: %s", live_context.location, error)
 
     return reclaim
 
@@ -53,12 +53,12 @@ def _reclaim(context: Context, has_room: Callable[[], bool], stop: threading.Eve
     settings_by_topic = {topic.id: topic.config for topic in context.catalog.topics()}
     is_paused = started_at < pause.until and settings_by_topic == pause.settings_by_topic
     while True:
-        with Maintenance(context, stop=stop) as work:
-            work.remove_obsolete(has_room)
+        with Maintenance(context, stop=stop) as maintenance:
+            maintenance.remove_obsolete(has_room)
             if is_paused or stop.is_set() or has_room():
                 return
-            if not work.report.busy:
-                if work.make_room(has_room):
+            if not maintenance.report.busy:
+                if maintenance.make_room(has_room):
                     return
                 break
         if time.monotonic() > started_at + _BUSY_WAIT_S or stop.wait(_POLL_S):

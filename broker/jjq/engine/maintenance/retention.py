@@ -32,9 +32,9 @@ def has_same_limits(planned: TopicRow, tx: Statements) -> bool:
     """
     names = dict.fromkeys([planned.name, visible_name(planned.name)])
     rows = tx.row_each("topic_by_name", [{"name": name} for name in names])
-    expiring = may_expire([topic_row(row) for row in rows if row is not None])
+    expiring_topics = may_expire([topic_row(row) for row in rows if row is not None])
     settings = TopicConfig.from_dict(planned.config)
-    return any(topic.id == planned.id and TopicConfig.from_dict(topic.config) == settings for topic in expiring)
+    return any(topic.id == planned.id and TopicConfig.from_dict(topic.config) == settings for topic in expiring_topics)
 
 
 def drop(
@@ -46,30 +46,32 @@ def drop(
     report: MaintenanceReport,
 ) -> bool:
     """Drops expired segments, and reports those that an awaited consumer has not read. Returns whether any went."""
-    slowest = {each.partition: floors[each[:2]] for each in expired if each[:2] in floors}
-    ends = {
-        each.partition: min(each.end, slowest[each.partition].offset) if each.partition in slowest else each.end
-        for each in expired
-        if each.partition not in slowest or each.first_end <= slowest[each.partition].offset
+    slowest_consumers = {expiry.partition: floors[expiry[:2]] for expiry in expired if expiry[:2] in floors}
+    end_offsets = {
+        expiry.partition: min(expiry.end, slowest_consumers[expiry.partition].offset)
+        if expiry.partition in slowest_consumers
+        else expiry.end
+        for expiry in expired
+        if expiry.partition not in slowest_consumers or expiry.first_end <= slowest_consumers[expiry.partition].offset
     }
     waits = TopicConfig.from_dict(topic.config).retention_waits
     is_due = functools.partial(has_same_limits, topic)
-    dropped = catalog.history.expire(topic.id, ends, waits, due_at, is_due) if ends else []
-    report.expired += len(dropped)
-    report.expired_records += sum(each.rows for _, each in dropped if each.kind != LOST)
-    report.expired_bytes += sum(each.length for _, each in dropped)
-    gone = Counter(partition for partition, _ in dropped)
-    for each in expired:
-        floor = slowest.get(each.partition)
-        kept = each.segments - gone[each.partition]
-        if floor is not None and floor.offset < each.end and kept > 0:
+    dropped_segments = catalog.history.expire(topic.id, end_offsets, waits, due_at, is_due) if end_offsets else []
+    report.expired += len(dropped_segments)
+    report.expired_records += sum(segment.rows for _, segment in dropped_segments if segment.kind != LOST)
+    report.expired_bytes += sum(segment.length for _, segment in dropped_segments)
+    dropped_counts = Counter(partition for partition, _ in dropped_segments)
+    for expiry in expired:
+        floor = slowest_consumers.get(expiry.partition)
+        retained_count = expiry.segments - dropped_counts[expiry.partition]
+        if floor is not None and floor.offset < expiry.end and retained_count > 0:
             report.waiting.append(
-                f"{topic.name} partition {each.partition}: keeping {counted(kept, 'expired segment')} for "
+                f"{topic.name} partition {expiry.partition}: keeping {counted(retained_count, 'expired segment')} for "
                 f"{floor.consumer}, which is at offset {floor.offset}"
             )
-    if dropped:
+    if dropped_segments:
         warn_unknown_waits(catalog, topic)
-    return bool(dropped)
+    return bool(dropped_segments)
 
 
 def warn_unknown_waits(catalog: Catalog, topic: TopicRow) -> None:
@@ -77,10 +79,12 @@ def warn_unknown_waits(catalog: Catalog, topic: TopicRow) -> None:
     waits = TopicConfig.from_dict(topic.config).retention_waits
     if isinstance(waits, bool):
         return
-    known = {each.name for each in catalog.subscribers() + catalog.channels() if each.topic_id == topic.id}
-    known |= {each.name for each in awaited_groups(catalog.driver, {topic.id: waits})}
+    consumer_names = {
+        consumer.name for consumer in catalog.subscribers() + catalog.channels() if consumer.topic_id == topic.id
+    }
+    consumer_names |= {group.name for group in awaited_groups(catalog.driver, {topic.id: waits})}
     for name in waits:
-        if name not in known:
+        if name not in consumer_names:
             log.warning(
                 "topic %r has no subscriber, channel or group %r; retention_waits ignores that name until it has one",
                 topic.name,

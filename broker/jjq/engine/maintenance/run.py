@@ -57,16 +57,16 @@ def maintain(
     context.check_open(write=True)
     if grace_us is not None:
         check_int(grace_us, "grace_us")
-    with Maintenance(context, progress, grace_us=grace_us) as work:
-        if not work.report.busy:
-            began = context.now_us()
-            work.run()
-            if grace_us == 0 and work.has_cleaned_up and not work.report.errors:
-                work.report.errors += _undeleted(context, began)
-        return work.report
+    with Maintenance(context, progress, grace_us=grace_us) as maintenance:
+        if not maintenance.report.busy:
+            began_at = context.now_us()
+            maintenance.run()
+            if grace_us == 0 and maintenance.has_cleaned_up and not maintenance.report.errors:
+                maintenance.report.errors += _report_undeleted_objects(context, began_at)
+        return maintenance.report
 
 
-def _undeleted(context: Context, before: int) -> list[str]:
+def _report_undeleted_objects(context: Context, before: int) -> list[str]:
     """An error if objects that were obsolete before a time are still in the bucket."""
     if not context.catalog.uploads.dead(before, 1):
         return []
@@ -106,7 +106,7 @@ class Maintenance:
         self._garbage = Garbage(context, self._housekeeping, run)
         self._collect_at = time.monotonic() + _COLLECT_S
         self._compactor = Compactor(
-            context, self._housekeeping, run, self._garbage.rewritten_due_at, self._between_steps
+            context, self._housekeeping, run, self._garbage.rewritten_due_at, self._free_space_between_steps
         )
         self._snapshots = Snapshots(context, self._housekeeping, run, self._garbage)
         self._history = History(context, self._housekeeping, run, self._snapshots, self._remove_all_obsolete)
@@ -132,29 +132,29 @@ class Maintenance:
         partitions are not planned again.
         """
         topics = self._catalog.topics()
-        with self._claim("cleanup", "store") as held:
-            hidden = [topic for topic in topics if is_hidden(topic.name)]
-            retired = hidden_topics.retired(self._context) if hidden else {}
-            if held and hidden:
-                for topic in hidden:
-                    if topic.id not in retired:
-                        self._try(topic.name, hidden_topics.reap, self._context, topic, self._now())
-                for topic_id, at in hidden_topics.retired(self._context).items():
-                    if self._grace_us <= 0 or self._now() - at >= self._grace_us:
-                        self._try("replaced topics", hidden_topics.delete_retired, self._context, topic_id)
+        with self._claim("cleanup", "store") as is_claimed:
+            hidden_rows = [topic for topic in topics if is_hidden(topic.name)]
+            retired_times = hidden_topics.retired(self._context) if hidden_rows else {}
+            if is_claimed and hidden_rows:
+                for topic in hidden_rows:
+                    if topic.id not in retired_times:
+                        self._try_step(topic.name, hidden_topics.reap, self._context, topic, self._now())
+                for topic_id, retired_at in hidden_topics.retired(self._context).items():
+                    if self._grace_us <= 0 or self._now() - retired_at >= self._grace_us:
+                        self._try_step("replaced topics", hidden_topics.delete_retired, self._context, topic_id)
                 topics = self._catalog.topics()
-            valid = self._valid([topic for topic in topics if topic.id not in retired])
-            self._try("rolling", self._roll, valid)
-            expiring = self._expiring(topics, valid)
-            if held:
-                self._try("retention", self.expire, *expiring)
-        self._between_steps()
-        self._try("history", self._drop_history, expiring)
-        self._try("compaction", self._compact_changed, valid, {} if seen is None else seen)
-        self._try("snapshots", self._build_snapshots, valid, thorough)
-        with self._claim("cleanup", "store") as held:
-            if held:
-                self._clean_up(topics, thorough, retired)
+            valid_topics = self._select_valid_topics([topic for topic in topics if topic.id not in retired_times])
+            self._try_step("rolling", self._roll, valid_topics)
+            expiring_topics = self._select_expiring_topics(topics, valid_topics)
+            if is_claimed:
+                self._try_step("retention", self.expire, *expiring_topics)
+        self._free_space_between_steps()
+        self._try_step("history", self._drop_history, expiring_topics)
+        self._try_step("compaction", self._compact_changed, valid_topics, {} if seen is None else seen)
+        self._try_step("snapshots", self._build_snapshots, valid_topics, thorough)
+        with self._claim("cleanup", "store") as is_claimed:
+            if is_claimed:
+                self._clean_up(topics, thorough, retired_times)
                 self.has_cleaned_up = True
 
     def is_backlog_urgent(self) -> bool:
@@ -162,35 +162,35 @@ class Maintenance:
 
     def seal(self) -> None:
         """Only rolls and seals segments. That moves records from the database to the bucket, and downloads nothing."""
-        topics = {topic.id: topic for topic in self._valid(self._catalog.topics())}
-        self._try("rolling", self._roll, list(topics.values()))
+        topics = {topic.id: topic for topic in self._select_valid_topics(self._catalog.topics())}
+        self._try_step("rolling", self._roll, list(topics.values()))
         rows = [row for _, row in self._catalog.partitions_by_topic() if row.topic_id in topics]
-        self._try("compaction", lambda: self._compactor.compact(topics, rows, merge=False))
+        self._try_step("compaction", lambda: self._compactor.compact(topics, rows, merge=False))
 
-    def _valid(self, topics: list[TopicRow]) -> list[TopicRow]:
-        return [topic for topic in topics if self._try(topic.name, TopicConfig.from_dict, topic.config)]
+    def _select_valid_topics(self, topics: list[TopicRow]) -> list[TopicRow]:
+        return [topic for topic in topics if self._try_step(topic.name, TopicConfig.from_dict, topic.config)]
 
     @contextlib.contextmanager
     def _claim(self, duty: Duty, name: str) -> Iterator[bool]:
-        with self._context.coordinator.claim(duty, [name]) as held:
-            self.report.busy |= not held
-            yield bool(held)
+        with self._context.coordinator.claim(duty, [name]) as claimed_names:
+            self.report.busy |= not claimed_names
+            yield bool(claimed_names)
 
-    def _clean_up(self, topics: list[TopicRow], thorough: bool, retired: Container[str] = ()) -> None:
+    def _clean_up(self, topics: list[TopicRow], thorough: bool, retired_ids: Container[str] = ()) -> None:
         for topic in topics:
-            if topic.id not in retired:
-                self._try(topic.name, self._housekeeping.save_topic, topic)
+            if topic.id not in retired_ids:
+                self._try_step(topic.name, self._housekeeping.save_topic, topic)
         if thorough:
-            self._try("statistics", copy_statistics, self._context, self._stop if self._is_background else None)
-            self._try("time travel", time_travel.maintain, self._catalog)
-        self._try("ephemeral topics", self._reap_ephemeral)
-        self._try("transactions", HeldTransactions(self._context).sweep, self._try)
-        self._try("objects", self._sweep_objects)
-        self._try("garbage", self._garbage.collect)
+            self._try_step("statistics", copy_statistics, self._context, self._stop if self._is_background else None)
+            self._try_step("time travel", time_travel.maintain, self._catalog)
+        self._try_step("ephemeral topics", self._reap_ephemeral)
+        self._try_step("transactions", HeldTransactions(self._context).sweep, self._try_step)
+        self._try_step("objects", self._sweep_objects)
+        self._try_step("garbage", self._garbage.collect)
         for label, step in self._housekeeping.steps(topics, thorough=thorough and not self._stop.is_set()):
-            self._try(label, step)
+            self._try_step(label, step)
 
-    def _try(self, label: str, step: Callable[..., object], *arguments: object) -> bool:
+    def _try_step(self, label: str, step: Callable[..., object], *arguments: object) -> bool:
         """Reports a step's failure instead of raising it, so that the remaining steps run. Returns whether it worked."""
         try:
             step(*arguments)
@@ -206,17 +206,17 @@ class Maintenance:
     def _reap_ephemeral(self) -> None:
         for row in self._housekeeping.unused_channels():
             ephemeral_channels.reap(self._context, row)
-        unused = self._housekeeping.unused_topics(self._context.now_us() - _EPHEMERAL_IDLE_US)
-        self.report.reaped += len(ephemeral.reap_all(self._context, _EPHEMERAL_IDLE_US, unused))
+        unused_topics = self._housekeeping.unused_topics(self._context.now_us() - _EPHEMERAL_IDLE_US)
+        self.report.reaped += len(ephemeral.reap_all(self._context, _EPHEMERAL_IDLE_US, unused_topics))
 
     def _sweep_objects(self) -> None:
-        count, freed = objects.sweep(self._context)
+        count, freed_bytes = objects.sweep(self._context)
         self.report.objects += count
-        self.report.removed_bytes += freed
+        self.report.removed_bytes += freed_bytes
 
     # Disk space
 
-    def _between_steps(self) -> None:
+    def _free_space_between_steps(self) -> None:
         """Frees disk space in the course of a run, which may be long."""
         space = self._context.storage.space
         if space is None:
@@ -224,7 +224,7 @@ class Maintenance:
         if space.is_short():
             self.remove_obsolete(lambda: not space.is_short())
         elif time.monotonic() >= self._collect_at:
-            self._try("garbage", self._garbage.collect)
+            self._try_step("garbage", self._garbage.collect)
             self._context.release_removed_files()
             self._collect_at = time.monotonic() + _COLLECT_S
 
@@ -239,7 +239,7 @@ class Maintenance:
         for step in steps:
             if has_room():
                 return
-            self._try("garbage", step)
+            self._try_step("garbage", step)
             self._context.release_removed_files()
 
     def _remove_all_obsolete(self) -> None:
@@ -247,26 +247,26 @@ class Maintenance:
 
     def make_room(self, has_room: Callable[[], bool]) -> bool:
         """Runs the steps that free space, cheapest first, until there is room. Returns whether there is."""
-        retired = hidden_topics.retired(self._context)
+        retired_ids = hidden_topics.retired(self._context)
         topics = self._catalog.topics()
-        valid = self._valid([topic for topic in topics if topic.id not in retired])
-        expiring = self._expiring(topics, valid)
+        valid_topics = self._select_valid_topics([topic for topic in topics if topic.id not in retired_ids])
+        expiring_topics = self._select_expiring_topics(topics, valid_topics)
         steps: list[Callable[[], object]] = [
-            partial(self.expire, *expiring),
-            *(partial(hidden_topics.delete_retired, self._context, topic_id) for topic_id in retired),
-            partial(self._roll, valid),
-            partial(self.expire, *expiring),
-            partial(self._drop_history, expiring),
+            partial(self.expire, *expiring_topics),
+            *(partial(hidden_topics.delete_retired, self._context, topic_id) for topic_id in retired_ids),
+            partial(self._roll, valid_topics),
+            partial(self.expire, *expiring_topics),
+            partial(self._drop_history, expiring_topics),
             self.seal,
-            partial(self._seal_active, valid),
-            partial(self.expire, *expiring),
+            partial(self._seal_active, valid_topics),
+            partial(self.expire, *expiring_topics),
         ]
         for step in steps:
             if has_room():
                 return True
             if self._stop.is_set():
                 break
-            self._try("reclaiming space", step)
+            self._try_step("reclaiming space", step)
             self.remove_obsolete(has_room)
         return has_room()
 
@@ -274,7 +274,7 @@ class Maintenance:
         """Closes and seals the active segments, which are neither compressed nor subject to retention."""
         for topic in topics:
             if not is_hidden(topic.name) and not topic.config.get("ephemeral"):
-                self._try(topic.name, self._close_if_large, topic)
+                self._try_step(topic.name, self._close_if_large, topic)
         self.seal()
 
     def _close_if_large(self, topic: TopicRow) -> None:
@@ -285,11 +285,11 @@ class Maintenance:
 
     # Retention
 
-    def _expiring(self, topics: list[TopicRow], valid: list[TopicRow]) -> list[TopicRow]:
+    def _select_expiring_topics(self, topics: list[TopicRow], valid_topics: list[TopicRow]) -> list[TopicRow]:
         """Those of the valid topics whose records may expire now."""
         has_hidden = any(is_hidden(topic.name) for topic in topics)
-        waiting = being_corrected(topics, self._context.now_us()) if has_hidden else set()
-        return [topic for topic in inherited_retention.may_expire(valid) if topic.name not in waiting]
+        postponed_names = being_corrected(topics, self._context.now_us()) if has_hidden else set()
+        return [topic for topic in inherited_retention.may_expire(valid_topics) if topic.name not in postponed_names]
 
     def _roll(self, topics: list[TopicRow]) -> None:
         """Closes active segments that are past their age, so that idle topics also expire."""
@@ -298,26 +298,28 @@ class Maintenance:
             self.report.rolled += self._context.storage.appender.roll(topic, self._now())
 
         for topic in self._housekeeping.to_roll(topics):
-            self._try(topic.name, roll, topic)
+            self._try_step(topic.name, roll, topic)
 
     def expire(self, *topics: TopicRow) -> int:
         """Drops expired segments, except those that an awaited consumer has not read. Returns their number."""
         configs = ((topic, TopicConfig.from_dict(topic.config)) for topic in topics)
-        limited = {topic.id: (topic, config) for topic, config in configs if retention.has_limit(config)}
-        due: dict[str, list[Expired]] = {}
-        for each in self._housekeeping.expired(list(limited.values())):
-            due.setdefault(each.topic_id, []).append(each)
-        floors = self._catalog.history.floors({topic_id: limited[topic_id][1].retention_waits for topic_id in due})
+        limited_topics = {topic.id: (topic, config) for topic, config in configs if retention.has_limit(config)}
+        expired_by_topic: dict[str, list[Expired]] = {}
+        for expiry in self._housekeeping.expired(list(limited_topics.values())):
+            expired_by_topic.setdefault(expiry.topic_id, []).append(expiry)
+        floors = self._catalog.history.floors(
+            {topic_id: limited_topics[topic_id][1].retention_waits for topic_id in expired_by_topic}
+        )
 
         def drop(topic: TopicRow) -> None:
-            expired = early_closes.still_expired(self._context, topic, due[topic.id], self._now())
+            expired = early_closes.still_expired(self._context, topic, expired_by_topic[topic.id], self._now())
             if retention.drop(self._catalog, topic, expired, floors, self._garbage.dropped_due_at(), self.report):
                 self._housekeeping.save_topic(topic)
 
-        before = self.report.expired
-        for topic, _ in map(limited.__getitem__, due):
-            self._try(topic.name, drop, topic)
-        return self.report.expired - before
+        count_before = self.report.expired
+        for topic, _ in map(limited_topics.__getitem__, expired_by_topic):
+            self._try_step(topic.name, drop, topic)
+        return self.report.expired - count_before
 
     def _active_bytes(self, topic: TopicRow, row: PartitionRow) -> int | None:
         """Returns the size of the active segment, or None if it has no records and so does not count."""
@@ -336,13 +338,13 @@ class Maintenance:
 
     def _drop_history(self, topics: list[TopicRow]) -> None:
         for topic, expired, floors in self._history.due(topics):
-            self._build(self._history.drop, topic, expired, floors)
+            self._run_build_step(self._history.drop, topic, expired, floors)
         for topic, bases in self._history.expired_deletes(topics):
-            self._build(self._drop_deletes, topic, bases)
+            self._run_build_step(self._drop_deletes, topic, bases)
 
     def _drop_deletes(self, topic: TopicRow, bases: list[TableSnapshot]) -> None:
-        current = {base.uuid for base in self._catalog.snapshots.bases(topic.id)}
-        self._history.drop_deletes(topic, [base for base in bases if base.uuid in current])
+        current_ids = {base.uuid for base in self._catalog.snapshots.bases(topic.id)}
+        self._history.drop_deletes(topic, [base for base in bases if base.uuid in current_ids])
 
     def _build_snapshots(self, topics: list[TopicRow], thorough: bool) -> None:
         self._snapshots.drop_unusable(topics, thorough=thorough)
@@ -350,45 +352,49 @@ class Maintenance:
         if space is not None and space.is_exhausted():
             return  # a cache would take the room that compaction needs
         for topic, _ in self._snapshots.due_caches(topics):
-            self._build(self._build_caches, topic)
+            self._run_build_step(self._build_caches, topic)
 
     def _build_caches(self, topic: TopicRow) -> None:
         for _, parts in self._snapshots.due_caches([topic]):  # another process may have built them before the claim
             with writing_for(Purpose.GROWTH):
                 self._snapshots.build_caches(topic, parts)
 
-    def _build(self, step: Callable[..., object], topic: TopicRow, *arguments: object) -> None:
+    def _run_build_step(self, step: Callable[..., object], topic: TopicRow, *arguments: object) -> None:
         """Runs a step that writes a topic's snapshots. A cache must not be built while the base below it moves."""
         report = self.report
-        build = (topic.id, step.__name__)
-        if earlier := self._failed_builds.postponed(build):
-            report.errors += earlier  # the run must not look successful
+        build_key = (topic.id, step.__name__)
+        if earlier_errors := self._failed_builds.postponed(build_key):
+            report.errors += earlier_errors  # the run must not look successful
             return
-        count = report.snapshots
-        size = report.snapshot_bytes
-        errors = len(report.errors)
-        with self._claim("table", topic.id) as held:
-            if held:
+        count_before = report.snapshots
+        bytes_before = report.snapshot_bytes
+        errors_before = len(report.errors)
+        with self._claim("table", topic.id) as is_claimed:
+            if is_claimed:
                 with SNAPSHOTS.timed():
-                    self._try(topic.name, step, topic, *arguments)
-                self._failed_builds.record(build, report.errors[errors:])
+                    self._try_step(topic.name, step, topic, *arguments)
+                self._failed_builds.record(build_key, report.errors[errors_before:])
         SNAPSHOTS.add(
-            count=report.snapshots - count, bytes=report.snapshot_bytes - size, errors=len(report.errors) - errors
+            count=report.snapshots - count_before,
+            bytes=report.snapshot_bytes - bytes_before,
+            errors=len(report.errors) - errors_before,
         )
-        self._between_steps()
+        self._free_space_between_steps()
 
     # Compaction
 
-    def _compact_changed(self, topics: list[TopicRow], seen: dict[tuple[str, int], object]) -> None:
-        by_id = {topic.id: topic for topic in topics}
-        for key in [key for key in seen if key[0] not in by_id]:
-            del seen[key]
-        changed = [
+    def _compact_changed(self, topics: list[TopicRow], compacted_rows: dict[tuple[str, int], object]) -> None:
+        topics_by_id = {topic.id: topic for topic in topics}
+        for key in [key for key in compacted_rows if key[0] not in topics_by_id]:
+            del compacted_rows[key]
+        changed_rows = [
             row
             for _, row in self._catalog.partitions_by_topic()
-            if row.topic_id in by_id and seen.get((row.topic_id, row.partition)) != row
+            if row.topic_id in topics_by_id and compacted_rows.get((row.topic_id, row.partition)) != row
         ]
-        seen.update(((row.topic_id, row.partition), row) for row in self._compactor.compact(by_id, changed))
+        compacted_rows.update(
+            ((row.topic_id, row.partition), row) for row in self._compactor.compact(topics_by_id, changed_rows)
+        )
 
     def compact(self, topic: TopicRow, partition: int) -> None:
         """Seals one partition's rolled segments and merges its small ones."""

@@ -44,10 +44,10 @@ class MaintenanceScheduler:
         self.is_delegated: Callable[[], bool] = lambda: False  # whether another process of this broker has the work
         self.measured: Callable[[], AbstractContextManager[None]] = nullcontext  # surrounds each run
         self._stopped = threading.Event()
-        self._seen: dict[tuple[str, int], object] = {}
+        self._compacted_rows: dict[tuple[str, int], object] = {}
         self._failed_builds = FailedBuilds()
         self._has_errors = False  # in the last run that this process knows of
-        self._run_began: float | None = None  # while a run is in progress
+        self._run_began_at: float | None = None  # while a run is in progress
         self._threads: list[threading.Thread] = []
         try:
             self._start("jjq-maintenance", self._maintain)
@@ -92,7 +92,7 @@ class MaintenanceScheduler:
             del context
 
     def _maintain(self, context: Context) -> None:
-        self._run_began = time.monotonic()
+        self._run_began_at = time.monotonic()
         failed = True
         try:
             context.release_deleted()
@@ -101,17 +101,17 @@ class MaintenanceScheduler:
             failed = self._has_errors
         finally:
             MAINTENANCE.add(count=1, errors=failed)
-            self._run_began = None
+            self._run_began_at = None
 
     def _seal(self, context: Context) -> None:
         """Seals if this process is in a long run, and for as long as the backlog is large."""
-        is_late = (began := self._run_began) is not None and time.monotonic() - began > INTERVAL_S / 2
+        is_late = (began_at := self._run_began_at) is not None and time.monotonic() - began_at > INTERVAL_S / 2
         while not self._stopped.is_set():
-            with Maintenance(context, stop=self._stopped) as work:
-                if is_late or work.is_backlog_urgent():
-                    work.seal()
-            _log_errors(context, work)
-            if not work.report.compacted:
+            with Maintenance(context, stop=self._stopped) as maintenance:
+                if is_late or maintenance.is_backlog_urgent():
+                    maintenance.seal()
+            _log_errors(context, maintenance)
+            if not maintenance.report.compacted:
                 return
             is_late = False
 
@@ -120,35 +120,35 @@ class MaintenanceScheduler:
         if not context.is_live and context.storage.is_unwritten_copy():
             return False  # retention would empty a backup that is only being read
         context.is_live = True
-        last = last_run(context) or {}
+        previous_run = last_run(context) or {}
         now = context.now_us()
-        self._has_errors = "errors" in last.get("did", {})
+        self._has_errors = "errors" in previous_run.get("did", {})
         # A time in the future means that the clock was set back, and is ignored.
-        if 0 <= now - int(last.get("at", 0)) < INTERVAL_S * 1_000_000 * 0.9:
+        if 0 <= now - int(previous_run.get("at", 0)) < INTERVAL_S * 1_000_000 * 0.9:
             return False
-        thorough = not 0 <= now - int(last.get("thorough_at", 0)) < _THOROUGH_US
-        with Maintenance(context, stop=self._stopped, failed_builds=self._failed_builds) as work:
-            if work.report.busy:
+        thorough = not 0 <= now - int(previous_run.get("thorough_at", 0)) < _THOROUGH_US
+        with Maintenance(context, stop=self._stopped, failed_builds=self._failed_builds) as maintenance:
+            if maintenance.report.busy:
                 return False
-            work.run(thorough=thorough, seen=self._seen)
-            report = {name: value for name, value in work.report.to_dict().items() if value}
-        _log_errors(context, work)
-        self._has_errors = bool(work.report.errors)
-        if not work.has_cleaned_up:
+            maintenance.run(thorough=thorough, seen=self._compacted_rows)
+            report = {name: value for name, value in maintenance.report.to_dict().items() if value}
+        _log_errors(context, maintenance)
+        self._has_errors = bool(maintenance.report.errors)
+        if not maintenance.has_cleaned_up:
             return True  # the process that cleans up saves its run; if it is stuck, the age of the last run shows that
-        ended = context.now_us()
+        ended_at = context.now_us()
         # In a shared store, runs that began later may have finished already.
-        latest = last_run(context) or {}
-        at, thorough_at = (int(latest.get(name, 0)) for name in ("at", "thorough_at"))
-        note = {
-            "at": at if now < at <= ended else now,
+        latest_run = last_run(context) or {}
+        latest_at, thorough_at = (int(latest_run.get(name, 0)) for name in ("at", "thorough_at"))
+        run_summary = {
+            "at": latest_at if now < latest_at <= ended_at else now,
             "thorough_at": now if thorough else thorough_at,
-            "took_us": ended - now,
+            "took_us": ended_at - now,
             "host": host(),
             "pid": os.getpid(),
             "did": report,
         }
-        context.catalog.set_meta(LAST_RUN, json.dumps(note), durable=False)
+        context.catalog.set_meta(LAST_RUN, json.dumps(run_summary), durable=False)
         return True
 
     def is_alive(self) -> bool:
@@ -163,19 +163,19 @@ class MaintenanceScheduler:
 
 def release_files_while_open(context: Context) -> None:
     """Frees the space of removed segments in a broker that leaves maintenance to other processes."""
-    reference = weakref.ref(context)
+    context_ref = weakref.ref(context)
 
     def repeat() -> None:
-        while (current := reference()) is not None and not current.closed:
-            current.release_removed_files()
-            del current
+        while (live_context := context_ref()) is not None and not live_context.closed:
+            live_context.release_removed_files()
+            del live_context
             time.sleep(INTERVAL_S)
 
     threading.Thread(target=repeat, name="jjq-removed-files", daemon=True).start()
 
 
-def _log_errors(context: Context, work: Maintenance) -> None:
-    for error in work.report.errors:
+def _log_errors(context: Context, maintenance: Maintenance) -> None:
+    for error in maintenance.report.errors:
         log.warning("maintenance of %s: %s", context.location, error)
 
 
@@ -193,9 +193,9 @@ def reduce_backlog(context: Context) -> list[str]:
         report = maintain(context)
         if report.errors or not report.busy:
             return report.errors
-    with Maintenance(context) as work:
-        work.seal()
-    return work.report.errors
+    with Maintenance(context) as maintenance:
+        maintenance.seal()
+    return maintenance.report.errors
 
 
 def last_run(context: Context) -> dict[str, Any] | None:

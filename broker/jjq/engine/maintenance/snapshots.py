@@ -62,11 +62,11 @@ class Snapshots:
     def drop_unusable(self, topics: Sequence[TopicRow], *, thorough: bool) -> None:
         """Drops the snapshots that are no longer needed and, in a thorough run, the caches whose file is unusable."""
         topics_by_id = {topic.id: topic for topic in topics}
-        found = self._catalog.snapshots.all()
+        snapshots = self._catalog.snapshots.all()
         caches = [
-            each
-            for each, is_current in found
-            if thorough and is_current and not each.is_base and each.topic_id in topics_by_id
+            snapshot
+            for snapshot, is_current in snapshots
+            if thorough and is_current and not snapshot.is_base and snapshot.topic_id in topics_by_id
         ]
 
         def is_usable(cache: TableSnapshot) -> bool:
@@ -78,39 +78,49 @@ class Snapshots:
                 return True
             return False
 
-        unusable = {
-            each
-            for each, usable in zip(caches, reading.for_each(self._context, is_usable, caches), strict=True)
+        unusable_caches = {
+            cache
+            for cache, usable in zip(caches, reading.for_each(self._context, is_usable, caches), strict=True)
             if not usable
         }
-        unusable.update(self._superseded(each for each, is_current in found if is_current and each not in unusable))
-        dropped = (each for each, is_current in found if not is_current or each in unusable)
-        for topic_id, own in itertools.groupby(dropped, lambda each: each.topic_id):
-            self._drop(topics_by_id.get(topic_id), list(own))
+        unusable_caches.update(
+            self._find_superseded_caches(
+                snapshot for snapshot, is_current in snapshots if is_current and snapshot not in unusable_caches
+            )
+        )
+        to_drop = (snapshot for snapshot, is_current in snapshots if not is_current or snapshot in unusable_caches)
+        for topic_id, topic_snapshots in itertools.groupby(to_drop, lambda snapshot: snapshot.topic_id):
+            self._drop(topics_by_id.get(topic_id), list(topic_snapshots))
 
     def drop_earlier(self) -> None:
         """Drops all caches but the newest of each partition. Reads of the past then use the log."""
-        usable = self._catalog.snapshots.usable(None)
-        newest = set(self._catalog.snapshots.current(None))
-        earlier = [snapshot for snapshot in usable if not snapshot.is_base and snapshot not in newest]
-        for _, own in itertools.groupby(earlier, lambda snapshot: snapshot.topic_id):
-            self._catalog.snapshots.drop(list(own), self._rewritten_due_at())
+        usable_snapshots = self._catalog.snapshots.usable(None)
+        newest_snapshots = set(self._catalog.snapshots.current(None))
+        earlier_caches = [
+            snapshot for snapshot in usable_snapshots if not snapshot.is_base and snapshot not in newest_snapshots
+        ]
+        for _, topic_caches in itertools.groupby(earlier_caches, lambda snapshot: snapshot.topic_id):
+            self._catalog.snapshots.drop(list(topic_caches), self._rewritten_due_at())
 
-    def _superseded(self, snapshots: Iterable[TableSnapshot]) -> list[TableSnapshot]:
+    def _find_superseded_caches(self, snapshots: Iterable[TableSnapshot]) -> list[TableSnapshot]:
         """The earlier caches to drop: old ones, and those too near the next. The kept ones thin out with age."""
-        usual = KEPT_IN_BUCKET_US if self._housekeeping.writes_to_bucket else KEPT_ON_DISK_US
-        kept_us = usual if self._run.grace_us is None else self._run.grace_us
-        found = []
-        for _, own in itertools.groupby(snapshots, lambda each: (each.topic_id, each.partition, each.is_base)):
-            caches = list(own)
-            kept = None
-            for cache, later in itertools.pairwise(caches):
-                is_close = kept is not None and later.end - kept.end <= _SPACING * (caches[-1].end - later.end)
-                if is_close or kept_us <= max(0, self._run.now() - later.created_at):
-                    found.append(cache)
+        default_us = KEPT_IN_BUCKET_US if self._housekeeping.writes_to_bucket else KEPT_ON_DISK_US
+        retention_us = default_us if self._run.grace_us is None else self._run.grace_us
+        superseded_caches = []
+        for _, group in itertools.groupby(
+            snapshots, lambda snapshot: (snapshot.topic_id, snapshot.partition, snapshot.is_base)
+        ):
+            caches = list(group)
+            retained_cache = None
+            for cache, next_cache in itertools.pairwise(caches):
+                is_close = retained_cache is not None and next_cache.end - retained_cache.end <= _SPACING * (
+                    caches[-1].end - next_cache.end
+                )
+                if is_close or retention_us <= max(0, self._run.now() - next_cache.created_at):
+                    superseded_caches.append(cache)
                 else:
-                    kept = cache
-        return found
+                    retained_cache = cache
+        return superseded_caches
 
     def due_caches(self, topics: Sequence[TopicRow]) -> Iterator[tuple[TopicRow, list[TablePart]]]:
         """The partitions whose tails have outgrown their snapshots. Two statements answer for all topics."""
@@ -119,37 +129,41 @@ class Snapshots:
         }
         if not tables:
             return
-        newest = {(each.topic_id, each.partition): each for each in self._catalog.snapshots.current(None)}
-        for name, offsets in self._offsets(list(tables)):
+        newest_snapshots = {
+            (snapshot.topic_id, snapshot.partition): snapshot for snapshot in self._catalog.snapshots.current(None)
+        }
+        for name, offsets in self._read_offsets(list(tables)):
             topic = tables[name]
             parts = []
             if offsets.id != topic.id:
                 continue  # it was replaced since it was listed
-            for each in offsets.partitions:
-                known = newest.get((topic.id, each.partition))
-                start = history.emptied_at(topic, each.partition)
-                if known is None and each.start != start:
+            for bounds in offsets.partitions:
+                snapshot = newest_snapshots.get((topic.id, bounds.partition))
+                start = history.emptied_at(topic, bounds.partition)
+                if snapshot is None and bounds.start != start:
                     continue  # records have expired
-                tail, rows = (each.end - start, 0) if known is None else (each.end - known.end, known.rows)
-                if tail >= max(MIN_TAIL_ROWS, rows * TAIL_SHARE):
-                    parts.append(TablePart(each.partition, start, each.end, each.lineage, ((start, each.end),)))
+                tail_rows, snapshot_rows = (
+                    (bounds.end - start, 0) if snapshot is None else (bounds.end - snapshot.end, snapshot.rows)
+                )
+                if tail_rows >= max(MIN_TAIL_ROWS, snapshot_rows * TAIL_SHARE):
+                    parts.append(TablePart(bounds.partition, start, bounds.end, bounds.lineage, ((start, bounds.end),)))
             if parts:
                 yield topic, parts
 
-    def _offsets(self, names: list[str]) -> Iterator[tuple[str, TopicOffsets]]:
+    def _read_offsets(self, names: list[str]) -> Iterator[tuple[str, TopicOffsets]]:
         try:
-            found = self._context.storage.topics.offsets(names, None)
+            offsets_by_name = self._context.storage.topics.offsets(names, None)
         except DamagedSegment:  # readers report it, and the other topics go on
             for name in names if len(names) > 1 else ():
-                yield from self._offsets([name])
+                yield from self._read_offsets([name])
         else:
-            yield from found.items()
+            yield from offsets_by_name.items()
 
     def build_caches(self, topic: TopicRow, parts: Sequence[TablePart]) -> None:
         with contextlib.suppress(DataLoss):  # the topic was emptied, or lost its end, since the parts were chosen
-            self.build(topic, parts, lambda built: self._catalog.snapshots.replace(built, self._rewritten_due_at()))
-        if superseded := self._superseded(self._catalog.snapshots.usable(topic.id)):
-            self._drop(topic, superseded)
+            self.build(topic, parts, lambda caches: self._catalog.snapshots.replace(caches, self._rewritten_due_at()))
+        if superseded_caches := self._find_superseded_caches(self._catalog.snapshots.usable(topic.id)):
+            self._drop(topic, superseded_caches)
 
     def build(
         self,
@@ -170,44 +184,47 @@ class Snapshots:
             planned = reading.plan(locator, parts)
             topic.refresh()  # after planning, so that its columns hold every planned record
             try:
-                for written in self._written(locator, planned, is_base, deletes_from):
-                    with self._discarding(written):
-                        commit(self._context.sink.persist_snapshots(written))
-                    parts = parts[len(written) :]
+                for snapshots in self._write_in_groups(locator, planned, is_base, deletes_from):
+                    with self._discarding_uncommitted(snapshots):
+                        commit(self._context.sink.persist_snapshots(snapshots))
+                    parts = parts[len(snapshots) :]
             except Unusable as error:
                 locator.recover(error, parts)
 
-    def _written(
+    def _write_in_groups(
         self, locator: Locator, planned: reading.Planned, is_base: bool, deletes_from: Mapping[int, int] | None
     ) -> Iterator[list[TableSnapshot]]:
         """Yields groups of finished files. Each group is uploaded or synced together."""
         topic = locator.topic
         group = list[TableSnapshot]()
-        most_bytes = _UPLOAD_BYTES if self._housekeeping.writes_to_bucket else SYNC_BYTES
+        max_bytes = _UPLOAD_BYTES if self._housekeeping.writes_to_bucket else SYNC_BYTES
         keeps_deletes = moved_keys.can_hide(topic)
-        found = reading.winning_records(
+        winners = reading.winning_records(
             locator, planned, topic.schema or RAW, STORED_METADATA, for_snapshot=not (keeps_deletes or deletes_from)
         )
         if is_base and not topic.config.sequence_by:
-            needed = (
+            drop_deletes = (
                 moved_keys.base_filter(locator, planned) if keeps_deletes else partial(latest.without_deletes, topic)
             )
-            kept = deletes_from or {plan.part.partition: plan.part.end for plan, _ in planned}
-            found = ((part, tombstones.drop_before(kept.get(part.partition, 0), rows, needed)) for part, rows in found)
+            cutoffs = deletes_from or {plan.part.partition: plan.part.end for plan, _ in planned}
+            winners = (
+                (part, tombstones.drop_before(cutoffs.get(part.partition, 0), rows, drop_deletes))
+                for part, rows in winners
+            )
         try:
-            for (plan, tail), (_, batches) in zip(planned, found, strict=True):
+            for (plan, tail), (_, batches) in zip(planned, winners, strict=True):
                 group.append(
                     write(
                         self._context.storage,
                         topic.config,
-                        _described(locator, plan, tail, is_base),
+                        _describe_snapshot(locator, plan, tail, is_base),
                         self._unless_stopped(batches),
                     )
                 )
-                if sum(each.length for each in group) >= most_bytes:
-                    full = group
+                if sum(snapshot.length for snapshot in group) >= max_bytes:
+                    full_group = group
                     group = []
-                    yield full
+                    yield full_group
         except BaseException as error:
             discard(self._context.storage, group)
             if not isinstance(error, _Stopped):
@@ -216,17 +233,17 @@ class Snapshots:
             yield from [group] if group else []
 
     @contextlib.contextmanager
-    def _discarding(self, written: Sequence[TableSnapshot]) -> Iterator[None]:
+    def _discarding_uncommitted(self, snapshots: Sequence[TableSnapshot]) -> Iterator[None]:
         """Removes the files that the block has not committed. A failed transaction may still have committed."""
         try:
             yield
         finally:
             with contextlib.suppress(JjqError):  # a later run cleans up
-                if self._catalog.snapshots.has(written[0].uuid):
-                    self._report.snapshots += len(written)
-                    self._report.snapshot_bytes += sum(each.length for each in written)
+                if self._catalog.snapshots.has(snapshots[0].uuid):
+                    self._report.snapshots += len(snapshots)
+                    self._report.snapshot_bytes += sum(snapshot.length for snapshot in snapshots)
                 else:
-                    discard(self._context.storage, written)
+                    discard(self._context.storage, snapshots)
 
     def _unless_stopped(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in batches:
@@ -242,34 +259,34 @@ class _Stopped(Exception):
     """The store is closing."""
 
 
-def _described(locator: Locator, plan: Plan, tail: Sequence[Slice], is_base: bool) -> TableSnapshot:
+def _describe_snapshot(locator: Locator, plan: Plan, tail: Sequence[Slice], is_base: bool) -> TableSnapshot:
     """The row of a new snapshot, without what `write` adds."""
-    (part, earlier, at) = plan
+    (part, previous_snapshot, next_offset) = plan
     topic = locator.topic
     now = locator.context.now_us()
 
-    def reach(max_ts: int, written_at: int) -> int:
+    def effective_max_ts(max_ts: int, written_at: int) -> int:
         """A producer timestamp in the future does not limit the times of a base; see `future_rows`."""
         return written_at if is_base and max_ts > now and topic.config.timestamps == "producer" else max_ts
 
-    start = history.emptied_at(topic.row, part.partition) if earlier is None else earlier.start
-    intact_from, stamps = (
+    start = history.emptied_at(topic.row, part.partition) if previous_snapshot is None else previous_snapshot.start
+    intact_from, timestamps = (
         (part.start * (part.start > start), [NO_TS])
-        if earlier is None
-        else (earlier.intact_from, [reach(earlier.max_ts, earlier.created_at)])
+        if previous_snapshot is None
+        else (previous_snapshot.intact_from, [effective_max_ts(previous_snapshot.max_ts, previous_snapshot.created_at)])
     )
-    for each in tail:
-        assert each.segment is not None
-        intact_from = each.start if each.start > at else intact_from
-        at = each.end
-        if each.segment.appended_at:
-            stamps.append(reach(each.segment.max_ts, each.segment.appended_at))
+    for tail_slice in tail:
+        assert tail_slice.segment is not None
+        intact_from = tail_slice.start if tail_slice.start > next_offset else intact_from
+        next_offset = tail_slice.end
+        if tail_slice.segment.appended_at:
+            timestamps.append(effective_max_ts(tail_slice.segment.max_ts, tail_slice.segment.appended_at))
             if topic.config.timestamps == "broker":  # staged rows count from their commit
-                stamps.append(each.segment.appended_at)
+                timestamps.append(tail_slice.segment.appended_at)
         else:  # an active file has no catalog row
-            batches = locator.read([each], pa.schema([]), ("_timestamp",))
-            stamps += [pc.max(batch.column(0).view(pa.int64())).as_py() for batch in batches]
-    intact_from = part.end if at < part.end else intact_from
+            batches = locator.read([tail_slice], pa.schema([]), ("_timestamp",))
+            timestamps += [pc.max(batch.column(0).view(pa.int64())).as_py() for batch in batches]
+    intact_from = part.end if next_offset < part.end else intact_from
     assert part.lineage is not None
-    place = topic.id, part.partition, is_base, min(start, part.start), part.end, part.lineage, intact_from
-    return TableSnapshot("", *place, 0, 0, 0, 0, topic.schema_version, max(stamps), now)
+    coverage = topic.id, part.partition, is_base, min(start, part.start), part.end, part.lineage, intact_from
+    return TableSnapshot("", *coverage, 0, 0, 0, 0, topic.schema_version, max(timestamps), now)

@@ -23,24 +23,24 @@ def copy_statistics(context: Context, stop: threading.Event | None) -> None:
     """Handles the topics that have more than a few new files, newest file first. A background run passes `stop`."""
     driver = context.catalog.driver
     deadline = time.monotonic() + _BACKGROUND_S
-    missing = driver.rows("segments_without_statistics")
-    counts = Counter(row[0] for row in missing)
-    due = [row for row in missing if counts[row[0]] > FEW_FILES]
+    missing_files = driver.rows("segments_without_statistics")
+    counts_by_topic = Counter(row[0] for row in missing_files)
+    due_files = [row for row in missing_files if counts_by_topic[row[0]] > FEW_FILES]
 
-    def read(row: tuple[Any, ...]) -> list[dict[str, Any]]:
+    def read_statistics(row: tuple[Any, ...]) -> list[dict[str, Any]]:
         topic_id, name, partition, *segment = row
         try:
             return list(catalog_rows(context.reader(topic_id, name).source.open_sealed(partition, Segment(*segment))))
         except (FileNotFoundError, DamagedSegment, TopicDeleted):  # readers and `verify` report damage
             return []
 
-    for start in range(0, len(due), _FILES_PER_TRANSACTION):
+    for start in range(0, len(due_files), _FILES_PER_TRANSACTION):
         if stop is not None and (stop.is_set() or time.monotonic() > deadline):
             return
-        files = due[start : start + _FILES_PER_TRANSACTION]
+        files = due_files[start : start + _FILES_PER_TRANSACTION]
         in_bucket = any(key for *_, key in files)
-        found = overlapped(read, files, FOOTERS_AT_ONCE) if in_bucket else map(read, files)
-        if rows := [row for own in found for row in own]:
+        rows_by_file = overlapped(read_statistics, files, FOOTERS_AT_ONCE) if in_bucket else map(read_statistics, files)
+        if rows := [row for file_rows in rows_by_file for row in file_rows]:
             driver.retry(functools.partial(_insert, driver, rows))
 
 

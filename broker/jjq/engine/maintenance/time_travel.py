@@ -25,16 +25,18 @@ def maintain(catalog: Catalog) -> None:
             if thin_before is not None:
                 tx.run("thin_commit_times", topic_id=topic_id, before=thin_before, minute=MINUTE_US)
 
-    origins = {origin for (origin,) in catalog.driver.rows("version_origins")}  # first, so that no new table is missed
-    found = catalog.driver.rows("time_travel_work", recent=commit_times.RECENT_COMMITS)
-    for topic_id, config, is_unrecorded, last_old in found:
+    orphaned_table_ids = {
+        table_id for (table_id,) in catalog.driver.rows("version_origins")
+    }  # first, so that no new table is missed
+    topic_rows = catalog.driver.rows("time_travel_work", recent=commit_times.RECENT_COMMITS)
+    for topic_id, config, is_unrecorded, last_old_commit in topic_rows:
         settings = json.loads(config)
-        origins.discard(SwapRecord.load(settings.get(SWAP, {})).origin or topic_id)
-        thin_before = None if commit_times.seeks_by_commit(settings) else last_old
+        orphaned_table_ids.discard(SwapRecord.load(settings.get(SWAP, {})).origin or topic_id)
+        thin_before = None if commit_times.seeks_by_commit(settings) else last_old_commit
         if is_unrecorded or thin_before is not None:
             catalog.retry(functools.partial(update, topic_id, thin_before))
-    for origin in origins:
-        catalog.driver.run("drop_versions", durable=False, origin=origin)
-    if origins:
+    for table_id in orphaned_table_ids:
+        catalog.driver.run("drop_versions", durable=False, origin=table_id)
+    if orphaned_table_ids:
         catalog.driver.run("drop_lost_feed_versions", durable=False)
     feed_versions.maintain(catalog.driver)

@@ -25,7 +25,7 @@ from jjq.storage.context import Context
 _KEY = Meta.TOMBSTONES.key()
 
 
-class _Ages(NamedTuple):
+class _DeleteAges(NamedTuple):
     """The offsets that divide a base's deletes by age.
 
     Deletes below `removed` are gone, and those below `expired` may be removed. For the others below `end`, the
@@ -37,11 +37,11 @@ class _Ages(NamedTuple):
     end: int = 0
     since: int = 0
 
-    def at(self, now: int, retention_us: int, base: TableSnapshot) -> _Ages:
-        expired = self.end if self.since + retention_us <= now else self.expired
-        if expired == self.end < base.end:
-            return _Ages(self.removed, expired, base.end, now)
-        return self._replace(expired=expired)
+    def at(self, now: int, retention_us: int, base: TableSnapshot) -> _DeleteAges:
+        expired_end = self.end if self.since + retention_us <= now else self.expired
+        if expired_end == self.end < base.end:
+            return _DeleteAges(self.removed, expired_end, base.end, now)
+        return self._replace(expired=expired_end)
 
 
 class Tombstones:
@@ -54,57 +54,60 @@ class Tombstones:
         self._catalog = context.catalog
 
     @cached_property
-    def _ages(self) -> dict[tuple[str, int], _Ages]:
+    def _ages(self) -> dict[tuple[str, int], _DeleteAges]:
         """By topic ID and partition."""
         return self._load()
 
-    def _load(self) -> dict[tuple[str, int], _Ages]:
-        return {(t, p): _Ages(*rest) for t, p, *rest in json.loads(self._catalog.meta(_KEY) or "[]")}
+    def _load(self) -> dict[tuple[str, int], _DeleteAges]:
+        return {
+            (topic_id, partition): _DeleteAges(*ages)
+            for topic_id, partition, *ages in json.loads(self._catalog.meta(_KEY) or "[]")
+        }
 
     def update(self, topics: Sequence[TopicRow], now: Callable[[], int]) -> list[TableSnapshot]:
         """Notes the new bases of all topics, and returns the bases that may have expired deletes."""
-        configs = {each.id: TopicConfig.from_dict(each.config) for each in topics if has_bases(each.config)}
+        configs = {topic.id: TopicConfig.from_dict(topic.config) for topic in topics if has_bases(topic.config)}
         if not configs:
             return []
-        stored = self._ages
-        retentions = {key: each.delete_retention_us for key, each in configs.items()}
-        bases = self._catalog.snapshots.bases() if stored or any(retentions.values()) else []
-        self._ages, due, at = {}, [], now()
+        stored_ages = self._ages
+        retentions = {topic_id: config.delete_retention_us for topic_id, config in configs.items()}
+        bases = self._catalog.snapshots.bases() if stored_ages or any(retentions.values()) else []
+        self._ages, due_bases, now_us = {}, [], now()
         for base in bases:
             key = (base.topic_id, base.partition)
             retention_us = retentions.get(base.topic_id)
-            if retention_us or (retention_us == 0 and key in stored and stored[key].removed < base.end):
-                ages = self._ages[key] = stored.get(key, _Ages()).at(at, retention_us, base)
-                due += [base] if ages.removed < ages.expired else []
-        if self._ages != stored:
+            if retention_us or (retention_us == 0 and key in stored_ages and stored_ages[key].removed < base.end):
+                ages = self._ages[key] = stored_ages.get(key, _DeleteAges()).at(now_us, retention_us, base)
+                due_bases += [base] if ages.removed < ages.expired else []
+        if self._ages != stored_ages:
             self._save(self._ages)
-        return due
+        return due_bases
 
     def kept_from(self, topic: TopicRow) -> Mapping[int, int] | None:
         """The offset from which a new base must keep deletes, by partition. None if the topic keeps none."""
         if not TopicConfig.from_dict(topic.config).delete_retention_us:
             return None
-        return {p: self._ages.get((topic.id, p), _Ages()).expired for p in range(topic.partitions)}
+        return {p: self._ages.get((topic.id, p), _DeleteAges()).expired for p in range(topic.partitions)}
 
     def has_expired(self, topic: Topic, base: TableSnapshot) -> bool:
         """Reads the part of a base that has expired since `note_removal`."""
         ages = self._ages[base.topic_id, base.partition]
         for rows in rows_of(topic, base, ages.removed, latest.with_marker(topic, pa.schema([])), ()):
-            expired, later = _split(rows, ages.expired)
-            if len(latest.without_deletes(topic, expired)) < len(expired):
+            expired_rows, later_rows = _split_at_offset(rows, ages.expired)
+            if len(latest.without_deletes(topic, expired_rows)) < len(expired_rows):
                 return True
-            if len(later):
+            if len(later_rows):
                 break
         return False
 
     def note_removal(self, bases: Sequence[TableSnapshot]) -> None:
-        removed = {key: self._ages[key].expired for key in ((each.topic_id, each.partition) for each in bases)}
-        stored = self._load()  # other processes may have saved during the build
-        for key in removed.keys() & stored.keys():
-            stored[key] = stored[key]._replace(removed=removed[key])
-        self._save(stored)
+        removed_ends = {key: self._ages[key].expired for key in ((base.topic_id, base.partition) for base in bases)}
+        stored_ages = self._load()  # other processes may have saved during the build
+        for key in removed_ends.keys() & stored_ages.keys():
+            stored_ages[key] = stored_ages[key]._replace(removed=removed_ends[key])
+        self._save(stored_ages)
 
-    def _save(self, entries: Mapping[tuple[str, int], _Ages]) -> None:
+    def _save(self, entries: Mapping[tuple[str, int], _DeleteAges]) -> None:
         self._catalog.set_meta(_KEY, json.dumps([(*key, *ages) for key, ages in entries.items()]), durable=False)
 
 
@@ -113,10 +116,10 @@ def drop_before(
 ) -> Iterator[pa.RecordBatch]:
     """Applies `without_deletes` to the rows before an offset."""
     for rows in filter(len, batches):
-        expired, kept = _split(rows, offset)
-        yield from filter(len, (without_deletes(expired), kept))
+        expired_rows, later_rows = _split_at_offset(rows, offset)
+        yield from filter(len, (without_deletes(expired_rows), later_rows))
 
 
-def _split(rows: pa.RecordBatch, offset: int) -> tuple[pa.RecordBatch, pa.RecordBatch]:
-    at = bisect.bisect_left(latest.numbers_of(rows["_offset"]), offset)
-    return rows[:at], rows[at:]
+def _split_at_offset(rows: pa.RecordBatch, offset: int) -> tuple[pa.RecordBatch, pa.RecordBatch]:
+    index = bisect.bisect_left(latest.numbers_of(rows["_offset"]), offset)
+    return rows[:index], rows[index:]

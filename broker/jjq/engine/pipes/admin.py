@@ -69,111 +69,119 @@ class EnginePipes:
 
         settings = with_compiled_proto(settings, declared_columns(settings))
         context = self._context
-        known = self._catalog.all()
-        name = name or default_name(known, settings)
-        for pipe in known:
+        pipes = self._catalog.all()
+        name = name or default_name(pipes, settings)
+        for pipe in pipes:
             if pipe.name == name:
-                return self._existing(pipe, settings, exist_ok)
+                return self._describe_existing(pipe, settings, exist_ok)
         source = find_source(context, settings)
-        for pipe in known:
+        for pipe in pipes:
             retries_its_letters = pipe.settings.dead_letter == source.name and pipe.settings.target == settings.target
             if retries_its_letters and not pipe.rebuild:
                 settings = inherited(context, settings, pipe)
-        dead = settings.dead_letter or check_name(f"{name}.dead", "topic")
-        is_free = not context.catalog.topic(dead) and dead not in used_by_channels(context)
-        has_default_name = dead == f"{default_name(known, settings)}.dead"
-        check_dead_letter(dead, has_default_name and is_free)
-        settings = replace(settings, dead_letter=dead)
-        _check_no_loop(known, settings)
+        dead_letter = settings.dead_letter or check_name(f"{name}.dead", "topic")
+        is_free = not context.catalog.topic(dead_letter) and dead_letter not in used_by_channels(context)
+        has_default_name = dead_letter == f"{default_name(pipes, settings)}.dead"
+        check_dead_letter(dead_letter, has_default_name and is_free)
+        settings = replace(settings, dead_letter=dead_letter)
+        _check_no_loop(pipes, settings)
         target = check_settings(context, settings)
         is_keyed = settings.key or (target and target.config.get("key"))
         if not is_keyed:
-            _check_no_twin(known, source.id, settings)
-        earliest = self._catalog.earliest(source.id)
-        places = start_positions(source, start)
-        continued: dict[int, Place] = {}
+            _check_no_twin(pipes, source.id, settings)
+        earliest_offsets = self._catalog.earliest(source.id)
+        positions = start_positions(source, start)
+        resumed_positions: dict[int, Place] = {}
         if target is not None:
-            continued = self._continued(source, target, start, places)
+            resumed_positions = self._find_resume_positions(source, target, start, positions)
             settings = replace(settings, key=tuple(target.config.get("key") or ()))
-            added = None if settings.schema is None else declared_columns(settings)
-            if added is not None or target.config.get("timestamps") != "producer":
+            added_columns = None if settings.schema is None else declared_columns(settings)
+            if added_columns is not None or target.config.get("timestamps") != "producer":
                 state = topics.state_of(context, target)
-                topics.alter(context, state, partitions=None, added=added, settings={"timestamps": "producer"})
+                topics.alter(context, state, partitions=None, added=added_columns, settings={"timestamps": "producer"})
         target_id = None if target is None else target.id
         ids = {"id": uuid.uuid4().hex, "source_id": source.id, "target_id": target_id}
         # Retention does not wait for the pipe yet. If it passes the start, `add` raises Overtaken and we start later.
         while True:
-            starts = {partition: Progress(*place) for partition, place in (places | continued).items()}
+            starts = {partition: Progress(*position) for partition, position in (positions | resumed_positions).items()}
             with suppress(Overtaken):
                 row = ids | {"name": name, "created_at": context.now_us()}
-                if self._catalog.add(row, settings, starts, earliest):
+                if self._catalog.add(row, settings, starts, earliest_offsets):
                     return self._describe([self._find(name)])[0]
-                return self._existing(self._find(name), settings, exist_ok)
-            earliest = self._catalog.earliest(source.id)
-            places = start_positions(source, start)
+                return self._describe_existing(self._find(name), settings, exist_ok)
+            earliest_offsets = self._catalog.earliest(source.id)
+            positions = start_positions(source, start)
 
-    def _continued(self, source: Topic, row: TopicRow, start: Any, places: dict[int, Place]) -> dict[int, Place]:
+    def _find_resume_positions(
+        self, source: Topic, row: TopicRow, start: Any, positions: dict[int, Place]
+    ) -> dict[int, Place]:
         """Returns where a deleted pipe into the target `row` ended, if the new pipe should continue from there.
 
-        An empty result keeps `places`, the positions that `start` gives. Raises InvalidArgument if rows would repeat.
+        An empty result keeps `positions`, the positions that `start` gives. Raises InvalidArgument if rows would repeat.
         """
         from jjq.engine.pipes.stored import has_origins, source_ends
 
         target = open_topic(self._context, row)
-        others = [
+        twin_pipes = [
             pipe for pipe in self._catalog.all() if pipe.source_id == source.id and pipe.settings.target == row.name
         ]
         has_records = any(offsets.end > offsets.start for offsets in target.offsets())
         is_empty = not has_records and not target.table_snapshots()
-        requested = parse_for(start, source.partitions)
-        is_earliest = all(requested.get(partition, Edge.EARLIEST) is Edge.EARLIEST for partition in places)
-        left = self._catalog.left_at(source.id, row.id)  # the last progress of a deleted pipe between these topics
-        may_revive_rows = is_earliest and not others and has_origins(row.schema) and EMPTIED not in row.config
-        inherited = None  # the progress of pipes into a topic that the target has replaced
-        if may_revive_rows and (is_empty or not left):
-            inherited = self._catalog.inherited(source.id, row.id)
-        if inherited:
-            ends = {partition: progress.offset for partition, progress in (left or inherited).items()}
+        starts = parse_for(start, source.partitions)
+        is_earliest = all(starts.get(partition, Edge.EARLIEST) is Edge.EARLIEST for partition in positions)
+        last_progress = self._catalog.left_at(
+            source.id, row.id
+        )  # the last progress of a deleted pipe between these topics
+        may_revive_rows = is_earliest and not twin_pipes and has_origins(row.schema) and EMPTIED not in row.config
+        inherited_progress = None  # the progress of pipes into a topic that the target has replaced
+        if may_revive_rows and (is_empty or not last_progress):
+            inherited_progress = self._catalog.inherited(source.id, row.id)
+        if inherited_progress:
+            end_offsets = {
+                partition: progress.offset for partition, progress in (last_progress or inherited_progress).items()
+            }
             _check_starts_after(
-                places,
-                ends,
+                positions,
+                end_offsets,
                 f"topic {row.name!r} was corrected or replaced after it got rows from {source.name!r}, which this pipe "
                 "would add again, even deleted ones; to start over, empty the topic first",
             )
         if is_empty:
             return {}
-        if left and is_earliest:
+        if last_progress and is_earliest:
             log.warning("%r has rows from %r, so the pipe continues where the deleted one ended", row.name, source.name)
-            return {partition: (progress.offset, progress.lineage) for partition, progress in left.items()}
+            return {partition: (progress.offset, progress.lineage) for partition, progress in last_progress.items()}
         if target.key:  # a repeated row only replaces itself
             return {}
-        ends = {partition: progress.offset for partition, progress in left.items()}
-        if not left and not others and is_earliest and source.row.created_at <= row.created_at:
-            ends = source_ends(self._context, target, source.name)  # the pipe was lost, or deleted by version 0.4.0
+        end_offsets = {partition: progress.offset for partition, progress in last_progress.items()}
+        if not last_progress and not twin_pipes and is_earliest and source.row.created_at <= row.created_at:
+            end_offsets = source_ends(
+                self._context, target, source.name
+            )  # the pipe was lost, or deleted by version 0.4.0
             # A replacement by version 0.5.0 inherited no positions, and may have deleted the last rows.
-            if ends:
-                for former in {row.origin, *row.swap.names}:
-                    for partition, progress in self._catalog.left_at(source.id, former).items():
-                        ends[partition] = max(progress.offset, ends.get(partition, 0))
+            if end_offsets:
+                for former_id in {row.origin, *row.swap.names}:
+                    for partition, progress in self._catalog.left_at(source.id, former_id).items():
+                        end_offsets[partition] = max(progress.offset, end_offsets.get(partition, 0))
         problem = f"topic {row.name!r} already has rows from {source.name!r}, which this pipe would add again"
-        _check_starts_after(places, ends, problem)
+        _check_starts_after(positions, end_offsets, problem)
         return {}
 
-    def _existing(self, pipe: PipeRow, wanted: PipeSettings, exist_ok: bool) -> PipeInfo:
+    def _describe_existing(self, pipe: PipeRow, settings: PipeSettings, exist_ok: bool) -> PipeInfo:
         """Describes a pipe that `create` found. Raises PipeExists without `exist_ok`, or if a given setting differs."""
         if not exist_ok:
             hint = Hint("pass exist_ok=True to use it", "add --exist-ok to use it", 'set "exist_ok": true to use it')
             raise PipeExists(f"pipe {pipe.name!r} already exists", hint=hint)
-        stored = asdict(pipe.settings)
-        if wanted.max_columns == Decoding().max_columns:  # not given, so it may have been altered since
-            wanted = replace(wanted, max_columns=stored["max_columns"])
-        if wanted.schema and stored["schema"]:
-            declared = list(schema_from_text(stored["schema"]))
-            if all(field in declared for field in schema_from_text(wanted.schema)):
-                wanted = replace(wanted, schema=None)
-        for name, value in asdict(wanted).items():
+        stored_settings = asdict(pipe.settings)
+        if settings.max_columns == Decoding().max_columns:  # not given, so it may have been altered since
+            settings = replace(settings, max_columns=stored_settings["max_columns"])
+        if settings.schema and stored_settings["schema"]:
+            declared_fields = list(schema_from_text(stored_settings["schema"]))
+            if all(field in declared_fields for field in schema_from_text(settings.schema)):
+                settings = replace(settings, schema=None)
+        for name, value in asdict(settings).items():
             is_given = value not in (None, ())
-            if is_given and value != stored[name]:
+            if is_given and value != stored_settings[name]:
                 raise PipeExists(f"pipe {pipe.name!r} already exists with another {name}; alter it, or choose a name")
         return self._describe([pipe])[0]
 
@@ -206,7 +214,7 @@ class EnginePipes:
         if changes.pop(WARNINGS, None) is not None:
             raise InvalidArgument("a pipe's warnings cannot be set; pass None to clear them")
         while True:
-            pipe = self._without_rebuild(name)
+            pipe = self._find_without_rebuild(name)
             settings = targets.changed(pipe.settings, changes)
             settings = replace(settings, dead_letter=settings.dead_letter or f"{name}.dead")
             if settings.dead_letter != pipe.settings.dead_letter:
@@ -222,28 +230,30 @@ class EnginePipes:
     def rebuild(self, name: str, changes: dict[str, Any], accept_loss: bool) -> None:
         from jjq.engine.pipes import rebuild
 
-        by_name(self._topic, lambda _: rebuild.begin(self._context, self._without_rebuild(name), changes, accept_loss))
+        by_name(
+            self._topic, lambda _: rebuild.begin(self._context, self._find_without_rebuild(name), changes, accept_loss)
+        )
 
     def cancel_rebuild(self, name: str) -> None:
-        hidden = self._rebuild_of(self._find(name))
-        if hidden:
+        hidden_pipe = self._rebuild_of(self._find(name))
+        if hidden_pipe:
             from jjq.engine.pipes import rebuild
 
-            rebuild.cancel(self._context, hidden)
+            rebuild.cancel(self._context, hidden_pipe)
 
     def _rebuild_of(self, pipe: PipeRow) -> PipeRow | None:
         """Returns the hidden pipe that is rebuilding this one, if there is one."""
         return next((other for other in self._catalog.all() if other.rebuild and other.visible_name == pipe.name), None)
 
-    def _without_rebuild(self, name: str) -> PipeRow:
+    def _find_without_rebuild(self, name: str) -> PipeRow:
         """Finds a pipe, and discards a rebuild of it that has failed. Raises InvalidArgument if one is in progress."""
         from jjq.engine.pipes import rebuild
 
-        hidden = self._rebuild_of(self._find(name))
-        if hidden:
-            if hidden.state == "running":
+        hidden_pipe = self._rebuild_of(self._find(name))
+        if hidden_pipe:
+            if hidden_pipe.state == "running":
                 raise rebuild.in_progress(name)
-            rebuild.cancel(self._context, hidden)
+            rebuild.cancel(self._context, hidden_pipe)
         return self._find(name)
 
     def letter_routes(self) -> dict[str, list[tuple[str, str]]]:
@@ -251,20 +261,20 @@ class EnginePipes:
         pipes = self._catalog.all()
         if not pipes:
             return {}
-        created = {topic.name: topic.created_at for topic in self._context.catalog.topics()}
+        creation_times = {topic.name: topic.created_at for topic in self._context.catalog.topics()}
         routes: dict[str, list[tuple[str, str]]] = {}
-        own = set()
+        own_topics = set()
         for pipe in pipes:
             settings = pipe.settings
-            dead = str(settings.dead_letter)
-            routes.setdefault(dead, []).append((settings.source, settings.target))
-            is_default = re.fullmatch(rf"{re.escape(default_name([], settings))}(-\d+)?\.dead", dead)
-            predates_pipe = dead in created and created[dead] < pipe.created_at
-            if is_default and dead == f"{pipe.name}.dead" and not predates_pipe:
-                own.add(dead)
-        if not own:
+            dead_letter = str(settings.dead_letter)
+            routes.setdefault(dead_letter, []).append((settings.source, settings.target))
+            is_default = re.fullmatch(rf"{re.escape(default_name([], settings))}(-\d+)?\.dead", dead_letter)
+            predates_pipe = dead_letter in creation_times and creation_times[dead_letter] < pipe.created_at
+            if is_default and dead_letter == f"{pipe.name}.dead" and not predates_pipe:
+                own_topics.add(dead_letter)
+        if not own_topics:
             return {}
-        return {name: routes[name] for name in own - used_by_channels(self._context)}
+        return {name: routes[name] for name in own_topics - used_by_channels(self._context)}
 
     def run(self, names: list[str] | None, follow: bool) -> None:
         from jjq.engine.pipes.runner import Runner
@@ -276,10 +286,10 @@ class EnginePipes:
             runner.catch_up()
 
     def _find(self, name: str) -> PipeRow:
-        known = {pipe.name: pipe for pipe in self._catalog.all() if not pipe.rebuild}
-        if name not in known:
-            raise not_found(name, list(known))
-        return known[name]
+        pipes_by_name = {pipe.name: pipe for pipe in self._catalog.all() if not pipe.rebuild}
+        if name not in pipes_by_name:
+            raise not_found(name, list(pipes_by_name))
+        return pipes_by_name[name]
 
     def _describe(self, pipes: list[PipeRow]) -> list[PipeInfo]:
         """Returns the state and progress of pipes. A rebuild appears as a summary within the pipe that it rebuilds."""
@@ -287,52 +297,54 @@ class EnginePipes:
             return []
         progress = self._catalog.progress()
         sources = source_offsets(self._context, {pipe.settings.source for pipe in pipes})
-        rescued = self._catalog.rescued()
-        found = {}
+        rescued_counts = self._catalog.rescued()
+        descriptions = {}
         for pipe in pipes:
-            found[pipe.name] = _info(
+            descriptions[pipe.name] = _build_pipe_info(
                 pipe,
                 progress=progress.get(pipe.id, {}),
                 source=sources.get(pipe.source_id),
-                rescued=rescued.get(pipe.id, 0),
+                rescued=rescued_counts.get(pipe.id, 0),
             )
         rebuilds = [pipe for pipe in pipes if pipe.rebuild]
-        for hidden in rebuilds:
-            info = found.pop(hidden.name)
-            name = hidden.visible_name
-            if name in found:
+        for hidden_pipe in rebuilds:
+            info = descriptions.pop(hidden_pipe.name)
+            name = hidden_pipe.visible_name
+            if name in descriptions:
                 summary = {"state": info.state, "problem": info.problem, "lag": info.lag, "rows": info.rows}
-                found[name] = replace(found[name], rebuild=summary)
-        return list(found.values())
+                descriptions[name] = replace(descriptions[name], rebuild=summary)
+        return list(descriptions.values())
 
 
-def default_name(known: list[PipeRow], settings: PipeSettings) -> str:
+def default_name(pipes: list[PipeRow], settings: PipeSettings) -> str:
     """The target's name, with `-2`, `-3` and so on while a pipe between other topics has it."""
     route = settings.source, settings.target
-    taken = {pipe.name for pipe in known if (pipe.settings.source, pipe.settings.target) != route}
-    first = settings.target.lstrip("._-") or "pipe"
-    name = first
+    used_names = {pipe.name for pipe in pipes if (pipe.settings.source, pipe.settings.target) != route}
+    stem = settings.target.lstrip("._-") or "pipe"
+    name = stem
     number = 1
     # A name is also unusable if the pipe's dead letters would go to its own source.
-    while name in taken or (settings.dead_letter or f"{name}.dead") == settings.source:
+    while name in used_names or (settings.dead_letter or f"{name}.dead") == settings.source:
         number += 1
-        name = f"{first}-{number}"
+        name = f"{stem}-{number}"
     return check_name(name, "pipe")
 
 
-def _check_starts_after(places: dict[int, Place], ends: dict[int, int], problem: str) -> None:
-    """Raises InvalidArgument, with a start that would work, if a partition's position is before its offset in `ends`."""
-    starts = {partition: offset for partition, (offset, _) in places.items()}
-    if any(starts[partition] < end for partition, end in ends.items() if partition in starts):
-        after = {partition: max(offset, ends.get(partition, 0)) for partition, offset in starts.items()}
-        listed = ",".join(f"{partition}={offset}" for partition, offset in after.items())
-        ways = f"pass start={after}", f"add --start {listed}", f'set "start": {json.dumps(after)}'
+def _check_starts_after(positions: dict[int, Place], end_offsets: dict[int, int], problem: str) -> None:
+    """Raises InvalidArgument, with a start that would work, if a partition's position is before its offset in `end_offsets`."""
+    start_offsets = {partition: offset for partition, (offset, _) in positions.items()}
+    if any(start_offsets[partition] < end for partition, end in end_offsets.items() if partition in start_offsets):
+        safe_starts = {
+            partition: max(offset, end_offsets.get(partition, 0)) for partition, offset in start_offsets.items()
+        }
+        flag_value = ",".join(f"{partition}={offset}" for partition, offset in safe_starts.items())
+        ways = f"pass start={safe_starts}", f"add --start {flag_value}", f'set "start": {json.dumps(safe_starts)}'
         raise InvalidArgument(problem, hint=Hint(*(f"to continue after them, {way}" for way in ways)))
 
 
-def _check_no_twin(known: list[PipeRow], source_id: str, settings: PipeSettings) -> None:
+def _check_no_twin(pipes: list[PipeRow], source_id: str, settings: PipeSettings) -> None:
     """Raises PipeExists if another pipe has the same source, target and format."""
-    for pipe in known:
+    for pipe in pipes:
         has_same_topics = pipe.source_id == source_id and pipe.settings.target == settings.target
         if has_same_topics and pipe.settings.format == settings.format:
             raise PipeExists(
@@ -341,22 +353,24 @@ def _check_no_twin(known: list[PipeRow], source_id: str, settings: PipeSettings)
             )
 
 
-def _check_no_loop(known: list[PipeRow], settings: PipeSettings) -> None:
+def _check_no_loop(pipes: list[PipeRow], settings: PipeSettings) -> None:
     """Raises InvalidArgument if a chain of pipes could carry this pipe's dead letters back to its source."""
-    routes = [pipe.settings for pipe in known]
-    reached = {settings.dead_letter}
+    routes = [pipe.settings for pipe in pipes]
+    reachable_topics = {settings.dead_letter}
     while True:
-        following = {route.dead_letter for route in routes if route.source in reached}
-        if following <= reached:
+        next_topics = {route.dead_letter for route in routes if route.source in reachable_topics}
+        if next_topics <= reachable_topics:
             break
-        reached |= following
-    if settings.source in reached:
+        reachable_topics |= next_topics
+    if settings.source in reachable_topics:
         raise InvalidArgument(
             f"dead letters in {settings.dead_letter!r} would return to {settings.source!r}; choose another topic for them"
         )
 
 
-def _info(pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | None, rescued: int) -> PipeInfo:
+def _build_pipe_info(
+    pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | None, rescued: int
+) -> PipeInfo:
     settings = pipe.settings
     delay = None
     if pipe.state == "running":
@@ -367,7 +381,17 @@ def _info(pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | N
     if source is not None:
         lag = sum(max(offsets.end - positions.get(offsets.partition, 0), 0) for offsets in source.partitions)
     stopped_partition = next((partition for partition, state in progress.items() if state.blocked == BLOCKED), None)
-    copied = ("source", "target", "format", "registry", "key", "dead_letter", "epoch_unit", "timezone", "max_columns")
+    copied_names = (
+        "source",
+        "target",
+        "format",
+        "registry",
+        "key",
+        "dead_letter",
+        "epoch_unit",
+        "timezone",
+        "max_columns",
+    )
     return PipeInfo(
         name=pipe.name,
         state="delayed" if delay else pipe.state,
@@ -383,5 +407,5 @@ def _info(pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | N
         rebuilt=pipe.notes.get("rebuilt"),
         stopped_partition=stopped_partition,
         created_at=pipe.created_at,
-        **{name: getattr(settings, name) for name in copied},
+        **{name: getattr(settings, name) for name in copied_names},
     )

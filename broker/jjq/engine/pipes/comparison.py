@@ -55,11 +55,11 @@ class Output(NamedTuple):
 
     def summary(self) -> dict[str, Any]:
         rows = _count_current(self.table)
-        dead = _count_current(self.letters)
-        return {"rows": rows, "dead": dead, "columns": {name: str(kind) for name, kind in self.columns.items()}}
+        dead_letters = _count_current(self.letters)
+        return {"rows": rows, "dead": dead_letters, "columns": {name: str(kind) for name, kind in self.columns.items()}}
 
 
-class _Requested(NamedTuple):
+class _RequestedChanges(NamedTuple):
     """The settings of a column that the rebuild itself changes."""
 
     retyped: bool
@@ -104,118 +104,129 @@ class Comparison:
 
     def losses(self) -> list[str]:
         """Describes everything that replacing the old output would lose or undo."""
-        kept = {name.lower() for name in self.new.columns}
-        found = [f"remove the column {name!r}" for name in self.old.columns if name.lower() not in kept]
-        letters = self._letters(self.old.letters)
+        new_names = {name.lower() for name in self.new.columns}
+        losses = [f"remove the column {name!r}" for name in self.old.columns if name.lower() not in new_names]
+        letters = self._read_letter_identities(self.old.letters)
         if self.old.table is not None and self.new.table is not None and has_origins(self.old.table.schema):
-            waiting = self._letters(self.old.letters, self.retried) if self.retried else letters
-            found += self._row_losses(self.old.table, self.new.table, waiting["origin"].combine_chunks())
-        lost = self._lost_letters(letters)
-        if lost:
-            found.append(f"remove {counted(lost, 'dead letter')} that the source lacks")
-        return found
+            pending_letters = self._read_letter_identities(self.old.letters, self.retried) if self.retried else letters
+            losses += self._row_losses(self.old.table, self.new.table, pending_letters["origin"].combine_chunks())
+        lost_count = self._count_lost_letters(letters)
+        if lost_count:
+            losses.append(f"remove {counted(lost_count, 'dead letter')} that the source lacks")
+        return losses
 
-    def _row_losses(self, old: Topic, new: Topic, letters: pa.Array) -> Iterator[str]:
+    def _row_losses(self, old_table: Topic, new_table: Topic, letter_origins: pa.Array) -> Iterator[str]:
         """Describes the rows that the new table removes, brings back or changes.
 
-        `letters` has the origins of the old dead letters, which may become rows.
+        `letter_origins` has the origins of the old dead letters, which may become rows.
         """
-        changed = Counter[str]()
-        missing = []
-        revived = 0
-        copies = 0  # old rows that share an origin, and so become one
-        for before, after in _in_parts(old, new):
-            origins = _origins(before)
-            new_origins = _origins(after)
+        change_counts = Counter[str]()
+        missing_rows = []
+        revived_count = 0
+        duplicate_count = 0  # old rows that share an origin, and so become one
+        for old_rows, new_rows in _in_parts(old_table, new_table):
+            origins = _pack_origins(old_rows)
+            new_origins = _pack_origins(new_rows)
             matches = pc.index_in(origins, new_origins)
-            missing.append(before.select([*SOURCE_POSITION, "_key"]).filter(matches.is_null()))
-            matched = matches.drop_null()
-            copies += len(matched) - len(pc.unique(matched))
-            changed += self._changed(before.filter(matches.is_valid()), after.take(matched))
-            is_expected = pc.or_(pc.is_in(new_origins, origins), self._is_new(after, letters))
-            revived += len(after) - _count(is_expected)
-        lost = copies + self._lost_rows(old, new, pa.concat_tables(missing), letters)
-        if lost:
-            yield f"remove {counted(lost, 'row')}"
-        if revived and (old.key != new.key or self._may_have_removed_rows(old)):
-            yield f"bring back {counted(revived, 'row')} that the table no longer has"
-        for name, count in changed.items():
+            missing_rows.append(old_rows.select([*SOURCE_POSITION, "_key"]).filter(matches.is_null()))
+            matched_indices = matches.drop_null()
+            duplicate_count += len(matched_indices) - len(pc.unique(matched_indices))
+            change_counts += self._count_changed_values(
+                old_rows.filter(matches.is_valid()), new_rows.take(matched_indices)
+            )
+            is_expected = pc.or_(pc.is_in(new_origins, origins), self._is_new(new_rows, letter_origins))
+            revived_count += len(new_rows) - _count_true(is_expected)
+        lost_count = duplicate_count + self._count_lost_rows(
+            old_table, new_table, pa.concat_tables(missing_rows), letter_origins
+        )
+        if lost_count:
+            yield f"remove {counted(lost_count, 'row')}"
+        if revived_count and (old_table.key != new_table.key or self._may_have_removed_rows(old_table)):
+            yield f"bring back {counted(revived_count, 'row')} that the table no longer has"
+        for name, count in change_counts.items():
             yield f"change {counted(count, 'value')} of {name!r}"
 
-    def _is_new(self, rows: pa.Table | pa.RecordBatch, letters: pa.Array) -> pa.Array:
+    def _is_new(self, rows: pa.Table | pa.RecordBatch, letter_origins: pa.Array) -> pa.Array:
         """Whether each row is from a record that the old pipe has rejected or not yet read."""
         partitions = pc.index_in(rows[SOURCE_PARTITION], pa.array(self.progress, pa.int32()))
-        reached = pa.array([progress.offset for progress in self.progress.values()], pa.int64())
-        is_unread = pc.greater_equal(rows[SOURCE_OFFSET], reached.take(partitions).fill_null(0))
-        was_rejected = pc.is_in(_origins(rows), letters)
+        read_ends = pa.array([progress.offset for progress in self.progress.values()], pa.int64())
+        is_unread = pc.greater_equal(rows[SOURCE_OFFSET], read_ends.take(partitions).fill_null(0))
+        was_rejected = pc.is_in(_pack_origins(rows), letter_origins)
         return pc.or_(is_unread, was_rejected)
 
-    def _may_have_removed_rows(self, old: Topic) -> bool:
+    def _may_have_removed_rows(self, old_table: Topic) -> bool:
         """Returns whether anything but the pipe may have removed rows from the old table.
 
         If not, the new table's extra rows are from before the pipe's `start`, and are no loss. Expired rows count as
         removed, because a rebuild would give them a new lifetime.
         """
-        offsets = old.offsets()
-        first = sum(numbered_from(old.row))
-        was_emptied = EMPTIED in old.row.config
-        was_trimmed = not old.key and sum(partition.start for partition in offsets) > first
+        offsets = old_table.offsets()
+        start_sum = sum(numbered_from(old_table.row))
+        was_emptied = EMPTIED in old_table.row.config
+        was_trimmed = not old_table.key and sum(partition.start for partition in offsets) > start_sum
         written_by_pipe = sum(progress.rows for progress in self.progress.values())
-        written_in_all = sum(partition.end for partition in offsets) - first
+        written_in_all = sum(partition.end for partition in offsets) - start_sum
         return self.was_replaced or was_emptied or was_trimmed or written_in_all != written_by_pipe
 
-    def _lost_rows(self, old: Topic, new: Topic, missing: pa.Table, letters: pa.Array) -> int:
-        """Counts the `missing` rows, except those that a new record or a new `sequence_by` replaced under their key."""
-        if not len(missing) or not new.key or old.key != new.key:
-            return len(missing)
-        records = stored_rows(self.context, new, SOURCE_POSITION, ["_key"])
-        keys = [batch["_key"].filter(self._is_new(batch, letters)) for batch in records]
-        if old.config.sequence_by != new.config.sequence_by:
-            keys += [batch["_key"] for batch in _current(new, columns=[], metadata=["_key"])]
-        return len(missing) - _count(pc.is_in(missing["_key"], pa.chunked_array(keys, pa.binary())))
+    def _count_lost_rows(
+        self, old_table: Topic, new_table: Topic, missing_rows: pa.Table, letter_origins: pa.Array
+    ) -> int:
+        """Counts the `missing_rows` rows, except those that a new record or a new `sequence_by` replaced under their key."""
+        if not len(missing_rows) or not new_table.key or old_table.key != new_table.key:
+            return len(missing_rows)
+        records = stored_rows(self.context, new_table, SOURCE_POSITION, ["_key"])
+        keys = [batch["_key"].filter(self._is_new(batch, letter_origins)) for batch in records]
+        if old_table.config.sequence_by != new_table.config.sequence_by:
+            keys += [batch["_key"] for batch in _read_current_rows(new_table, columns=[], metadata=["_key"])]
+        return len(missing_rows) - _count_true(pc.is_in(missing_rows["_key"], pa.chunked_array(keys, pa.binary())))
 
-    def _changed(self, before: pa.Table, after: pa.Table) -> Counter[str]:
+    def _count_changed_values(self, old_rows: pa.Table, new_rows: pa.Table) -> Counter[str]:
         """Counts the values that differ, by column, unless the rebuild's own settings ask for that."""
-        old = self.old.settings
-        new = self.new.settings
-        found = Counter[str]()
+        old_settings = self.old.settings
+        new_settings = self.new.settings
+        change_counts = Counter[str]()
         # Without an epoch unit no number became a time, so a first unit explains no change.
-        has_new_unit = old.epoch_unit not in (None, new.epoch_unit)
-        declared = {field.name.lower(): field.type for field in declared_columns(new)}
+        has_new_unit = old_settings.epoch_unit not in (None, new_settings.epoch_unit)
+        declared_types = {field.name.lower(): field.type for field in declared_columns(new_settings)}
         names = {name.lower(): name for name in self.old.columns}
-        rescued = _rescued_values(before)
-        new_rescued = _rescued_values(after)
-        differing = [index for index, text in enumerate(rescued) if text != new_rescued[index]]
-        if differing:
-            pairs = zip(before.take(differing).to_pylist(), after.take(differing).to_pylist(), strict=True)
+        old_rescued = _rescued_values(old_rows)
+        new_rescued = _rescued_values(new_rows)
+        differing_indices = [index for index, text in enumerate(old_rescued) if text != new_rescued[index]]
+        if differing_indices:
+            pairs = zip(
+                old_rows.take(differing_indices).to_pylist(), new_rows.take(differing_indices).to_pylist(), strict=True
+            )
             has_new_fields = bool(self.described)
-            found[RESCUED.name] = sum(
+            change_counts[RESCUED.name] = sum(
                 1 for old_row, new_row in pairs if not _keeps_rescued(old_row, new_row, has_new_fields)
             )
-        paths = [list(_by_path(text)) if text else () for text in rescued]
+        paths = [list(_parse_rescued(text)) if text else () for text in old_rescued]
         for name in self.new.columns:
-            values = after[name]
+            values = new_rows[name]
             if name.lower() in names:
-                earlier = before[names[name.lower()]]
+                old_values = old_rows[names[name.lower()]]
             else:
-                earlier = pa.chunked_array([pa.nulls(len(before), values.type)])
-            if earlier.equals(values):
+                old_values = pa.chunked_array([pa.nulls(len(old_rows), values.type)])
+            if old_values.equals(values):
                 continue
-            kind = earlier.type
-            is_retyped = kind != values.type and declared.get(name.lower(), kind) != kind
-            requested = _Requested(retyped=is_retyped, zone=old.timezone != new.timezone, unit=has_new_unit)
-            were_rescued = (
-                name in self.described or any(_is_in(path, name) for path in row_paths) for row_paths in paths
+            old_type = old_values.type
+            is_retyped = old_type != values.type and declared_types.get(name.lower(), old_type) != old_type
+            changes = _RequestedChanges(
+                retyped=is_retyped, zone=old_settings.timezone != new_settings.timezone, unit=has_new_unit
             )
-            rows = zip(earlier.to_pylist(), values.to_pylist(), were_rescued, strict=True)
-            found[name] = sum(
+            were_rescued = (
+                name in self.described or any(_belongs_to_column(path, name) for path in row_paths)
+                for row_paths in paths
+            )
+            rows = zip(old_values.to_pylist(), values.to_pylist(), were_rescued, strict=True)
+            change_counts[name] = sum(
                 1
                 for old_value, new_value, was_rescued in rows
-                if not _is_kept(old_value, new_value, was_rescued, requested)
+                if not _is_preserved(old_value, new_value, was_rescued, changes)
             )
-        return found
+        return change_counts
 
-    def _letters(self, topic: Topic | None, start: int = 0) -> pa.Table:
+    def _read_letter_identities(self, topic: Topic | None, start: int = 0) -> pa.Table:
         """Returns the `_identities` of a topic's dead letters from the offset `start` on."""
         metadata = ["_partition", "_timestamp", "_headers"]
         batches = () if topic is None else stored_rows(self.context, topic, ["value"], metadata)
@@ -223,7 +234,7 @@ class Comparison:
             with_origins(batch.filter(pc.greater_equal(batch["_offset"], start)), "") for batch in batches
         )
 
-    def _lost_letters(self, letters: pa.Table) -> int:
+    def _count_lost_letters(self, letters: pa.Table) -> int:
         """Counts the old dead letters with a value that are neither dead letters nor rows after the rebuild.
 
         The timestamp tells a letter from a later record that reuses its offset.
@@ -236,15 +247,15 @@ class Comparison:
         rows = (
             () if self.new.table is None else stored_rows(self.context, self.new.table, SOURCE_POSITION, ["_timestamp"])
         )
-        known = pa.concat_tables([self._letters(self.new.letters), _identities(rows)])
-        known = known.filter(pc.is_in(known["origin"], letters["origin"]))
-        times = known["time"].take(pc.index_in(letters["origin"], known["origin"]))
+        survivors = pa.concat_tables([self._read_letter_identities(self.new.letters), _identities(rows)])
+        survivors = survivors.filter(pc.is_in(survivors["origin"], letters["origin"]))
+        times = survivors["time"].take(pc.index_in(letters["origin"], survivors["origin"]))
         has_times = self.old.letters.config.timestamps == "producer"
         is_kept = pc.equal(times, letters["time"]) if has_times else times.is_valid()
-        return len(letters) - _count(is_kept)
+        return len(letters) - _count_true(is_kept)
 
 
-def _current(topic: Topic, **options: Any) -> pa.RecordBatchReader:
+def _read_current_rows(topic: Topic, **options: Any) -> pa.RecordBatchReader:
     """Reads a topic as a table: the latest row of each key, or every row if it has no key."""
     return topic.read(latest_by_key=bool(topic.key), **options)
 
@@ -252,7 +263,7 @@ def _current(topic: Topic, **options: Any) -> pa.RecordBatchReader:
 def _count_current(topic: Topic | None) -> int:
     if topic is None:
         return 0
-    return sum(len(batch) for batch in _current(topic, columns=[], metadata=["_offset"]))
+    return sum(len(batch) for batch in _read_current_rows(topic, columns=[], metadata=["_offset"]))
 
 
 def _rescued_values(rows: pa.Table) -> list[Any]:
@@ -262,11 +273,11 @@ def _rescued_values(rows: pa.Table) -> list[Any]:
     return values
 
 
-def _count(mask: pa.Array) -> int:
+def _count_true(mask: pa.Array) -> int:
     return int(pc.sum(mask).as_py() or 0)
 
 
-def _origins(rows: pa.Table | pa.RecordBatch) -> pa.Array:
+def _pack_origins(rows: pa.Table | pa.RecordBatch) -> pa.Array:
     """Each row's source partition and offset as one number."""
     return pc.add(pc.shift_left(rows[SOURCE_PARTITION].cast(pa.int64()), _OFFSET_BITS), rows[SOURCE_OFFSET])
 
@@ -276,7 +287,7 @@ def _identities(batches: Iterable[pa.RecordBatch]) -> pa.Table:
     schema = pa.schema({"origin": pa.int64(), "time": pa.int64(), "has_value": pa.bool_()})
     identities = []
     for batch in batches:
-        columns = [_origins(batch), batch["_timestamp"].cast(pa.int64()), batch[0].is_valid()]
+        columns = [_pack_origins(batch), batch["_timestamp"].cast(pa.int64()), batch[0].is_valid()]
         identities.append(pa.record_batch(columns, schema=schema))
     return pa.Table.from_batches(identities, schema)
 
@@ -286,8 +297,8 @@ def _in_parts(*topics: Topic) -> Iterator[list[pa.Table]]:
     spills = []
     schemas = []
     for topic in topics:
-        spills.append(Spill(lambda rows: group_by_hash(_origins(rows).fill_null(0))))
-        with _current(topic, metadata=["_key"]) as batches:
+        spills.append(Spill(lambda rows: group_by_hash(_pack_origins(rows).fill_null(0))))
+        with _read_current_rows(topic, metadata=["_key"]) as batches:
             schemas.append(batches.schema)
             for batch in batches:
                 spills[-1].add(batch)
@@ -295,42 +306,42 @@ def _in_parts(*topics: Topic) -> Iterator[list[pa.Table]]:
         yield list(map(pa.Table.from_batches, part, schemas))
 
 
-def _keeps_rescued(old: dict[str, Any], new: dict[str, Any], has_new_fields: bool) -> bool:
+def _keeps_rescued(old_row: dict[str, Any], new_row: dict[str, Any], has_new_fields: bool) -> bool:
     """Returns whether the rebuilt row has the same rescued values as the old one, apart from harmless differences.
 
     A rescued value may move to or from its column. An inexact time may also appear beside its column's value.
     """
-    old = {name.lower(): value for name, value in old.items()}
-    new = {name.lower(): value for name, value in new.items()}
-    before = _by_path(old.pop(RESCUED.name, None))
-    after = _by_path(new.pop(RESCUED.name, None))
-    changed_columns = [name for name in old | new if old.get(name) != new.get(name)]
-    for path in before | after:
-        if before.get(path) == after.get(path):
+    old_row = {name.lower(): value for name, value in old_row.items()}
+    new_row = {name.lower(): value for name, value in new_row.items()}
+    old_rescued = _parse_rescued(old_row.pop(RESCUED.name, None))
+    new_rescued = _parse_rescued(new_row.pop(RESCUED.name, None))
+    changed_columns = [name for name in old_row | new_row if old_row.get(name) != new_row.get(name)]
+    for path in old_rescued | new_rescued:
+        if old_rescued.get(path) == new_rescued.get(path):
             continue
-        if any(_is_in(path, name) for name in changed_columns):
+        if any(_belongs_to_column(path, name) for name in changed_columns):
             continue
-        if has_new_fields and path.startswith("#") and path in before:  # an unknown Protobuf field, by its number
+        if has_new_fields and path.startswith("#") and path in old_rescued:  # an unknown Protobuf field, by its number
             continue
-        if path not in before and has_inexact_time(after[path]):
+        if path not in old_rescued and has_inexact_time(new_rescued[path]):
             continue
         return False
     return True
 
 
-def _is_in(path: str, column: str) -> bool:
+def _belongs_to_column(path: str, column: str) -> bool:
     """Whether a rescued value belongs to a column."""
     field = re.split(r"[.\[]", path)[0]
     if field and column_name(field).lower() == column.lower():
         return True
     # The name may itself contain "." or "[", and the path may quote it, as in `["a.b"].c`.
-    plain = column.lower()
-    quoted = f"[{json_text(plain)}]"
-    prefixes = (f"{plain}.", f"{plain}[", f"{quoted}.", f"{quoted}[")
+    plain_name = column.lower()
+    quoted_name = f"[{json_text(plain_name)}]"
+    prefixes = (f"{plain_name}.", f"{plain_name}[", f"{quoted_name}.", f"{quoted_name}[")
     return f"{path.lower()}.".startswith(prefixes)
 
 
-def _by_path(rescued: Any) -> dict[str, Any]:
+def _parse_rescued(rescued: Any) -> dict[str, Any]:
     """Parses a row's rescued values, which are a JSON object with paths as its keys.
 
     Anything else is returned under the empty path: without `rescue`, the column can have any value of the source.
@@ -342,7 +353,7 @@ def _by_path(rescued: Any) -> dict[str, Any]:
     return {"": rescued}
 
 
-def _is_kept(old: Any, new: Any, was_rescued: bool, requested: _Requested) -> bool:
+def _is_preserved(old: Any, new: Any, was_rescued: bool, changes: _RequestedChanges) -> bool:
     """Returns whether the rebuilt value equals the old one, or differs only as the new settings request.
 
     A null may only be filled in a column that had a rescued value.
@@ -351,15 +362,15 @@ def _is_kept(old: Any, new: Any, was_rescued: bool, requested: _Requested) -> bo
         return new is None or was_rescued
     if new is None:
         return False
-    if requested.retyped:
+    if changes.retyped:
         try:
             if type(old) is str and type(new) is not str:
-                old = _parsed(old, like=new)
+                old = _parse_like(old, like=new)
             elif type(new) is str and type(old) is not str:
-                new = _parsed(new, like=old)
+                new = _parse_like(new, like=old)
         except (ValueError, ArithmeticError, RecursionError):
             return False
-    if old == new or requested.explains(old, new):
+    if old == new or changes.explains(old, new):
         return True
     if dict in (type(old), type(new)):  # an object can be a struct in one table and a map in the other
         try:
@@ -367,18 +378,18 @@ def _is_kept(old: Any, new: Any, was_rescued: bool, requested: _Requested) -> bo
             new = {name.lower(): value for name, value in dict(new).items()}
         except (TypeError, ValueError, AttributeError):
             return False
-        return all(_is_kept(old.get(name), new.get(name), was_rescued, requested) for name in old | new)
+        return all(_is_preserved(old.get(name), new.get(name), was_rescued, changes) for name in old | new)
     if isinstance(old, list | tuple) and isinstance(new, list | tuple):
         if len(old) != len(new):
             return False
         pairs = zip(old, new, strict=True)
-        return all(_is_kept(old_item, new_item, was_rescued, requested) for old_item, new_item in pairs)
+        return all(_is_preserved(old_item, new_item, was_rescued, changes) for old_item, new_item in pairs)
     if {type(old), type(new)} <= {float, Decimal}:
         return str(old) == str(new) or Decimal(str(old)) == Decimal(str(new))  # NaN equals only as text
     return False
 
 
-def _parsed(text: str, like: Any) -> Any:
+def _parse_like(text: str, like: Any) -> Any:
     """Reads text as the kind of value that the other table has. Only dates in ISO form are compared, not other times."""
     if isinstance(like, date | time | timedelta):
         if not isinstance(like, date) or as_number(text) is not None:

@@ -34,30 +34,30 @@ def after_gaps(
     `rejected` has the key digests of the batch's other records by index, and `earlier` the source partition and offset
     of each key's last gap before the batch.
     """
-    by_index = {event.index: event for event in events if event.op != TRUNCATE}
+    events_by_index = {event.index: event for event in events if event.op != TRUNCATE}
     is_behind = dict[str, bool]()  # by key digest, whether the row has missed its last change within this batch
-    for index in sorted([*by_index, *rejected]):
-        event = by_index.get(index)
+    for index in sorted([*events_by_index, *rejected]):
+        event = events_by_index.get(index)
         if event is None:
             is_behind[rejected[index]] = True
             continue
-        old = digest(key_of(event.old_key or event.row, event.key_names))
+        old_digest = digest(key_of(event.old_key or event.row, event.key_names))
         is_affected = False
         needs_stored_row = event.is_delete or (event.unchanged and event.op != CREATE)
         if needs_stored_row:
-            is_affected = is_behind.get(old, False)
-            if old not in is_behind and old in earlier:
-                is_affected = _has_missed(target, event, *earlier[old])
+            is_affected = is_behind.get(old_digest, False)
+            if old_digest not in is_behind and old_digest in earlier:
+                is_affected = _has_missed_change(target, event, *earlier[old_digest])
         is_behind[digest(event.key)] = is_affected and not event.is_delete
         if is_affected:
             yield event
 
 
-def _has_missed(target: Topic | None, event: Event, partition: int, offset: int) -> bool:
+def _has_missed_change(target: Topic | None, event: Event, partition: int, offset: int) -> bool:
     """Returns whether the stored row that an event needs is absent, or older than the gap at this source position."""
     if event.partition == partition and event.offset <= offset:  # the source is being read again
         return False
-    _, stored_partition, stored_offset = _origin(target, event.old_key or event.row, event.key_names)
+    _, stored_partition, stored_offset = _stored_source_position(target, event.old_key or event.row, event.key_names)
     return stored_offset is None or (stored_partition == partition and stored_offset < offset)
 
 
@@ -66,37 +66,39 @@ def mark_after_losses(events: Sequence[Event], losses: Mapping[str, Losses], tar
 
     `losses` are by source topic.
     """
-    affected = []
+    affected_events = []
     for event in events:
         if event.op == TRUNCATE:
             continue
         loss = losses.get(event.topic, {}).get(str(event.partition))
         if loss:
-            affected.append((event, loss))
-    needed = [
-        event.old_key or event.moved_from or event.row for event, _ in affected if event.unchanged or event.is_delete
+            affected_events.append((event, loss))
+    needed_keys = [
+        event.old_key or event.moved_from or event.row
+        for event, _ in affected_events
+        if event.unchanged or event.is_delete
     ]
     names = target.key or ()
-    stored = []
+    stored_rows = []
     is_current = dict[Key, bool]()  # whether a key's last event in this batch is from after the loss
-    if not needed:
+    if not needed_keys:
         return
     with contextlib.suppress(SchemaMismatch):  # a key can be wider than the table's so far
-        keys = [{name: row[name] for name in names} for row in needed]
-        stored = target.get_many(keys, metadata=["_partition", "_offset"]).to_pylist()
-    rows = {key_of(row, names): row for row in stored}
-    for event, (offset, ends) in affected:
-        old = key_of(event.old_key or event.moved_from or event.row, names)
-        if old in is_current:
-            is_stale = not is_current[old]
-        elif old not in rows:
+        keys = [{name: row[name] for name in names} for row in needed_keys]
+        stored_rows = target.get_many(keys, metadata=["_partition", "_offset"]).to_pylist()
+    rows = {key_of(row, names): row for row in stored_rows}
+    for event, (offset, target_ends) in affected_events:
+        old_key = key_of(event.old_key or event.moved_from or event.row, names)
+        if old_key in is_current:
+            is_stale = not is_current[old_key]
+        elif old_key not in rows:
             is_stale = event.op not in (CREATE, TOMBSTONE)  # these can follow the row's delete
         else:
             # Both tests are needed: a source reuses offsets after a power cut, and a retry or correction can store
             # an old row late.
-            row = rows[old]
+            row = rows[old_key]
             _, source_partition, source_offset = map(row.get, SOURCE.names)
-            was_stored_before_loss = bool(ends) and row["_offset"] < ends[row["_partition"]]
+            was_stored_before_loss = bool(target_ends) and row["_offset"] < target_ends[row["_partition"]]
             was_sent_before_loss = source_partition == event.partition and (source_offset or 0) < offset
             is_stale = was_stored_before_loss or was_sent_before_loss
         if is_stale and (event.unchanged or event.is_delete):
@@ -106,24 +108,24 @@ def mark_after_losses(events: Sequence[Event], losses: Mapping[str, Losses], tar
 
 def without_outdated(events: Sequence[Event], target: Topic | None, source: str) -> list[Event]:
     """Leaves out the retried events that would hide a newer stored row from a placeholder."""
-    needed = {
+    needed_keys = {
         key_of(event.old_key or event.moved_from or event.row, event.key_names) for event in events if event.unchanged
     }
 
     def is_outdated(event: Event) -> bool:
-        topic, partition, offset = _origin(target, event.row, event.key_names)
+        topic, partition, offset = _stored_source_position(target, event.row, event.key_names)
         return (topic, partition) == (event.topic, event.partition) and (offset or 0) >= event.offset
 
-    kept = []
+    current_events = []
     for event in events:
         is_retry = event.topic != source
-        if is_retry and not event.old_key and event.key in needed and is_outdated(event):
+        if is_retry and not event.old_key and event.key in needed_keys and is_outdated(event):
             continue
-        kept.append(event)
-    return kept
+        current_events.append(event)
+    return current_events
 
 
-def _origin(target: Topic | None, values: Mapping[str, Any], key_names: Sequence[str]) -> list[Any]:
+def _stored_source_position(target: Topic | None, values: Mapping[str, Any], key_names: Sequence[str]) -> list[Any]:
     """The `SOURCE` columns of a key's stored row, or nulls."""
     row = None
     with contextlib.suppress(SchemaMismatch):  # a key can be wider than the table's so far

@@ -44,7 +44,7 @@ _AFTER_LETTER = (
     "an unchanged value may be that of an earlier dead letter of this key; first retry the dead letters with a pipe "
     "from their topic, or set on_error to dead_letter and take a new snapshot"
 )
-_Letters = Mapping[bytes | None, tuple[int, int]]  # see `LetterKeys.latest`
+_LetterPositions = Mapping[bytes | None, tuple[int, int]]  # see `LetterKeys.latest`
 
 
 class Blocked(Exception):
@@ -77,7 +77,7 @@ class Mirror:
         self._rescues = settings.on_error == "rescue"
         self._avro = None if settings.registry is None else AvroRecords(Registry(settings.registry, registry_wait_s))
         self._decoder: RecordDecoder | None = None
-        self._declared: pa.Schema | None = None  # the columns that the decoder was given
+        self._declared_columns: pa.Schema | None = None  # the columns that the decoder was given
 
     def end_batch(self) -> None:
         if self._avro is not None:
@@ -92,7 +92,7 @@ class Mirror:
         state: Mapping[str, Any],
         *,
         is_ordered: bool,
-        letters: Callable[[], _Letters],
+        letters: Callable[[], _LetterPositions],
         losses: Mapping[str, gaps.Losses],
     ) -> Mirrored:
         """Turns change events into rows and deletes. Raises Blocked at an event that would make the table wrong.
@@ -101,69 +101,71 @@ class Mirror:
         for those that are rejected already, by index. `state` is from the previous batch. `letters` and `losses` show
         which rows may have missed a change; see `gaps`.
         """
-        if self._decoder is None or self._declared != declared:
+        if self._decoder is None or self._declared_columns != declared:
             self._decoder = RecordDecoder(self._settings, declared, changes.key_schema(target), self._avro)
-            self._declared = declared
+            self._declared_columns = declared
         target_schema = None if target is None else target.schema
         self._decoder.use_table(target_schema)
         truncates = dict(state.get("truncates", {}))
-        rejected = dict(refused)
+        rejections = dict(refused)
         notes = Notes()
-        events = list(self._events(self._decoder, records, rejected))
+        events = list(self._decode_events(self._decoder, records, rejections))
         events = gaps.without_outdated(events, target, self._settings.source)
-        skipped = self._check_gaps(records, events, rejected, target, state.get("skipped", {}), letters)
-        events = [event for event in events if event.index not in rejected]
+        skipped_positions = self._check_gaps(records, events, rejections, target, state.get("skipped", {}), letters)
+        events = [event for event in events if event.index not in rejections]
         key = target.key if target else self._settings.key
         if not key:
             key = next((event.key_names for event in events if event.key_names), ())
         may_have_rows = state.get("tables") or (target and any(offsets.end for offsets in target.offsets()))
-        stored = target if may_have_rows else None
-        allowed = bool(self._settings.allow_new_columns)
-        described = [event for event in events if event.sent_columns]
-        known = _last_columns(state, described, stored, declared)
+        stored_table = target if may_have_rows else None
+        allows_changes = bool(self._settings.allow_new_columns)
+        described_events = [event for event in events if event.sent_columns]
+        table_columns = _last_columns(state, described_events, stored_table, declared)
         types = types_from_json(state.get("types", {}))
-        stored_schema = None if stored is None else stored.schema
-        type_changes = TypeChanges(types, stored_schema, declared, notes, allowed=allowed)
-        alterations = Alterations(stored, known, notes, allowed=allowed, ignored=_OWN_COLUMNS)
+        stored_schema = None if stored_table is None else stored_table.schema
+        type_changes = TypeChanges(types, stored_schema, declared, notes, allowed=allows_changes)
+        alterations = Alterations(stored_table, table_columns, notes, allowed=allows_changes, ignored=_OWN_COLUMNS)
         try:
             changes.check_key(self._settings.target, key, events)
             if target is not None and losses:
                 gaps.mark_after_losses(events, losses, target)
-            present = declared if target is None else target.schema
-            schema = self._schema(present, events)
-            alterations.check(described, is_ordered=is_ordered)
-            type_changes.check(described, is_ordered=is_ordered)
-            queues = [deque(events)] if is_ordered else _queues(events, truncates)
-            found = changes.plan(
-                stored,
+            current_schema = declared if target is None else target.schema
+            schema = self._merge_event_schemas(current_schema, events)
+            alterations.check(described_events, is_ordered=is_ordered)
+            type_changes.check(described_events, is_ordered=is_ordered)
+            queues = [deque(events)] if is_ordered else _split_into_queues(events, truncates)
+            planned_events = changes.plan(
+                stored_table,
                 queues,
                 notes,
                 skip_invalid=self._rescues,
-                allow_new_columns=allowed,
+                allow_new_columns=allows_changes,
                 truncates=[lsn for lsn, _ in truncates.values()],
             )
-            if target is None and all(event.is_delete for event in found):
+            if target is None and all(event.is_delete for event in planned_events):
                 # Deletes alone create no table, but rows that a truncate has removed do.
-                found = [replace(event, op=DELETE) for event in described if not event.is_delete][:1]
-            rows = _rows(schema, found, records, self._rescued(events, notes), alterations)
+                planned_events = [replace(event, op=DELETE) for event in described_events if not event.is_delete][:1]
+            rows = _build_rows(
+                schema, planned_events, records, self._collect_rescued_values(events, notes), alterations
+            )
         except SchemaMismatch as error:
             if "pipe_reason" not in error.details:
                 raise
             raise Blocked(error.details["index"], _reason(error)) from None
-        snapshots = SnapshotTracker(state.get("snapshots", {}), has_rows=stored is not None)
+        snapshots = SnapshotTracker(state.get("snapshots", {}), has_rows=stored_table is not None)
         for repeat in snapshots.find_repeats(event for event in events if event.topic == self._settings.source):
-            is_one_sequence = is_ordered and len(known) == 1
+            is_one_sequence = is_ordered and len(table_columns) == 1
             notes.add("snapshot", repeat.event, self._snapshot_warning(repeat, is_one_sequence=is_one_sequence))
         state = {
-            **_columns_as_state(known),
+            **_columns_as_state(table_columns),
             "types": types_to_json(types),
             "truncates": truncates,
-            "skipped": skipped,
+            "skipped": skipped_positions,
             "snapshots": snapshots.state,
         }
         warnings = list(map(_stored_warning, notes.all))
         log_messages = [f"{text} ({where})" for text, where in notes.summary()]
-        return Mirrored(rows._replace(rejected=rejected), key, state, warnings, log_messages)
+        return Mirrored(rows._replace(rejected=rejections), key, state, warnings, log_messages)
 
     def _snapshot_warning(self, repeat: RepeatedSnapshot, *, is_one_sequence: bool) -> str:
         """Describes the repair. An offset identifies the outdated rows if the source has one table and one partition."""
@@ -180,14 +182,14 @@ class Mirror:
         self,
         records: pa.RecordBatch,
         events: Sequence[Event],
-        rejected: dict[int, str],
+        rejections: dict[int, str],
         target: Topic | None,
-        skipped: dict[str, list[int]],
-        letters: Callable[[], _Letters],
+        skipped_positions: dict[str, list[int]],
+        letters: Callable[[], _LetterPositions],
     ) -> dict[str, list[int]]:
-        """Finds the events whose stored row has missed a change. Adds such updates to `rejected`, and marks deletes.
+        """Finds the events whose stored row has missed a change. Adds such updates to `rejections`, and marks deletes.
 
-        A delete matters because it can be half of a changed key. `skipped` has the source partition and offset of each
+        A delete matters because it can be half of a changed key. `skipped_positions` has the source partition and offset of each
         key's last skipped record, and outlasts the dead letters. Returns it with this batch's records added.
         """
 
@@ -199,26 +201,28 @@ class Mirror:
         def rejected_keys() -> dict[int, str]:
             headers = records["_headers"] if self._avro else None
             keys = framed(records["_key"], headers, KEY_HEADER)
-            return {index: digest(keys[index].as_py()) for index in sorted(rejected)}
+            return {index: digest(keys[index].as_py()) for index in sorted(rejections)}
 
         if any(event.unchanged or event.is_delete for event in events):
-            known = list(skipped.items())
-            known += [(digest(key), list(position)) for key, position in letters().items()]
-            if known or rejected:
-                last_gaps = dict(sorted(known))  # keeps the highest position of each key
+            gap_positions = list(skipped_positions.items())
+            gap_positions += [(digest(key), list(position)) for key, position in letters().items()]
+            if gap_positions or rejections:
+                last_gaps = dict(sorted(gap_positions))  # keeps the highest position of each key
                 for event in gaps.after_gaps(events, rejected_keys(), last_gaps, target):
                     if event.is_delete:
                         event.is_stale = True
                     else:
-                        rejected[event.index] = _AFTER_LETTER
-        added = {}
+                        rejections[event.index] = _AFTER_LETTER
+        new_positions = {}
         if self._settings.on_rejection == "stop":
             for index, key_digest in rejected_keys().items():
-                added[key_digest] = [records[name][index].as_py() for name in SOURCE_POSITION]
-        return skipped | added
+                new_positions[key_digest] = [records[name][index].as_py() for name in SOURCE_POSITION]
+        return skipped_positions | new_positions
 
-    def _events(self, decoder: RecordDecoder, records: pa.RecordBatch, rejected: dict[int, str]) -> Iterator[Event]:
-        """Yields the event of each record that is not `rejected`, and adds to that the records that do not decode."""
+    def _decode_events(
+        self, decoder: RecordDecoder, records: pa.RecordBatch, rejections: dict[int, str]
+    ) -> Iterator[Event]:
+        """Yields the event of each record that is not `rejections`, and adds to that the records that do not decode."""
         ids = records["_headers"] if self._avro else None
         columns = [framed(records["_key"], ids, KEY_HEADER), framed(records["value"], ids, VALUE_HEADER)]
         columns += records.select(SOURCE.names).columns
@@ -228,12 +232,12 @@ class Mirror:
             self._avro.registry.expect((key, f"{topic}-key") for key, _, topic, _, _ in rows if key)
             self._avro.registry.expect((value, f"{topic}-value") for _, value, topic, _, _ in rows if value)
         for index, row in enumerate(rows):
-            if index in rejected:
+            if index in rejections:
                 continue
             try:
                 event = decoder.decode(*row)
             except SchemaMismatch as error:
-                rejected[index] = _reason(error)
+                rejections[index] = _reason(error)
                 continue
             event.index = index
             if event.is_flattened and event.unchanged:
@@ -243,15 +247,15 @@ class Mirror:
                     decoder.note_old_key(event, old_key)
             yield event
 
-    def _schema(self, present: pa.Schema, events: Sequence[Event]) -> pa.Schema:
+    def _merge_event_schemas(self, current_schema: pa.Schema, events: Sequence[Event]) -> pa.Schema:
         """The target's columns, with those that the events add or widen."""
-        schema = pa.schema(field for field in present if field.name not in _OWN_COLUMNS)
+        schema = pa.schema(field for field in current_schema if field.name not in _OWN_COLUMNS)
         limit = max(self._settings.max_columns, width(schema))
-        seen = set()
+        seen_layouts = set()
         for event in events:
-            if event.layout is None or event.layout in seen:
+            if event.layout is None or event.layout in seen_layouts:
                 continue
-            seen.add(event.layout)
+            seen_layouts.add(event.layout)
             try:
                 for name in event.layout.names:
                     if name != column_name(name) or name == RESCUED.name:
@@ -274,25 +278,25 @@ class Mirror:
             fields.append(RESCUED)
         return pa.schema([*fields, *SOURCE])
 
-    def _rescued(self, events: Sequence[Event], notes: Notes) -> dict[int, str] | None:
+    def _collect_rescued_values(self, events: Sequence[Event], notes: Notes) -> dict[int, str] | None:
         """Returns the values that became null, as JSON by record index, or None if the pipe does not rescue.
 
         It also adds a note for each value that an event skipped, and raises an error for a delete that matches no row.
         """
-        found: dict[int, dict[str | None, Any]] = {}
+        rescued_by_index: dict[int, dict[str | None, Any]] = {}
         for note in notes.all:
             if note.kind == "event":  # a delete that matches no row
                 raise note.event.error(note.message)
             if note.kind == "value":
-                found.setdefault(note.event.index, {})[note.column] = None
+                rescued_by_index.setdefault(note.event.index, {})[note.column] = None
         for event in events:
             for column, value, problem in event.skipped:
                 notes.add("value", event, problem, column, value)
                 if value is not None:
-                    found.setdefault(event.index, {})[column] = value
+                    rescued_by_index.setdefault(event.index, {})[column] = value
         if not self._rescues:
             return None
-        return {index: json_text(values) for index, values in found.items()}
+        return {index: json_text(values) for index, values in rescued_by_index.items()}
 
 
 def without_placeholders(decoded: Decoded, placeholder: Placeholder) -> Decoded:
@@ -324,23 +328,23 @@ def _reason(error: SchemaMismatch) -> str:
     return reason_of(ValueError(error.details.get("pipe_reason", error.message)))
 
 
-def _columns_as_state(known: Mapping[str, Columns]) -> dict[str, Any]:
+def _columns_as_state(table_columns: Mapping[str, Columns]) -> dict[str, Any]:
     """Returns the last columns of each source table in the stored form that `_last_columns` reads."""
     tables: dict[str, list[Any]] = {}
     times = {}
-    sent = {}
-    for table, (names, position) in known.items():
+    sent_times = {}
+    for table, (names, position) in table_columns.items():
         if position is None:
             tables[table] = [list(names), None]
         else:
             tables[table] = [list(names), position.number]
             times[table] = position.time_ms
-            sent[table] = position.sent_ms
-    return {"tables": tables, "times": times, "sent": sent}
+            sent_times[table] = position.sent_ms
+    return {"tables": tables, "times": times, "sent": sent_times}
 
 
 def _last_columns(
-    state: Mapping[str, Any], events: Sequence[Event], stored: Topic | None, declared: pa.Schema
+    state: Mapping[str, Any], events: Sequence[Event], stored_table: Topic | None, declared: pa.Schema
 ) -> dict[str, Columns]:
     """Returns the columns that each source table had before this batch.
 
@@ -348,22 +352,24 @@ def _last_columns(
     """
     times = state.get("times", {})
     sent_times = state.get("sent", {})
-    known: dict[str, Columns] = {}
+    table_columns: dict[str, Columns] = {}
     for table, (names, number) in state.get("tables", {}).items():
         position = None if number is None else Position(number, times.get(table), sent_times.get(table))
-        known[table] = Columns(names, position)
+        table_columns[table] = Columns(names, position)
     for event in events:
-        if event.table in known:
+        if event.table in table_columns:
             continue
-        sent = event.sent_columns
-        had = sent if stored is None else pa.schema(stored.schema).names
-        others = [name for name in had if name not in (*sent, *declared.names, *_OWN_COLUMNS, SOFT_DELETE)]
-        still_sent = [name for name in sent if name in had]
-        known[event.table] = Columns([*still_sent, *others])
-    return known
+        sent_names = event.sent_columns
+        stored_names = sent_names if stored_table is None else pa.schema(stored_table.schema).names
+        other_names = [
+            name for name in stored_names if name not in (*sent_names, *declared.names, *_OWN_COLUMNS, SOFT_DELETE)
+        ]
+        still_sent = [name for name in sent_names if name in stored_names]
+        table_columns[event.table] = Columns([*still_sent, *other_names])
+    return table_columns
 
 
-def _queues(events: Sequence[Event], truncates: dict[str, list[int]]) -> list[deque[Event]]:
+def _split_into_queues(events: Sequence[Event], truncates: dict[str, list[int]]) -> list[deque[Event]]:
     """Splits the events of several partitions into queues: first the truncates, and then one for each partition.
 
     Events that a truncate has removed are left out. A key that is in several partitions stays in one queue.
@@ -373,32 +379,32 @@ def _queues(events: Sequence[Event], truncates: dict[str, list[int]]) -> list[de
     truncate_queue = deque(event for event in events if event.op == TRUNCATE)
     for event in truncate_queue:
         lsn, time = truncates.get(event.table, (0, 0))
-        if event.lsn is None or (event.lsn < lsn and _time(event) > time):
+        if event.lsn is None or (event.lsn < lsn and _change_time_ms(event) > time):
             raise changes.unordered(event)
-        truncates[event.table] = max([lsn, time], [event.lsn, _time(event)])
+        truncates[event.table] = max([lsn, time], [event.lsn, _change_time_ms(event)])
     queues: dict[int, deque[Event]] = {}
     first_partitions: dict[Key, int] = {}
     for event in events:
         if event.op == TRUNCATE:
             continue
         lsn, time = truncates.get(event.table, (0, -1))
-        if event.old_key or (event.lsn is None and _time(event) <= time):
+        if event.old_key or (event.lsn is None and _change_time_ms(event) <= time):
             raise changes.unordered(event)
         event.moved_from = None  # the old key's partition may be ahead or behind
-        follows_truncate = (event.lsn or 0) > lsn or _time(event) > time
+        follows_truncate = (event.lsn or 0) > lsn or _change_time_ms(event) > time
         if follows_truncate:
             partition = first_partitions.setdefault(event.key, event.partition)
             queues.setdefault(partition, deque()).append(event)
     return [truncate_queue, *queues.values()]
 
 
-def _time(event: Event) -> int:
+def _change_time_ms(event: Event) -> int:
     """Returns the time of the change in the database, in milliseconds, or 0 if the event has none."""
     time = event.source.get("ts_ms")
     return time if type(time) is int else 0
 
 
-def _rows(
+def _build_rows(
     schema: pa.Schema,
     events: Sequence[Event],
     records: pa.RecordBatch,
@@ -409,12 +415,12 @@ def _rows(
     tables = [schema.empty_table()]
     headers = [pa.array([], HEADERS)]
     indices = []
-    for stored, own in alterations.corrections():  # these keep their source position
-        if RESCUED.name in stored.schema.names and RESCUED.name not in schema.names:
+    for stored_rows, stored_headers in alterations.corrections():  # these keep their source position
+        if RESCUED.name in stored_rows.schema.names and RESCUED.name not in schema.names:
             schema = schema.append(RESCUED)
-        tables.append(pa.table(stored))
-        headers.append(own)
-        indices += [0] * len(stored)
+        tables.append(pa.table(stored_rows))
+        headers.append(stored_headers)
+        indices += [0] * len(stored_rows)
     for layout, group in itertools.groupby(events, layout_of):
         run = list(group)
         sources = records.select([*SOURCE.names, "_headers"]).take([event.index for event in run])
@@ -425,14 +431,14 @@ def _rows(
             table = table.append_column(RESCUED, pa.array([rescued.get(event.index) for event in run], RESCUED.type))
         tables.append(table)
         event_headers = pa.array(map(headers_of, run), HEADERS)
-        headers.append(_joined(event_headers, sources["_headers"]))
+        headers.append(_concat_row_lists(event_headers, sources["_headers"]))
         indices += [event.index for event in run]
-    table = pa.concat_tables(conform(piece, schema) for piece in tables)
+    table = pa.concat_tables(conform(chunk, schema) for chunk in tables)
     columns = [*(column.combine_chunks() for column in table.columns), pa.concat_arrays(headers)]
     return Decoded(schema.append(pa.field("_headers", HEADERS)), columns, pa.array(indices, pa.int64()), {})
 
 
-def _joined(first: pa.Array, second: pa.Array) -> pa.Array:
+def _concat_row_lists(first: pa.Array, second: pa.Array) -> pa.Array:
     """Concatenates two lists in each row. Both arrays start at offset 0, and have no items under a null."""
     row_of_item = pa.concat_arrays([pc.list_parent_indices(first), pc.list_parent_indices(second)])
     order = pc.sort_indices(row_of_item)

@@ -31,14 +31,14 @@ class Batch(NamedTuple):
         """Returns a batch of the first `count` records, whose ends leave the others to a later batch."""
         if count >= len(self.records):
             return self
-        rest = self.records.slice(count)
-        partitions = pc.unique(rest["_partition"])
-        offsets = rest["_offset"].take(pc.index_in(partitions, rest["_partition"]))
-        ends = dict(self.ends)
+        later_records = self.records.slice(count)
+        partitions = pc.unique(later_records["_partition"])
+        offsets = later_records["_offset"].take(pc.index_in(partitions, later_records["_partition"]))
+        end_positions = dict(self.ends)
         for partition, next_offset in zip(partitions.to_pylist(), offsets.to_pylist(), strict=True):
-            _, lineage = ends[partition]
-            ends[partition] = (next_offset, lineage)
-        return Batch(self.records.slice(0, count), ends)
+            _, lineage = end_positions[partition]
+            end_positions[partition] = (next_offset, lineage)
+        return Batch(self.records.slice(0, count), end_positions)
 
 
 def merged(batch: Batch, unfinished: Collection[int], earlier_ends: Mapping[int, int] | None) -> Batch:
@@ -56,20 +56,20 @@ def merged(batch: Batch, unfinished: Collection[int], earlier_ends: Mapping[int,
     runs = pc.run_end_encode(records["_partition"])
     bounds = list(itertools.pairwise([0, *runs.run_ends.to_pylist()]))
     # By partition, the range of indices that its records have in the batch.
-    spans = dict(zip(runs.values.to_pylist(), bounds, strict=True))
-    if any(partition not in spans for partition in unfinished):
+    index_ranges = dict(zip(runs.values.to_pylist(), bounds, strict=True))
+    if any(partition not in index_ranges for partition in unfinished):
         return batch.first(0)
     times = records["_timestamp"].cast(pa.int64())
-    adjusted_times = pa.concat_arrays([_rising(times[start:end]) for start, end in bounds])
+    adjusted_times = pa.concat_arrays([_make_monotonic(times[start:end]) for start, end in bounds])
     order = pc.sort_indices(adjusted_times)
     count = len(records)
-    if len(spans) > 1:
+    if len(index_ranges) > 1:
         records = records.take(order)
     if unfinished:
         # End the batch where the first unfinished partition runs out, since its next record could follow at once.
         last_usable = []
         for partition in unfinished:
-            start, end = spans[partition]
+            start, end = index_ranges[partition]
             held_back = (end - start) // _LOOKAHEAD
             last_usable.append(end - 1 - held_back)
         is_last_usable = pc.is_in(order, pa.array(last_usable, order.type))
@@ -78,26 +78,26 @@ def merged(batch: Batch, unfinished: Collection[int], earlier_ends: Mapping[int,
         # Go no further than the last record that already existed at the previous pass.
         limits = pa.array([earlier_ends[partition] for partition in range(len(earlier_ends))], pa.int64())
         existed = pc.less(records["_offset"], limits.take(records["_partition"]))
-        earlier = pc.indices_nonzero(existed)
-        safe_count = earlier[-1].as_py() + 1 if len(earlier) else 0
+        earlier_indices = pc.indices_nonzero(existed)
+        safe_count = earlier_indices[-1].as_py() + 1 if len(earlier_indices) else 0
         count = min(count, safe_count)
     return Batch(records, batch.ends).first(count)
 
 
-def _rising(times: pa.Array) -> pa.Array:
+def _make_monotonic(times: pa.Array) -> pa.Array:
     """One partition's timestamps, adjusted so that they never fall.
 
     A record from a fast clock would delay all that follow it, so it takes the time of the next ordinary record. The
     ordinary records are the longest subsequence whose timestamps are already in order.
     """
-    rising = pc.cumulative_max(times)
-    if pc.max(pc.subtract(rising, times)).as_py() <= _DISORDER_US:
-        return rising
+    running_max = pc.cumulative_max(times)
+    if pc.max(pc.subtract(running_max, times)).as_py() <= _DISORDER_US:
+        return running_max
     values = times.to_pylist()
-    ordinary = _longest_rising(values)
+    ordinary_indices = _longest_rising(values)
     start = 0
-    for index, following in itertools.pairwise([*ordinary, ordinary[-1]]):
-        limit = values[following] + _DISORDER_US  # a single earlier record may itself be the wrong one
+    for index, next_index in itertools.pairwise([*ordinary_indices, ordinary_indices[-1]]):
+        limit = values[next_index] + _DISORDER_US  # a single earlier record may itself be the wrong one
         for outlier in range(start, index):
             if values[outlier] > limit:
                 values[outlier] = values[index]
@@ -114,11 +114,11 @@ def _longest_rising(values: list[int]) -> list[int]:
         lengths.append(length)
         lowest_ends[length : length + 1] = [value]  # replaces the item, or appends it
     # Walk backwards, taking one value for each length.
-    found: list[int] = []
+    indices: list[int] = []
     for index in reversed(range(len(values))):
-        if lengths[index] == len(lowest_ends) - 1 - len(found):
-            found.append(index)
-    return found[::-1]
+        if lengths[index] == len(lowest_ends) - 1 - len(indices):
+            indices.append(index)
+    return indices[::-1]
 
 
 def counts(records: pa.RecordBatch) -> Counter[int]:

@@ -50,7 +50,7 @@ from jjq.storage.context import Context
 
 _log = logging.getLogger("jjq.pipes")
 _GAPS = 0, 0, 10**3, 10**5, 10**7  # offsets that each attempt leaves for writes to the present table during its copy
-_ACCEPT = Hint(
+_ACCEPT_LOSS_HINT = Hint(
     "to rebuild without them, pass accept_loss=True",
     "to rebuild without them, add --accept-loss",
     'to rebuild without them, set "accept_loss": true',
@@ -63,48 +63,58 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
     settings = _new_settings(context, pipe, changes)
     source = targets.find_source(context, settings)
     hidden_id = uuid.uuid4().hex
-    dead = str(settings.dead_letter)
+    dead_letter = str(settings.dead_letter)
     targets.check_settings(context, settings, replacing=True)
-    for name in (settings.target, dead):
+    for name in (settings.target, dead_letter):
         swap.check_unused(context, name, pipes=[pipe.id])
     warnings = _check_not_redacted(context, pipe, accept_loss)
     notes = add_warnings({}, warnings)
     if not accept_loss:
         _check_not_corrected(context, pipe)
         _check_only_writer(context, pipe.name, pipe.settings)
-    given = {} if context.catalog.topic(dead) else targets.dead_letter_settings(source.row)
-    letters = swap.draft(
-        context, dead, mode="overwrite", partitions=None, schema=None, settings=given, pipes=[pipe.id, hidden_id]
+    draft_settings = {} if context.catalog.topic(dead_letter) else targets.dead_letter_settings(source.row)
+    letter_draft = swap.draft(
+        context,
+        dead_letter,
+        mode="overwrite",
+        partitions=None,
+        schema=None,
+        settings=draft_settings,
+        pipes=[pipe.id, hidden_id],
     )
     row = {"id": hidden_id, "name": REBUILD + pipe.name, "source_id": source.id, "target_id": None}
     try:
         # Retention does not wait for the rebuild yet. If it passes the start, `add` raises Overtaken.
         while True:
-            earliest = catalog.earliest(source.id)
-            starts = {partition: Progress(*place) for partition, place in start_positions(source, "earliest").items()}
+            earliest_offsets = catalog.earliest(source.id)
+            starts = {
+                partition: Progress(*position) for partition, position in start_positions(source, "earliest").items()
+            }
             if not accept_loss:
-                first_offsets = earliest
+                first_offsets = earliest_offsets
                 if settings.key:  # the source's bases, with the last record of each key, are enough for such a table
                     first_offsets = {partition: progress.offset for partition, progress in starts.items()}
                 _check_source(context, pipe, source, first_offsets)
             with contextlib.suppress(Overtaken):
-                rebuild = Rebuild(pipe.id, letters.id, accept_loss)
-                if catalog.add(row | {"created_at": context.now_us()}, settings, starts, earliest, rebuild, notes):
+                rebuild = Rebuild(pipe.id, letter_draft.id, accept_loss)
+                if catalog.add(
+                    row | {"created_at": context.now_us()}, settings, starts, earliest_offsets, rebuild, notes
+                ):
                     return
                 raise in_progress(pipe.name)
     except (DataLoss, InvalidArgument, TopicDeleted):
-        _discard(context, letters.id)
+        _discard_draft(context, letter_draft.id)
         raise
 
 
-def _newly_described(pipe: PipeRow, hidden: PipeRow) -> set[str]:
+def _newly_described_columns(pipe: PipeRow, hidden_pipe: PipeRow) -> set[str]:
     """The columns with a field that only the rebuild's `proto` has. See `protobuf_columns.Layout` for the tags."""
-    old = pipe.notes.get("fields", {})
-    new = hidden.notes.get("fields", {})
-    if not old or pipe.settings.proto == hidden.settings.proto:
+    old_fields = pipe.notes.get("fields", {})
+    new_fields = hidden_pipe.notes.get("fields", {})
+    if not old_fields or pipe.settings.proto == hidden_pipe.settings.proto:
         return set()
-    added_tags = new.keys() - old.keys()
-    return {column_name(new[_top_level_tag(tag)]) for tag in added_tags}
+    added_tags = new_fields.keys() - old_fields.keys()
+    return {column_name(new_fields[_top_level_tag(tag)]) for tag in added_tags}
 
 
 def _top_level_tag(tag: str) -> str:
@@ -119,9 +129,9 @@ def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> P
     settings = pipe.settings
     target = context.catalog.topic(settings.target)
     if target is not None:
-        declared = targets.declared_in(context, settings, target.id)
+        declared_schema = targets.declared_in(context, settings, target.id)
         settings = targets.as_stored(settings, target)
-        schema = schema_to_text(declared) if len(declared) else None
+        schema = schema_to_text(declared_schema) if len(declared_schema) else None
         settings = replace(settings, schema=schema)
     if "key" in changes and not changes["key"]:
         settings = replace(settings, sequence_by=None, history=None)
@@ -130,9 +140,9 @@ def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> P
 
 def _check_source(context: Context, pipe: PipeRow, source: Topic, starts: dict[int, int]) -> None:
     """Raises DataLoss if the source lacks records that it once had. `starts` has its first readable offsets."""
-    first = dict(enumerate(numbered_from(source.row)))
+    initial_offsets = dict(enumerate(numbered_from(source.row)))
     # A partition that still starts at the first offset that it ever had has lost nothing.
-    starts = {partition: 0 if start == first.get(partition) else start for partition, start in starts.items()}
+    starts = {partition: 0 if start == initial_offsets.get(partition) else start for partition, start in starts.items()}
     if source.id != pipe.source_id:
         problem = "was deleted and created again, so it lacks the earlier records"
     elif any(starts.values()) and source.row.earlier_ids:
@@ -146,7 +156,7 @@ def _check_source(context: Context, pipe: PipeRow, source: Topic, starts: dict[i
     partition = max(starts, key=starts.__getitem__)
     raise DataLoss(
         f"the source {source.name!r} {problem}, whose rows a rebuild would remove",
-        hint=_ACCEPT,
+        hint=_ACCEPT_LOSS_HINT,
         topic=source.name,
         partition=partition,
         asked=0,
@@ -159,8 +169,8 @@ def _has_moved_back(context: Context, pipe: PipeRow, source: Topic) -> bool:
     """Whether the end of the source has fallen below records that the pipe had decoded."""
     offsets = source.offsets()
     reader = context.reader(source.id, source.name)
-    reached = PipeCatalog(context.catalog.driver).progress().get(pipe.id, {})
-    for partition, progress in reached.items():
+    progress_by_partition = PipeCatalog(context.catalog.driver).progress().get(pipe.id, {})
+    for partition, progress in progress_by_partition.items():
         # A pipe with more results than offsets was told to skip such a loss, unless one event can give several rows.
         if progress.rows + progress.dead > progress.offset and not pipe.settings.mirrors:
             return True
@@ -203,7 +213,7 @@ def _check_not_corrected(context: Context, pipe: PipeRow) -> None:
     for row in _output_topics(context, pipe.settings):
         if row.earlier_ids and row.named_at > pipe.created_at:
             message = f"topic {row.name!r} has had corrections, which rebuilding pipe {pipe.name!r} would undo"
-            raise InvalidArgument(message, hint=_ACCEPT)
+            raise InvalidArgument(message, hint=_ACCEPT_LOSS_HINT)
 
 
 def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> None:
@@ -217,66 +227,66 @@ def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> N
             origins = (batch[SOURCE_TOPIC] for batch in stored_rows(context, topic, [SOURCE_TOPIC]))
         else:
             origins = (pa.nulls(len(batch), pa.string()) for batch in stored_rows(context, topic, []))
-        others = sum(len(column) - pc.equal(column, settings.source).true_count for column in origins)
-        if not (others or settings.mirrors):  # one of Debezium's events can give several records
-            others = updated_rows(context, topic)
-        if others:
+        foreign_count = sum(len(column) - pc.equal(column, settings.source).true_count for column in origins)
+        if not (foreign_count or settings.mirrors):  # one of Debezium's events can give several records
+            foreign_count = updated_rows(context, topic)
+        if foreign_count:
             raise InvalidArgument(
-                f"{counted(others, 'record')} of {row.name!r} did not come from {settings.source!r}, so rebuilding pipe {name!r} "
+                f"{counted(foreign_count, 'record')} of {row.name!r} did not come from {settings.source!r}, so rebuilding pipe {name!r} "
                 "would undo those writes",
-                hint=_ACCEPT,
+                hint=_ACCEPT_LOSS_HINT,
             )
 
 
-def were_skipped(context: Context, hidden: PipeRow, records: pa.RecordBatch) -> list[bool]:
+def were_skipped(context: Context, hidden_pipe: PipeRow, records: pa.RecordBatch) -> list[bool]:
     """Returns, for each record, whether the user told the present pipe to skip it and no retry has made it a row.
 
     Such a record does not stop the rebuild, which could otherwise never finish. `records` have the `SOURCE` columns.
     """
-    assert hidden.rebuild is not None
-    pipe = _pipe_by_id(context, hidden.rebuild.pipe_id)
-    dead = context.catalog.topic(str(hidden.settings.dead_letter))
-    target = context.catalog.topic(hidden.settings.target)
+    assert hidden_pipe.rebuild is not None
+    pipe = _pipe_by_id(context, hidden_pipe.rebuild.pipe_id)
+    dead_letter_row = context.catalog.topic(str(hidden_pipe.settings.dead_letter))
+    target = context.catalog.topic(hidden_pipe.settings.target)
     can_stop = pipe is not None and (pipe.settings.on_rejection == "stop" or pipe.settings.mirrors)
-    if not can_stop or dead is None:
+    if not can_stop or dead_letter_row is None:
         return [False] * len(records)
     identity = [*SOURCE.names, "value"]
 
-    def similar(batch: pa.RecordBatch, names: list[str]) -> list[tuple[Any, ...]]:
+    def rows_at_same_offsets(batch: pa.RecordBatch, names: list[str]) -> list[tuple[Any, ...]]:
         """Returns the named values of each row that has the source offset of one of the `records`."""
-        found = batch.select(names).filter(pc.is_in(batch[SOURCE_OFFSET], records[SOURCE_OFFSET]))
-        return [tuple(row.values()) for row in found.to_pylist()]
+        matching_rows = batch.select(names).filter(pc.is_in(batch[SOURCE_OFFSET], records[SOURCE_OFFSET]))
+        return [tuple(row.values()) for row in matching_rows.to_pylist()]
 
-    letters = set[tuple[Any, ...]]()
-    retried = set[tuple[Any, ...]]()
-    for batch in stored_rows(context, open_topic(context, dead), ["value"], ["_partition", "_headers"]):
-        letters.update(similar(targets.with_origins(batch, ""), identity))
-    if letters and target is not None and has_origins(target.schema):
+    dead_letters = set[tuple[Any, ...]]()
+    retried_origins = set[tuple[Any, ...]]()
+    for batch in stored_rows(context, open_topic(context, dead_letter_row), ["value"], ["_partition", "_headers"]):
+        dead_letters.update(rows_at_same_offsets(targets.with_origins(batch, ""), identity))
+    if dead_letters and target is not None and has_origins(target.schema):
         for batch in stored_rows(context, open_topic(context, target), SOURCE.names):
-            retried.update(similar(batch, SOURCE.names))
-    skipped = []
-    for record in similar(records, identity):
+            retried_origins.update(rows_at_same_offsets(batch, SOURCE.names))
+    was_skipped = []
+    for record in rows_at_same_offsets(records, identity):
         origin = record[:-1]  # without the value
-        skipped.append(record in letters and origin not in retried)
-    return skipped
+        was_skipped.append(record in dead_letters and origin not in retried_origins)
+    return was_skipped
 
 
 def _pipe_by_id(context: Context, pipe_id: str) -> PipeRow | None:
     return next((pipe for pipe in PipeCatalog(context.catalog.driver).all() if pipe.id == pipe_id), None)
 
 
-def create_draft(context: Context, hidden: PipeRow, schema: pa.Schema) -> TopicRow:
+def create_draft(context: Context, hidden_pipe: PipeRow, schema: pa.Schema) -> TopicRow:
     """Creates the table of a rebuild. Raises Overtaken if another process was first."""
-    settings = hidden.settings
-    rebuild = hidden.rebuild
+    settings = hidden_pipe.settings
+    rebuild = hidden_pipe.rebuild
     assert rebuild is not None
-    given = {"key": settings.key or None, "sequence_by": settings.sequence_by, "history": settings.history}
-    partitions = settings.partitions or hidden.partitions
-    users = [rebuild.pipe_id, hidden.id]
-    old = context.catalog.topic(settings.target)
-    if old is not None:
+    table_settings = {"key": settings.key or None, "sequence_by": settings.sequence_by, "history": settings.history}
+    partitions = settings.partitions or hidden_pipe.partitions
+    users = [rebuild.pipe_id, hidden_pipe.id]
+    old_table = context.catalog.topic(settings.target)
+    if old_table is not None:
         # Keep the present order of the columns. Declared ones would otherwise move to the front.
-        old_fields = old.schema or ()
+        old_fields = old_table.schema or ()
         order = {field.name: index for index, field in enumerate(old_fields) if field.name not in SOURCE.names}
         schema = pa.schema(sorted(schema, key=lambda field: order.get(field.name, len(old_fields))))
     row = swap.draft(
@@ -285,60 +295,66 @@ def create_draft(context: Context, hidden: PipeRow, schema: pa.Schema) -> TopicR
         mode="overwrite",
         partitions=partitions,
         schema=schema,
-        settings=given | {"timestamps": "producer"},
+        settings=table_settings | {"timestamps": "producer"},
         pipes=users,
     )
-    if not PipeCatalog(context.catalog.driver).set_target(hidden, row.id):
-        _discard(context, row.id)
+    if not PipeCatalog(context.catalog.driver).set_target(hidden_pipe, row.id):
+        _discard_draft(context, row.id)
         raise Overtaken
     return row
 
 
-def finish(context: Context, hidden: PipeRow) -> None:
+def finish(context: Context, hidden_pipe: PipeRow) -> None:
     """Swaps the drafts in, and gives the pipe the settings and positions of its rebuild. Raises Overtaken."""
-    settings = hidden.settings
-    rebuild = hidden.rebuild
+    settings = hidden_pipe.settings
+    rebuild = hidden_pipe.rebuild
     assert rebuild is not None
-    if hidden.target_id is None and context.catalog.topic(settings.target):
+    if hidden_pipe.target_id is None and context.catalog.topic(settings.target):
         raise InvalidArgument("no record of the source became a row, so the present table is kept")
-    letters = open_topic(context, context.topic_row(rebuild.dead_id))
+    letter_draft = open_topic(context, context.topic_row(rebuild.dead_id))
     drafts = []
-    if hidden.target_id:
-        drafts.append(context.topic_row(hidden.target_id))
+    if hidden_pipe.target_id:
+        drafts.append(context.topic_row(hidden_pipe.target_id))
     # Beside a table, an empty draft of dead letters is swapped in only to replace an existing topic.
     swaps_letters = (
         not drafts
         or context.catalog.topic(str(settings.dead_letter))
-        or any(offsets.end for offsets in letters.offsets())
+        or any(offsets.end for offsets in letter_draft.offsets())
     )
     if swaps_letters:
-        drafts.append(letters.row)
+        drafts.append(letter_draft.row)
     if not all(is_hidden(draft.name) for draft in drafts):
         raise Overtaken  # another process has finished the rebuild
-    hand_over = _compare(context, hidden, letters)
+    hand_over = _compare_outputs(context, hidden_pipe, letter_draft)
     for gap in _GAPS:
         try:
             with contextlib.ExitStack() as copies:
-                moved = {row.id: _after_used_offsets(context, row, gap, copies) for row in drafts}
-                table_id = moved[hidden.target_id].id if hidden.target_id else None
+                final_drafts = {row.id: _move_past_used_offsets(context, row, gap, copies) for row in drafts}
+                table_id = final_drafts[hidden_pipe.target_id].id if hidden_pipe.target_id else None
                 also = functools.partial(hand_over, table_id)
                 swap.swap(
-                    context, [*moved.values()], pipes=[rebuild.pipe_id, hidden.id], check_unchanged=False, also=also
+                    context,
+                    [*final_drafts.values()],
+                    pipes=[rebuild.pipe_id, hidden_pipe.id],
+                    check_unchanged=False,
+                    also=also,
                 )
             break
         except CommitConflict as error:
             if not may_copy_again(error) or gap == _GAPS[-1]:
                 raise
-    for topic_id in {letters.id, *(row.id for row in drafts)}:
-        _discard(context, topic_id)
+    for topic_id in {letter_draft.id, *(row.id for row in drafts)}:
+        _discard_draft(context, topic_id)
 
 
-def _after_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup: contextlib.ExitStack) -> TopicRow:
+def _move_past_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup: contextlib.ExitStack) -> TopicRow:
     """Returns the draft, or a copy with later offsets if the present topic's readers may have passed the draft's start."""
     name = visible_name(draft.name)
-    old = context.catalog.topic(name)
-    ends = used_ends(context.catalog.driver, old, open_topic(context, old).offsets()) if old else []
-    if not reuses_offsets(draft, ends):
+    old_topic = context.catalog.topic(name)
+    end_offsets = (
+        used_ends(context.catalog.driver, old_topic, open_topic(context, old_topic).offsets()) if old_topic else []
+    )
+    if not reuses_offsets(draft, end_offsets):
         return draft
     source = open_topic(context, context.topic_row(draft.id))
     state = {SWAP: draft.swap._replace(pipes=()).stored()}  # so that maintenance removes it after a crash
@@ -353,20 +369,22 @@ def _after_used_offsets(context: Context, draft: TopicRow, gap: int, cleanup: co
         defaults=source.config,
         stored=state,
     )
-    cleanup.callback(_discard, context, copy.id)
-    copy = start_at(context, copy, [end + gap for end in ends])
+    cleanup.callback(_discard_draft, context, copy.id)
+    copy = start_at(context, copy, [end + gap for end in end_offsets])
     records = Records(source, dict(enumerate(ReadPoint.of(source).places)))
     files = list[StagedFile]()
     if source._bases():  # a base is no segment that the copy could take over, so the records are written again
         stage_records(lambda: EngineStage(context), open_topic(context, copy), records.read_whole(), files)
-    pieces = [piece for part in records.plan() for piece in part.pieces]
-    if pieces:
-        fill(context, open_topic, copy.id, draft.id, files or pieces)
+    slices = [log_slice for part in records.plan() for log_slice in part.pieces]
+    if slices:
+        fill(context, open_topic, copy.id, draft.id, files or slices)
         objects.share(context, [draft.id], copy.id)
     return copy
 
 
-def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str | None, Statements], None]:
+def _compare_outputs(
+    context: Context, hidden_pipe: PipeRow, letter_draft: Topic
+) -> Callable[[str | None, Statements], None]:
     """Compares the drafts with the present topics, and raises InvalidArgument if the swap would lose something.
 
     Returns a function for the swap's transaction, which takes the new table's ID and hands the rebuild's state over to
@@ -374,45 +392,53 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str
     the comparison has begun.
     """
     catalog = PipeCatalog(context.catalog.driver)
-    settings = hidden.settings
-    rebuild = hidden.rebuild
+    settings = hidden_pipe.settings
+    rebuild = hidden_pipe.rebuild
     assert rebuild is not None
     names = settings.target, str(settings.dead_letter)
 
-    def present() -> list[Topic | None]:
+    def open_present_topics() -> list[Topic | None]:
         """Opens the present table and dead-letter topic. Each is None if it does not exist."""
         return [None if row is None else open_topic(context, row) for row in map(context.catalog.topic, names)]
 
-    opened = present()
-    versions = list(map(_version, opened))
+    present_topics = open_present_topics()
+    fingerprints = list(map(_fingerprint, present_topics))
     progress = catalog.progress()
     pipe = _pipe_by_id(context, rebuild.pipe_id)
     if pipe is None:
         raise Overtaken
-    reached = progress.get(pipe.id, {})
-    source = open_topic(context, context.topic_row(hidden.source_id))
-    ends = {offsets.partition: offsets.end for offsets in source.offsets()}
+    old_progress = progress.get(pipe.id, {})
+    source = open_topic(context, context.topic_row(hidden_pipe.source_id))
+    end_offsets = {offsets.partition: offsets.end for offsets in source.offsets()}
     # The rebuild cannot reach a position in a deleted source, or one beyond the end after a loss.
-    has_new_source = pipe.source_id != hidden.source_id
+    has_new_source = pipe.source_id != hidden_pipe.source_id
     unreachable = {
-        partition for partition, position in reached.items() if has_new_source or position.offset > ends[partition]
+        partition
+        for partition, position in old_progress.items()
+        if has_new_source or position.offset > end_offsets[partition]
     }
-    check_reached(context.catalog.driver, hidden, unreachable)
-    table = None if hidden.target_id is None else open_topic(context, context.topic_row(hidden.target_id))
-    old = Output(pipe.settings, *opened)
-    new = Output(settings, table, letters)
+    check_reached(context.catalog.driver, hidden_pipe, unreachable)
+    table = None if hidden_pipe.target_id is None else open_topic(context, context.topic_row(hidden_pipe.target_id))
+    old = Output(pipe.settings, *present_topics)
+    new = Output(settings, table, letter_draft)
     report = {"before": old.summary(), "after": new.summary()}
     # A rebuild also leaves inherited positions, but the pipe has then written all of its table.
     was_replaced = "rebuilt" not in pipe.notes and bool(old.table and catalog.inherited(pipe.source_id, old.table.id))
     retries = catalog.inherited(old.letters.id, old.table.id) if old.letters and old.table else {}
-    retried = retries.get(0, Progress()).offset
-    described = _newly_described(pipe, hidden)
+    retried_end = retries.get(0, Progress()).offset
+    described_columns = _newly_described_columns(pipe, hidden_pipe)
     comparison = Comparison(
-        context, old, new, progress=reached, was_replaced=was_replaced, retried=retried, described=described
+        context,
+        old,
+        new,
+        progress=old_progress,
+        was_replaced=was_replaced,
+        retried=retried_end,
+        described=described_columns,
     )
     losses = [] if rebuild.accepts_loss else comparison.losses()
     if losses:
-        if list(map(_version, present())) != versions:
+        if list(map(_fingerprint, open_present_topics())) != fingerprints:
             raise Overtaken
         raise InvalidArgument(
             f"the rebuild would {' and '.join(losses[:5])} ({describe_rebuild(report)}); to allow that, rebuild with "
@@ -420,10 +446,10 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str
         )
 
     def hand_over(target_id: str | None, tx: Statements) -> None:
-        if not rebuild.accepts_loss and [_locked_version(tx, name) for name in names] != versions:
+        if not rebuild.accepts_loss and [_locked_fingerprint(tx, name) for name in names] != fingerprints:
             raise Overtaken
-        check_reached(tx, hidden, unreachable)
-        take_over(tx, hidden, progress.get(hidden.id, {}), target_id, report)
+        check_reached(tx, hidden_pipe, unreachable)
+        take_over(tx, hidden_pipe, progress.get(hidden_pipe.id, {}), target_id, report)
 
     if not rebuild.accepts_loss:
         _check_not_redacted(context, pipe, accept_loss=False)
@@ -431,36 +457,36 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[str
     return hand_over
 
 
-def _version(topic: Topic | None) -> object:
+def _fingerprint(topic: Topic | None) -> object:
     """Returns a fingerprint (not a version number) that changes when the topic is written to, altered or emptied."""
     if topic is None:
         return None
     return topic.id, topic.schema_version, topic.row.config, sum(offsets.end for offsets in topic.offsets())
 
 
-def _locked_version(tx: Statements, name: str) -> object:
+def _locked_fingerprint(tx: Statements, name: str) -> object:
     """Returns the topic's fingerprint, read within the swap's transaction, or None if there is no such topic.
 
-    The swap compares it with an earlier one from `_version`, to detect that the topic has changed meanwhile.
+    The swap compares it with an earlier one from `_fingerprint`, to detect that the topic has changed meanwhile.
     """
-    found = tx.row("topic_by_name", name=name)
-    if found is None:
+    columns = tx.row("topic_by_name", name=name)
+    if columns is None:
         return None
-    row = topic_row(found)
-    ends = (PartitionRow(*values).end_offset for values in tx.rows("partitions", topic_id=row.id))
-    return row.id, row.schema_version, row.config, sum(ends)
+    row = topic_row(columns)
+    end_offsets = (PartitionRow(*values).end_offset for values in tx.rows("partitions", topic_id=row.id))
+    return row.id, row.schema_version, row.config, sum(end_offsets)
 
 
-def cancel(context: Context, hidden: PipeRow) -> None:
+def cancel(context: Context, hidden_pipe: PipeRow) -> None:
     """Deletes the hidden pipe of a rebuild, and its drafts."""
-    assert hidden.rebuild is not None
-    PipeCatalog(context.catalog.driver).drop(hidden)
-    for draft_id in (hidden.target_id, hidden.rebuild.dead_id):
+    assert hidden_pipe.rebuild is not None
+    PipeCatalog(context.catalog.driver).drop(hidden_pipe)
+    for draft_id in (hidden_pipe.target_id, hidden_pipe.rebuild.dead_id):
         if draft_id:
-            _discard(context, draft_id)
+            _discard_draft(context, draft_id)
 
 
-def _discard(context: Context, topic_id: str) -> None:
+def _discard_draft(context: Context, topic_id: str) -> None:
     """Deletes a draft, unless it has been swapped in."""
     row = context.catalog.topic_by_id(topic_id)
     if row is not None and is_hidden(row.name):

@@ -40,32 +40,32 @@ def without_superseded(
         return decoded
     letters = records.select([*SOURCE.names, "_timestamp"]).take(decoded.indices)
     if not target.key:
-        keep = pc.or_(pc.invert(is_retry), _are_new(context, target, letters))
+        keep = pc.or_(pc.invert(is_retry), _mask_new_letters(context, target, letters))
         return decoded.only(keep, reason=None)
     if not has_origins(target.schema):
         return decoded
     sequence = target.config.sequence_by
-    own = [name for name in (DELETED, sequence) if name and name not in SOURCE.names]
-    for name in own:
+    compared_columns = [name for name in (DELETED, sequence) if name and name not in SOURCE.names]
+    for name in compared_columns:
         letters = letters.append_column(name, decoded.columns[decoded.schema.names.index(name)])
     keys, _ = KeyFormat(decoded.schema, target.key).apply(decoded.columns)
     changes: dict[bytes, list[dict[str, Any]]] = {}  # the target's records with the keys of this batch
-    for batch in stored_rows(context, target, [*SOURCE.names, *own], ["_key", "_timestamp"]):
+    for batch in stored_rows(context, target, [*SOURCE.names, *compared_columns], ["_key", "_timestamp"]):
         for change in with_microseconds(batch.filter(pc.is_in(batch["_key"], keys))):
             changes.setdefault(change["_key"], []).append(change)
     horizon = _history_start(target)
     is_current = []  # no stored change supersedes the row
     is_known = []  # no delete that the target has forgotten can supersede it
-    for key, letter, retried in zip(keys.to_pylist(), with_microseconds(letters), is_retry.to_pylist(), strict=True):
+    for key, letter, is_retried in zip(keys.to_pylist(), with_microseconds(letters), is_retry.to_pylist(), strict=True):
         is_delete = letter[DELETED]
         rivals = (
             change
             for change in changes.get(key, ())
             if is_delete or change[DELETED] or not sequence or change[sequence] == letter[sequence]
         )
-        is_superseded = retried and any(_follows(rival, letter) for rival in rivals)
+        is_superseded = is_retried and any(_supersedes(rival, letter) for rival in rivals)
         is_current.append(not is_superseded)
-        adds_row = retried and not is_delete and key not in changes
+        adds_row = is_retried and not is_delete and key not in changes
         may_revive = adds_row and horizon is not None and letter["_timestamp"] <= horizon
         is_known.append(not may_revive)
     decoded = decoded.only(pa.array(is_current), reason=None)
@@ -73,22 +73,24 @@ def without_superseded(
     return decoded.only(remaining_are_known, reason=_FORGOTTEN)
 
 
-def _are_new(context: Context, target: Topic, letters: pa.RecordBatch) -> pa.Array:
+def _mask_new_letters(context: Context, target: Topic, letters: pa.RecordBatch) -> pa.Array:
     """Marks the dead letters that are neither in the target nor earlier in this batch, by origin and timestamp."""
-    seen = set[tuple[Any, ...]]()
-    found = []
+    seen_identities = set[tuple[Any, ...]]()
+    is_new = []
     if has_origins(target.schema):
         for batch in stored_rows(context, target, SOURCE.names, ["_timestamp"]):
-            similar = batch.select(letters.schema.names).filter(pc.is_in(batch[SOURCE_OFFSET], letters[SOURCE_OFFSET]))
-            seen.update(tuple(row.values()) for row in with_microseconds(similar))
+            candidates = batch.select(letters.schema.names).filter(
+                pc.is_in(batch[SOURCE_OFFSET], letters[SOURCE_OFFSET])
+            )
+            seen_identities.update(tuple(row.values()) for row in with_microseconds(candidates))
     for letter in with_microseconds(letters):
         identity = tuple(letter.values())
-        found.append(identity not in seen)
-        seen.add(identity)
-    return pa.array(found, pa.bool_())
+        is_new.append(identity not in seen_identities)
+        seen_identities.add(identity)
+    return pa.array(is_new, pa.bool_())
 
 
-def _follows(change: dict[str, Any], letter: dict[str, Any]) -> bool:
+def _supersedes(change: dict[str, Any], letter: dict[str, Any]) -> bool:
     """Returns whether a stored change supersedes a letter: by offset in one source partition, and otherwise by time."""
     topic, partition, offset = SOURCE.names
     if (change[topic], change[partition]) == (letter[topic], letter[partition]):
@@ -107,45 +109,45 @@ class LetterKeys:
     def __init__(self, with_ids: bool = False) -> None:
         self._with_ids = with_ids
         self._keys: dict[bytes | None, tuple[int, int]] = {}
-        self._ends: dict[tuple[str, int], int] = {}
+        self._end_offsets: dict[tuple[str, int], int] = {}
 
     def _keys_of(self, records: pa.RecordBatch) -> pa.Array:
         """Returns the records' keys, with their schema IDs if those are wanted."""
         return framed(records["_key"], records["_headers"] if self._with_ids else None, KEY_HEADER)
 
-    def latest(self, dead: Topic) -> Mapping[bytes | None, tuple[int, int]]:
+    def latest(self, topic: Topic) -> Mapping[bytes | None, tuple[int, int]]:
         """Reads the letters since the last call, and returns the source partition and offset of each key's last one."""
-        offsets = dead.offsets()
+        offsets = topic.offsets()
         start = {}
-        for span in offsets:
-            read_until = self._ends.get((dead.id, span.partition), 0)
-            start[span.partition] = min(max(span.start, read_until), span.end)
-        for batch in dead._fixed().read(start, columns=[], metadata=["_key", "_partition", "_offset", "_headers"]):
+        for bounds in offsets:
+            read_until = self._end_offsets.get((topic.id, bounds.partition), 0)
+            start[bounds.partition] = min(max(bounds.start, read_until), bounds.end)
+        for batch in topic._fixed().read(start, columns=[], metadata=["_key", "_partition", "_offset", "_headers"]):
             keys = self._keys_of(batch).to_pylist()
             origins = with_origins(batch, "")
             positions = zip(origins[SOURCE_PARTITION].to_pylist(), origins[SOURCE_OFFSET].to_pylist(), strict=True)
             self._keys.update(zip(keys, positions, strict=True))
-        self._ends = {(dead.id, span.partition): span.end for span in offsets}
+        self._end_offsets = {(topic.id, bounds.partition): bounds.end for bounds in offsets}
         return self._keys
 
     def deletes_to_keep(
-        self, dead: Topic, records: pa.RecordBatch, unused: Collection[int], rejected: Collection[int]
+        self, topic: Topic, records: pa.RecordBatch, unused: Collection[int], rejected: Collection[int]
     ) -> dict[int, str]:
         """Returns the deletes that must become dead letters too, by index, each with its reason.
 
         An `unused` delete leaves no trace in the table, so retrying an earlier letter of its key would revive the row.
         """
-        kept = {}
-        earlier = set()
-        stored = self.latest(dead)
+        reasons = {}
+        rejected_keys = set()
+        stored_keys = self.latest(topic)
         keys = self._keys_of(records)
         for index in sorted([*unused, *rejected]):
             key = keys[index].as_py()
             if index in rejected:
-                earlier.add(key)
+                rejected_keys.add(key)
                 continue
-            has_letter = key in earlier or key in stored
-            has_keyless_letter = None in earlier or None in stored  # which could be for any row
+            has_letter = key in rejected_keys or key in stored_keys
+            has_keyless_letter = None in rejected_keys or None in stored_keys  # which could be for any row
             if has_letter or has_keyless_letter:
-                kept[index] = _FOLLOWS
-        return kept
+                reasons[index] = _FOLLOWS
+        return reasons

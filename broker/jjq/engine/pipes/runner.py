@@ -61,14 +61,14 @@ class _Active:
         """Returns what to read from each partition. During a backlog, busier partitions get more bytes."""
         shares = self.shares or Counter(self.partitions)
         bytes_per_share = _PIPE_BYTES / shares.total()
-        wanted = []
+        requests = []
         for partition in self.partitions:
             progress = self.worker.at(partition)
             size = max(int(bytes_per_share * shares[partition]), _MIN_PARTITION_BYTES)
-            wanted.append(
+            requests.append(
                 Wanted(self.source, partition, progress.offset, progress.lineage, max_bytes=size, with_base=True)
             )
-        return wanted
+        return requests
 
 
 class Runner:
@@ -90,30 +90,35 @@ class Runner:
         self._stopping = threading.Event()
         self._read: WaitingRead | None = None
         # Keeps the sources followed between reads, and while a pipe rests.
-        self._sources = context.listen(lambda: [active.source for active in self._active.values()])
+        self._sources = context.listen(lambda: [active_pipe.source for active_pipe in self._active.values()])
 
     def catch_up(self) -> None:
         """Runs until each pipe has reached its source's present end, or has stopped or failed once."""
-        ends = None
-        while ends is None:
+        offsets_by_source = None
+        while offsets_by_source is None:
             self._refresh()
             # A correction gives a source another ID but keeps its offsets, so the key is `numbered_by`, which stays.
             with contextlib.suppress(TopicDeleted):
-                ends = {active.source.row.numbered_by: active.source.offsets() for active in self._active.values()}
+                offsets_by_source = {
+                    active_pipe.source.row.numbered_by: active_pipe.source.offsets()
+                    for active_pipe in self._active.values()
+                }
 
-        def is_behind(active: _Active) -> bool:
-            is_live = not active.failed and active.worker.pipe.state == "running"
-            own_ends = ends.get(active.source.row.numbered_by, ())
-            is_before_end = any(active.worker.at(offsets.partition).offset < offsets.end for offsets in own_ends)
-            return is_live and (is_before_end or active.worker.pipe.rebuild is not None)
+        def is_behind(active_pipe: _Active) -> bool:
+            is_live = not active_pipe.failed and active_pipe.worker.pipe.state == "running"
+            source_offsets = offsets_by_source.get(active_pipe.source.row.numbered_by, ())
+            is_before_end = any(
+                active_pipe.worker.at(offsets.partition).offset < offsets.end for offsets in source_offsets
+            )
+            return is_live and (is_before_end or active_pipe.worker.pipe.rebuild is not None)
 
         # Every pipe reads at least once. One whose position is beyond the end is not behind, but must report a loss.
-        behind = list(self._active.values())
-        while behind:
-            self._round(behind, 0)  # does not wait for new records
+        lagging_pipes = list(self._active.values())
+        while lagging_pipes:
+            self._round(lagging_pipes, 0)  # does not wait for new records
             if time.monotonic() >= self._refresh_at:
                 self._refresh()
-            behind = list(filter(is_behind, self._active.values()))
+            lagging_pipes = list(filter(is_behind, self._active.values()))
 
     def follow(self) -> None:
         """Runs until `stop` is called or the store closes."""
@@ -124,13 +129,20 @@ class Runner:
                     self._refresh()
                     self._sources.arm()
                 now = time.monotonic()
-                live = [active for active in self._active.values() if active.worker.pipe.state == "running"]
-                until = min([self._refresh_at, *(active.due_at for active in live if active.due_at > now)])
-                ready = [active for active in live if active.due_at <= now]
-                if ready:
-                    self._round(ready, until - now)
+                running_pipes = [
+                    active_pipe for active_pipe in self._active.values() if active_pipe.worker.pipe.state == "running"
+                ]
+                wake_at = min(
+                    [
+                        self._refresh_at,
+                        *(active_pipe.due_at for active_pipe in running_pipes if active_pipe.due_at > now),
+                    ]
+                )
+                due_pipes = [active_pipe for active_pipe in running_pipes if active_pipe.due_at <= now]
+                if due_pipes:
+                    self._round(due_pipes, wake_at - now)
                 else:
-                    self._stopping.wait(until - now)
+                    self._stopping.wait(wake_at - now)
                 backoff.reset()
             except Exception as error:
                 if not self._context.closed:
@@ -141,9 +153,9 @@ class Runner:
     def stop(self) -> None:
         self._stopping.set()
         self._sources.close()
-        waiting = self._read
-        if waiting is not None:
-            waiting.stop()
+        waiting_read = self._read
+        if waiting_read is not None:
+            waiting_read.stop()
 
     def _mark_stale(self) -> None:
         """Has the pipes and their progress reloaded from the catalog before the next round."""
@@ -155,7 +167,7 @@ class Runner:
 
         It costs one catalog statement unless something has changed.
         """
-        running = {}
+        active_pipes = {}
         pipes = self._catalog.all()
         for pipe in pipes:
             # An older version can delete a pipe and leave its rebuild behind.
@@ -164,11 +176,11 @@ class Runner:
                 continue
             if pipe.state != "running" or not self._owns(pipe):
                 continue
-            active = self._active.get(pipe.id)
-            if active is None or active.worker.pipe.revision != pipe.revision or pipe.partitions is None:
+            active_pipe = self._active.get(pipe.id)
+            if active_pipe is None or active_pipe.worker.pipe.revision != pipe.revision or pipe.partitions is None:
                 worker = Worker(self._context, pipe, self._registry_wait_s)
                 try:
-                    active = _Active(self._context, worker)
+                    active_pipe = _Active(self._context, worker)
                 except TopicDeleted:
                     try:
                         worker.stop_pipe(f"the source {pipe.settings.source!r} was deleted")
@@ -177,79 +189,79 @@ class Runner:
                         return
                     continue
             partitions = list(range(pipe.partitions or 1))
-            if active.partitions != partitions:  # always true for a new worker
+            if active_pipe.partitions != partitions:  # always true for a new worker
                 self._is_stale = True
-            active.worker.pipe = pipe
-            active.partitions = partitions
-            running[pipe.id] = active
-        if self._is_stale and running:
+            active_pipe.worker.pipe = pipe
+            active_pipe.partitions = partitions
+            active_pipes[pipe.id] = active_pipe
+        if self._is_stale and active_pipes:
             progress = self._catalog.progress()
-            for pipe_id, active in running.items():
-                active.worker.progress = progress.get(pipe_id, {})
-        self._active = running
+            for pipe_id, active_pipe in active_pipes.items():
+                active_pipe.worker.progress = progress.get(pipe_id, {})
+        self._active = active_pipes
         self._is_stale = False
         self._refresh_at = time.monotonic() + _REFRESH_S
 
-    def _round(self, ready: Sequence[_Active], seconds: float) -> None:
+    def _round(self, due_pipes: Sequence[_Active], seconds: float) -> None:
         """Waits up to `seconds` for records in any source, and then runs one batch of each pipe that has work."""
         with WaitingRead(self._context, seconds) as self._read:
-            all_wanted = [wanted for active in ready for wanted in active.wanted()]
-            parts = iter(self._read.parts(all_wanted, _READ_BYTES))
-        for active in ready:
-            own_parts = list(itertools.islice(parts, len(active.partitions)))
-            has_work = active.worker.pipe.rebuild or any(part.has_news() for part in own_parts)
+            requests = [request for active_pipe in due_pipes for request in active_pipe.wanted()]
+            reads = iter(self._read.parts(requests, _READ_BYTES))
+        for active_pipe in due_pipes:
+            pipe_reads = list(itertools.islice(reads, len(active_pipe.partitions)))
+            has_work = active_pipe.worker.pipe.rebuild or any(part.has_news() for part in pipe_reads)
             if has_work and not self._stopping.is_set():
                 try:
-                    with self.measured(active.worker.pipe), draining():
-                        self._advance(active, own_parts)
+                    with self.measured(active_pipe.worker.pipe), draining():
+                        self._advance(active_pipe, pipe_reads)
                 except Overtaken:
                     self._mark_stale()
 
-    def _advance(self, active: _Active, parts: list[Part]) -> None:
+    def _advance(self, active_pipe: _Active, reads: list[Part]) -> None:
         """Runs one batch of a pipe, finishes a rebuild that has caught up, and schedules the next batch."""
-        worker = active.worker
-        began = time.monotonic()
+        worker = active_pipe.worker
+        began_at = time.monotonic()
         try:
-            is_caught_up = _decode(self._context, active, parts)
+            is_caught_up = _decode(self._context, active_pipe, reads)
             if is_caught_up and worker.pipe.rebuild and worker.pipe.state == "running":
                 rebuild.finish(self._context, worker.pipe)
                 self._mark_stale()
         except Overtaken:
             raise
         except SchemaPending:
-            active.due_at = time.monotonic() + _REGISTRY_WAIT_S
+            active_pipe.due_at = time.monotonic() + _REGISTRY_WAIT_S
         except Exception as error:  # noqa: BLE001 - one pipe's failure must not end the others
             self._context.check_open(write=True)
-            failed_parts = [part for part in parts if part.has_news()] or parts
-            self._fail(active, failed_parts, error)
+            failed_reads = [part for part in reads if part.has_news()] or reads
+            self._handle_failure(active_pipe, failed_reads, error)
         else:
-            elapsed = time.monotonic() - began
-            rest = _rest_s(elapsed, active.last_records)
-            active.due_at = time.monotonic() + rest if is_caught_up else 0.0
-            active.backoff.reset()
+            elapsed_s = time.monotonic() - began_at
+            rest_s = _rest_s(elapsed_s, active_pipe.last_records)
+            active_pipe.due_at = time.monotonic() + rest_s if is_caught_up else 0.0
+            active_pipe.backoff.reset()
         if worker.pipe.problem is not None:
             log.warning("%s has stopped: %s", _label(worker.pipe), worker.pipe.problem)
 
-    def _fail(self, active: _Active, parts: list[Part], error: Exception) -> None:
+    def _handle_failure(self, active_pipe: _Active, reads: list[Part], error: Exception) -> None:
         """Stops the pipe if trying again cannot help, and otherwise delays it."""
-        worker = active.worker
+        worker = active_pipe.worker
         reason = reason_of(error)
-        active.failed = True
-        active.due_at = time.monotonic() + active.backoff.next()
-        before = {part.wanted.partition: worker.at(part.wanted.partition) for part in parts}
+        active_pipe.failed = True
+        active_pipe.due_at = time.monotonic() + active_pipe.backoff.next()
+        old_progress = {part.wanted.partition: worker.at(part.wanted.partition) for part in reads}
         if isinstance(error, TopicDeleted) and self._context.catalog.topic_by_id(worker.pipe.source_id) is None:
             self._refresh_at = 0.0  # the next refresh finds the source deleted, and stops the pipe
         elif isinstance(error, (InvalidArgument, TopicDeleted, TopicInUse)) and not isinstance(error, MissingExtra):
-            worker.move(before, problem=reason)
-        elif any(progress.delay != reason for progress in before.values()):
+            worker.move(old_progress, problem=reason)
+        elif any(progress.delay != reason for progress in old_progress.values()):
             log.warning("%s is delayed: %s", _label(worker.pipe), reason, exc_info=not isinstance(error, JjqError))
-            worker.move({partition: progress._replace(delay=reason) for partition, progress in before.items()})
+            worker.move({partition: progress._replace(delay=reason) for partition, progress in old_progress.items()})
 
 
 def _rest_s(elapsed_s: float, records: int) -> float:
     """Returns how long a pipe rests after the batch with which it has caught up."""
-    longest = _MAX_BUSY_REST_S if records >= _LARGE_BATCH_RECORDS else _MAX_REST_S
-    return min(max(_REST_FACTOR * elapsed_s, _MIN_REST_S), longest)
+    max_rest_s = _MAX_BUSY_REST_S if records >= _LARGE_BATCH_RECORDS else _MAX_REST_S
+    return min(max(_REST_FACTOR * elapsed_s, _MIN_REST_S), max_rest_s)
 
 
 def _label(pipe: PipeRow) -> str:
@@ -257,85 +269,87 @@ def _label(pipe: PipeRow) -> str:
     return f"{kind} {pipe.visible_name!r}"
 
 
-def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
+def _decode(context: Context, active_pipe: _Active, reads: list[Part]) -> bool:
     """Commits the parts' records, or handles their losses. Returns whether it has reached their ends."""
-    worker = active.worker
+    worker = active_pipe.worker
     earlier_ends = None
-    is_one_moment = parts[0].reader.is_remote and not any(part.is_live for part in parts)
-    has_backlog = bool(active.shares)
-    if len(parts) > 1 and (has_backlog or (worker.pipe.is_keyed and not is_one_moment)):
+    is_one_moment = reads[0].reader.is_remote and not any(part.is_live for part in reads)
+    has_backlog = bool(active_pipe.shares)
+    if len(reads) > 1 and (has_backlog or (worker.pipe.is_keyed and not is_one_moment)):
         # A second read is needed for two reasons. Unless the partitions were read at one moment, the first read can
         # include a newer record and miss an older one that arrived in a partition it had already read. The first read
         # also gives every partition the same byte limit, which is too small for a busy partition with a backlog.
-        earlier_ends = {part.wanted.partition: part.offsets.end for part in parts}
-        parts = read(active.wanted(), wait=Wait(time.monotonic(), is_last=True))
-    parts = [part for part in parts if part.has_news()]
+        earlier_ends = {part.wanted.partition: part.offsets.end for part in reads}
+        reads = read(active_pipe.wanted(), wait=Wait(time.monotonic(), is_last=True))
+    reads = [part for part in reads if part.has_news()]
     if worker.pipe.is_keyed:
         source = context.catalog.topic_by_id(worker.pipe.source_id)
-        if source is None or source.partitions != len(active.partitions):
+        if source is None or source.partitions != len(active_pipe.partitions):
             raise Overtaken  # a new partition may have earlier records
-    batches, ends, losses = _read_records(parts)
-    active.last_records = sum(map(len, batches))
+    batches, end_positions, losses = _read_records(reads)
+    active_pipe.last_records = sum(map(len, batches))
     if losses:
         _handle_losses(worker, losses)
         return False
-    reached = {partition: offset for partition, (offset, _) in ends.items()}
-    unfinished = [part.wanted.partition for part in parts if reached[part.wanted.partition] < part.offsets.end]
+    read_ends = {partition: offset for partition, (offset, _) in end_positions.items()}
+    unfinished = [part.wanted.partition for part in reads if read_ends[part.wanted.partition] < part.offsets.end]
     if not batches:
-        after = {
+        new_progress = {
             partition: worker.at(partition)._replace(offset=offset, lineage=lineage, delay=None)
-            for partition, (offset, lineage) in ends.items()
+            for partition, (offset, lineage) in end_positions.items()
         }
-        worker.move(after)
+        worker.move(new_progress)
         return not unfinished
-    batch = Batch(pa.concat_batches(batches), ends)
-    if len(active.partitions) > 1:
+    batch = Batch(pa.concat_batches(batches), end_positions)
+    if len(active_pipe.partitions) > 1:
         batch = merged(batch, unfinished, earlier_ends)
-        active.shares = counts(batch.records) if unfinished else Counter()
+        active_pipe.shares = counts(batch.records) if unfinished else Counter()
     worker.write(batch)
     return not unfinished
 
 
-def _read_records(parts: list[Part]) -> tuple[list[pa.RecordBatch], dict[int, Place], dict[Part, Loss]]:
+def _read_records(reads: list[Part]) -> tuple[list[pa.RecordBatch], dict[int, Place], dict[Part, Loss]]:
     """Returns the records of the readable parts, the positions after them, and the loss of each unreadable part.
 
     A part is a read of one source partition. Taking a batch from it advances `part.position` past that batch.
     """
     batches: list[pa.RecordBatch] = []
-    ends: dict[int, Place] = {}
+    end_positions: dict[int, Place] = {}
     losses: dict[Part, Loss] = {}
-    for part, found in zip(parts, batches_of(parts, METADATA), strict=True):
-        if isinstance(found, JjqError):
-            raise found
-        if isinstance(found, Loss):
-            losses[part] = found
+    for part, outcome in zip(reads, batches_of(reads, METADATA), strict=True):
+        if isinstance(outcome, JjqError):
+            raise outcome
+        if isinstance(outcome, Loss):
+            losses[part] = outcome
             continue
         size = 0
-        for batch in found:
+        for batch in outcome:
             batches.append(batch)
             size += batch.nbytes
             if size >= part.max_bytes:
                 break
-        ends[part.wanted.partition] = part.position, part.offsets.lineage
-    return batches, ends, losses
+        end_positions[part.wanted.partition] = part.position, part.offsets.lineage
+    return batches, end_positions, losses
 
 
 def _handle_losses(worker: Worker, losses: dict[Part, Loss]) -> None:
     """Skips lost records where the user has allowed that, and otherwise stops the pipe."""
-    after = {}
+    new_progress = {}
     problems = []
     for part, loss in losses.items():
         partition = part.wanted.partition
-        before = worker.at(partition)._replace(delay=None)
-        if before.blocked == MAY_SKIP or (worker.pipe.rebuild and worker.pipe.rebuild.accepts_loss):
-            after[partition] = before._replace(offset=loss.error.earliest, lineage=part.offsets.lineage, blocked=0)
+        old_progress = worker.at(partition)._replace(delay=None)
+        if old_progress.blocked == MAY_SKIP or (worker.pipe.rebuild and worker.pipe.rebuild.accepts_loss):
+            new_progress[partition] = old_progress._replace(
+                offset=loss.error.earliest, lineage=part.offsets.lineage, blocked=0
+            )
         else:
-            after[partition] = before._replace(blocked=BLOCKED)
+            new_progress[partition] = old_progress._replace(blocked=BLOCKED)
             problems.append(loss.error.message)
     problem = None
     if problems:
         problem = f"the source has lost records: {problems[0]}"
         if len(problems) > 1:
             problem += f" (and {len(problems) - 1} more)"
-    skipped = [partition for partition, progress in after.items() if not progress.blocked]
-    worker.move(after, problem, skipped)
+    skipped_partitions = [partition for partition, progress in new_progress.items() if not progress.blocked]
+    worker.move(new_progress, problem, skipped_partitions)

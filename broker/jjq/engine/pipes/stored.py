@@ -43,52 +43,52 @@ def with_microseconds(batch: pa.RecordBatch) -> list[dict[str, Any]]:
     return list(batch.set_column(index, "_timestamp", batch[index].cast(pa.int64())).to_pylist())
 
 
-def replace_types(context: Context, topic: Topic, wanted: Mapping[Path, pa.Field]) -> None:
+def replace_types(context: Context, topic: Topic, new_fields: Mapping[Path, pa.Field]) -> None:
     """Replaces provisional types, and makes final those that a stored value needs. No file is rewritten.
 
     It does nothing if the schema has changed since `topic` was opened. Otherwise the batches in flight of all pipes into
     the topic are overtaken, because their values have not been checked.
     """
     version = topic.schema_version
-    columns = list({path[0] for path in wanted})
-    changes: dict[Path, pa.Field | None] = dict(wanted)
+    columns = list({path[0] for path in new_fields})
+    changes: dict[Path, pa.Field | None] = dict(new_fields)
 
-    def check(batches: Iterable[pa.RecordBatch]) -> None:
+    def check_values(batches: Iterable[pa.RecordBatch]) -> None:
         """Sets the change to None, which makes the present type final, where these rows need that type."""
         for batch in batches:
             rows = batch.to_struct_array()
-            changes.update({path: None for path in wanted if not can_replace(rows, path)})
+            changes.update({path: None for path in new_fields if not can_replace(rows, path)})
 
-    def change() -> None:
+    def change_schema() -> None:
         with context.storage.topics.lock(topic.id) as lock:
             row = context.topic_row(topic.id)
             if row.schema_version != version:
                 return
             row = close_early(context, lock, row)
             locked_ends = {state.partition: state.end_offset for state in context.catalog.partitions(topic.id)}
-            if locked_ends != ends:  # rows have arrived since the first check
-                check(topic._fixed().read(ends, columns=columns))
+            if locked_ends != end_offsets:  # rows have arrived since the first check
+                check_values(topic._fixed().read(end_offsets, columns=columns))
             schema = check_schema(replaced(row.schema or (), changes))
             lock.save(replace(row, schema=schema, schema_version=version + 1))
             PipeCatalog(context.catalog.driver).overtake(topic.id)
 
-    ends = {offsets.partition: offsets.end for offsets in topic.offsets()}
-    check(stored_rows(context, topic, columns))
-    context.catalog.retry(change)
+    end_offsets = {offsets.partition: offsets.end for offsets in topic.offsets()}
+    check_values(stored_rows(context, topic, columns))
+    context.catalog.retry(change_schema)
 
 
 def source_ends(context: Context, target: Topic, source: str) -> dict[int, int]:
     """By partition of a source, the offset after the last record that has a row in the target."""
     if not has_origins(target.schema):
         return {}
-    ends: dict[int, int] = {}
+    end_offsets: dict[int, int] = {}
     topic, partition, offset = SOURCE.names
     for batch in stored_rows(context, target, SOURCE.names):
         is_from_source = pc.equal(batch[topic], source)
-        own = pa.table(batch.select(SOURCE.names).filter(is_from_source).drop_null())
-        for row in own.group_by(partition, use_threads=False).aggregate([(offset, "max")]).to_pylist():
-            ends[row[partition]] = max(ends.get(row[partition], 0), row[f"{offset}_max"] + 1)
-    return ends
+        origins = pa.table(batch.select(SOURCE.names).filter(is_from_source).drop_null())
+        for row in origins.group_by(partition, use_threads=False).aggregate([(offset, "max")]).to_pylist():
+            end_offsets[row[partition]] = max(end_offsets.get(row[partition], 0), row[f"{offset}_max"] + 1)
+    return end_offsets
 
 
 def updated_rows(context: Context, target: Topic) -> int:
@@ -96,16 +96,16 @@ def updated_rows(context: Context, target: Topic) -> int:
     if not (target.key and has_origins(target.schema)):
         return 0
     names = SOURCE_POSITION
-    parts = dict[int, list[pa.RecordBatch]]()
+    batches_by_partition = dict[int, list[pa.RecordBatch]]()
     for batch in stored_rows(context, target, names, ["_partition"]):
         if len(batch):
             partition = batch["_partition"][0].as_py()
-            parts.setdefault(partition, []).append(batch.select([*names, "_offset"]))
+            batches_by_partition.setdefault(partition, []).append(batch.select([*names, "_offset"]))
     repeats = 0
-    for batches in parts.values():
+    for batches in batches_by_partition.values():
         groups = pa.Table.from_batches(batches).group_by(names, use_threads=False)
-        found = groups.aggregate([("_offset", "min"), ("_offset", "max")])
-        repeats += pc.sum(pc.not_equal(found["_offset_min"], found["_offset_max"])).as_py()
+        extremes = groups.aggregate([("_offset", "min"), ("_offset", "max")])
+        repeats += pc.sum(pc.not_equal(extremes["_offset_min"], extremes["_offset_max"])).as_py()
     return repeats
 
 

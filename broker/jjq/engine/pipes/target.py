@@ -36,8 +36,8 @@ from jjq.model import TopicRow
 from jjq.pipe_settings import PROTOBUF, PipeSettings
 from jjq.storage.context import Context
 
-_ORIGIN = (PREFIX + "topic", PREFIX + "partition", PREFIX + "offset")
-_OWN_HEADERS = (*_ORIGIN, PREFIX + "pipe", PREFIX + "reason")
+_ORIGIN_HEADERS = (PREFIX + "topic", PREFIX + "partition", PREFIX + "offset")
+_OWN_HEADERS = (*_ORIGIN_HEADERS, PREFIX + "pipe", PREFIX + "reason")
 _HEADER_BYTES = 1 << 16  # room for those headers
 # Rows count as mostly null if they exceed this size, and are this many times as large as their source records.
 _SPARSE_ROW_BYTES = 512
@@ -46,8 +46,8 @@ _SPARSE_FACTOR = 4
 
 def _table_settings(settings: PipeSettings) -> dict[str, Any]:
     """Returns the topic settings that a pipe specifies for its target."""
-    given = {"key": settings.key, "sequence_by": settings.sequence_by, "history": settings.history}
-    return {name: value for name, value in given.items() if value not in (None, ())}
+    table_settings = {"key": settings.key, "sequence_by": settings.sequence_by, "history": settings.history}
+    return {name: value for name, value in table_settings.items() if value not in (None, ())}
 
 
 def declared_columns(settings: PipeSettings) -> pa.Schema:
@@ -56,7 +56,7 @@ def declared_columns(settings: PipeSettings) -> pa.Schema:
     return pa.schema(map(as_declared, fields))
 
 
-def _overridden(old: pa.Schema, new: pa.Schema) -> pa.Schema:
+def _override_fields(old: pa.Schema, new: pa.Schema) -> pa.Schema:
     """Joins two schemas. A field of `new` replaces one with the same name, ignoring case."""
     return pa.schema({field.name.lower(): field for field in (*old, *new)}.values())
 
@@ -65,16 +65,16 @@ def declared_in(context: Context, settings: PipeSettings, target_id: str) -> pa.
     """The columns that pipes or users have declared, and those that the target had before any pipe wrote to it."""
     schemas = [schema for _, schema in sorted(context.catalog.schemas(target_id).items())]
     before_pipes = [schema for schema in schemas if not has_origins(schema)]
-    own = []
+    declared_fields = []
     if before_pipes:
-        own = [field for field in before_pipes[-1] or () if field.name not in (DELETED, RESCUED.name)]
+        declared_fields = [field for field in before_pipes[-1] or () if field.name not in (DELETED, RESCUED.name)]
     # The oldest version comes last and wins, since later ones may have inferred fields inside a declared column.
     for schema in reversed(schemas):
-        own += [field for field in schema or () if DECLARED in (field.metadata or ())]
-    fields = _overridden(pa.schema(own), declared_columns(settings))
+        declared_fields += [field for field in schema or () if DECLARED in (field.metadata or ())]
+    fields = _override_fields(pa.schema(declared_fields), declared_columns(settings))
     # A column that is not nested takes its present type, which may have been widened since it was declared.
-    widened = {field.name: field for field in schemas[-1] or () if not field.type.num_fields}
-    return pa.schema(field.with_type(widened.get(field.name, field).type) for field in fields)
+    flat_fields = {field.name: field for field in schemas[-1] or () if not field.type.num_fields}
+    return pa.schema(field.with_type(flat_fields.get(field.name, field).type) for field in fields)
 
 
 def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
@@ -82,16 +82,16 @@ def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
 
     None restores a setting's default. The columns of a `schema` join those that are declared already.
     """
-    fixed = sorted({"source", "target", "name", "start"} & changes.keys())
-    if fixed:
-        raise InvalidArgument(f"a pipe's {fixed[0]} cannot change; create another pipe")
-    new = PipeSettings.of(asdict(settings) | dict(changes))
+    fixed_names = sorted({"source", "target", "name", "start"} & changes.keys())
+    if fixed_names:
+        raise InvalidArgument(f"a pipe's {fixed_names[0]} cannot change; create another pipe")
+    new_settings = PipeSettings.of(asdict(settings) | dict(changes))
     if changes.get("schema") is not None:
-        columns = _overridden(declared_columns(settings), declared_columns(new))
-        new = replace(new, schema=schema_to_text(columns))
+        columns = _override_fields(declared_columns(settings), declared_columns(new_settings))
+        new_settings = replace(new_settings, schema=schema_to_text(columns))
     if "proto" in changes or "message" in changes:
-        return with_compiled_proto(new, declared_columns(new))
-    return new
+        return with_compiled_proto(new_settings, declared_columns(new_settings))
+    return new_settings
 
 
 def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeSettings:
@@ -109,22 +109,22 @@ def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeS
     if context.catalog.topic(retry.target) is None:
         names += ["key", "sequence_by", "history", "partitions"]
         parent = replace(parent, partitions=parent.partitions or original.partitions)
-        combined = changed(parent, {"schema": retry.schema})
-        retry = replace(retry, schema=combined.schema or parent.schema)
+        combined_settings = changed(parent, {"schema": retry.schema})
+        retry = replace(retry, schema=combined_settings.schema or parent.schema)
     return replace(retry, **{name: getattr(retry, name) or getattr(parent, name) for name in names})
 
 
 def check_may_leave_letters(context: Context, settings: PipeSettings) -> None:
     """Raises InvalidArgument if a pipe needs its present dead-letter topic; see `LetterKeys.deletes_to_keep`."""
     target = context.catalog.topic(settings.target)
-    dead = context.catalog.topic(str(settings.dead_letter))
+    dead_letter_row = context.catalog.topic(str(settings.dead_letter))
     skips_deletes = settings.key if target is None else target.config.get("sequence_by")
-    if not skips_deletes or dead is None:
+    if not skips_deletes or dead_letter_row is None:
         return
-    has_letters = any(offsets.end > offsets.start for offsets in find_topic(context, dead.name).offsets())
+    has_letters = any(offsets.end > offsets.start for offsets in find_topic(context, dead_letter_row.name).offsets())
     if has_letters:
         raise InvalidArgument(
-            f"later deletes must be able to follow the dead letters in {dead.name!r}; retry those first, and then empty "
+            f"later deletes must be able to follow the dead letters in {dead_letter_row.name!r}; retry those first, and then empty "
             "that topic, which discards them"
         )
 
@@ -151,18 +151,18 @@ def find_source(context: Context, settings: PipeSettings) -> Topic:
 
 def own_columns(settings: PipeSettings, target: Topic | None) -> pa.Schema:
     """The columns to decode. One that this pipe declares no longer counts as inferred, if another pipe added it."""
-    declared = {field.name: field for field in declared_columns(settings)}
-    fields = declared.values() if target is None else target.schema or ()
-    own = []
+    declared_fields = {field.name: field for field in declared_columns(settings)}
+    fields = declared_fields.values() if target is None else target.schema or ()
+    columns = []
     for field in fields:
         if field.name in SOURCE.names:
             continue
-        given = declared.get(field.name, field)
-        if given.type == field.type:
-            own.append(given)
+        declared_field = declared_fields.get(field.name, field)
+        if declared_field.type == field.type:
+            columns.append(declared_field)
         else:
-            own.append(field)
-    return pa.schema(own)
+            columns.append(field)
+    return pa.schema(columns)
 
 
 def with_inferred_times(columns: pa.Schema, declared: pa.Schema) -> pa.Schema:
@@ -187,24 +187,24 @@ def check_settings(context: Context, settings: PipeSettings, *, replacing: bool 
     Placeholder(settings.placeholder)  # raises if it is invalid
     if settings.partitions is not None:
         check_partitions(settings.partitions)
-    dead = context.catalog.topic(str(settings.dead_letter))
-    if dead is not None:
-        _check_dead_letter_topic(dead)
+    dead_letter_row = context.catalog.topic(str(settings.dead_letter))
+    if dead_letter_row is not None:
+        _check_dead_letter_topic(dead_letter_row)
     _check_rescued(settings, declared_columns(settings))
     target = None if replacing else context.catalog.topic(settings.target)
     if target is not None:
         check_target(context, settings, target)
         return target
     # The target is created with its first row. Check now what its creation would check.
-    later = {"key": "unknown"} if settings.mirrors else {}  # the first event gives the key
-    TopicConfig().changed(later | _table_settings(settings))
-    declared = declared_columns(settings)
-    if not (settings.max_columns or len(declared)):
+    provisional_key = {"key": "unknown"} if settings.mirrors else {}  # the first event gives the key
+    TopicConfig().changed(provisional_key | _table_settings(settings))
+    declared_schema = declared_columns(settings)
+    if not (settings.max_columns or len(declared_schema)):
         raise InvalidArgument("with max_columns 0 nothing is inferred; declare the columns, or create the target first")
-    if settings.key and set(match_names(settings.key, declared.names)).issubset(declared.names):
-        _, key = declare(declared, settings.key)
-        if settings.sequence_by in declared.names:
-            declare_sequence(declared, key, str(settings.sequence_by))
+    if settings.key and set(match_names(settings.key, declared_schema.names)).issubset(declared_schema.names):
+        _, key = declare(declared_schema, settings.key)
+        if settings.sequence_by in declared_schema.names:
+            declare_sequence(declared_schema, key, str(settings.sequence_by))
     return None
 
 
@@ -219,30 +219,34 @@ def check_target(context: Context, settings: PipeSettings, target: TopicRow) -> 
     if settings.mirrors and (not target.config.get("key") or target.config.get("sequence_by")):
         raise SchemaMismatch(f"a Debezium pipe needs a target with a key and no sequence_by, unlike {target.name!r}")
     _check_rescued(settings, target.schema)
-    wanted = _table_settings(settings)
-    wanted["key"] = match_names(settings.key, target.schema.names) or target.config.get("key")
+    table_settings = _table_settings(settings)
+    table_settings["key"] = match_names(settings.key, target.schema.names) or target.config.get("key")
     if settings.sequence_by:
-        wanted["sequence_by"] = match_names([settings.sequence_by], target.schema.names)[0]
+        table_settings["sequence_by"] = match_names([settings.sequence_by], target.schema.names)[0]
     # The topic exists, so this only compares its settings with the wanted ones.
-    topics.create(context, target.name, settings.partitions, schema=None, exist_ok=True, settings=wanted)
+    topics.create(context, target.name, settings.partitions, schema=None, exist_ok=True, settings=table_settings)
 
 
-def alter_target(context: Context, pipe: str, settings: PipeSettings, given: Collection[str]) -> None:
-    """Checks a pipe's new settings, and applies the `given` ones that belong to its target."""
+def alter_target(context: Context, pipe: str, settings: PipeSettings, changed_names: Collection[str]) -> None:
+    """Checks a pipe's new settings, and applies the `changed_names` ones that belong to its target."""
     target = context.catalog.topic(settings.target)
     if target is None:
         check_settings(context, settings)
         return
-    stored = as_stored(settings, target)
-    added = declared_columns(settings)
-    check_settings(context, stored)
+    stored_settings = as_stored(settings, target)
+    declared_schema = declared_columns(settings)
+    check_settings(context, stored_settings)
     types = {field.name.lower(): field.type for field in target.schema or ()}
-    fixed = ["key", "sequence_by"]
-    if stored.key and settings.partitions:
-        fixed.append("partitions")
-    conflicts = [name for name in fixed if name in given and getattr(settings, name) != getattr(stored, name)]
-    if "schema" in given:
-        for field in added:
+    fixed_names = ["key", "sequence_by"]
+    if stored_settings.key and settings.partitions:
+        fixed_names.append("partitions")
+    conflicts = [
+        name
+        for name in fixed_names
+        if name in changed_names and getattr(settings, name) != getattr(stored_settings, name)
+    ]
+    if "schema" in changed_names:
+        for field in declared_schema:
             present_type = types.get(field.name.lower(), field.type)
             if not holds(present_type, field.type):
                 conflicts.append(f"column {field.name!r}")
@@ -252,11 +256,11 @@ def alter_target(context: Context, pipe: str, settings: PipeSettings, given: Col
             f"the {conflicts[0]} of the existing table {target.name!r} cannot change",
             hint=Hint(*(f"give these settings to {way}, which decodes the source again" for way in ways)),
         )
-    if {"partitions", "schema", "history"} & set(given):
-        new_fields = [field for field in added if field.name.lower() not in types]
+    if {"partitions", "schema", "history"} & set(changed_names):
+        new_fields = [field for field in declared_schema if field.name.lower() not in types]
         new_columns = pa.schema(new_fields) if new_fields else None
-        partitions = settings.partitions if "partitions" in given else None
-        history = {"history": settings.history} if "history" in given else {}
+        partitions = settings.partitions if "partitions" in changed_names else None
+        history = {"history": settings.history} if "history" in changed_names else {}
         topics.alter(context, topics.state_of(context, target), partitions, added=new_columns, settings=history)
 
 
@@ -288,16 +292,16 @@ def compress_if_sparse(context: Context, target: Topic, schema: pa.Schema, value
 
 def create_target(context: Context, settings: PipeSettings, schema: pa.Schema, source: TopicRow) -> None:
     with contextlib.suppress(TopicExists):  # another pipe or process was first
-        given = _table_settings(settings) | {"timestamps": "producer"}
+        table_settings = _table_settings(settings) | {"timestamps": "producer"}
         partitions = settings.partitions or source.partitions
-        topics.create(context, settings.target, partitions, schema, exist_ok=False, settings=given)
+        topics.create(context, settings.target, partitions, schema, exist_ok=False, settings=table_settings)
 
 
-def _check_dead_letter_topic(dead: TopicRow) -> None:
-    if dead.schema is not None or dead.config.get("ephemeral"):
-        problem = "is ephemeral" if dead.schema is None else "has a schema"
+def _check_dead_letter_topic(row: TopicRow) -> None:
+    if row.schema is not None or row.config.get("ephemeral"):
+        problem = "is ephemeral" if row.schema is None else "has a schema"
         raise SchemaMismatch(
-            f"topic {dead.name!r} {problem}, so it cannot hold a pipe's dead letters; choose another name"
+            f"topic {row.name!r} {problem}, so it cannot hold a pipe's dead letters; choose another name"
         )
 
 
@@ -310,14 +314,14 @@ def dead_letter_settings(source: TopicRow) -> dict[str, Any]:
 def dead_letter_topic(context: Context, settings: PipeSettings, source: TopicRow) -> TopicRow:
     """Returns a pipe's dead-letter topic, creating it if necessary."""
     name = str(settings.dead_letter)
-    dead = context.catalog.topic(name)
-    if dead is None:
+    row = context.catalog.topic(name)
+    if row is None:
         with contextlib.suppress(TopicExists):
-            given = dead_letter_settings(source)
-            topics.create(context, name, partitions=None, schema=None, exist_ok=False, settings=given)
-        dead = topics.find(context, name)
-    _check_dead_letter_topic(dead)
-    return dead
+            topic_settings = dead_letter_settings(source)
+            topics.create(context, name, partitions=None, schema=None, exist_ok=False, settings=topic_settings)
+        row = topics.find(context, name)
+    _check_dead_letter_topic(row)
+    return row
 
 
 def _has_header(headers: pa.Array, name: str) -> bool:
@@ -332,12 +336,12 @@ def large_objects(records: pa.RecordBatch) -> dict[int, str]:
     """The hash for each record that refers to a large object, by index."""
     if not _has_header(records["_headers"], OBJECT):
         return {}
-    found = {}
+    digests = {}
     for index, headers in enumerate(records["_headers"].to_pylist()):
         with contextlib.suppress(InvalidArgument, StopIteration):  # the header is invalid or missing
             reference = next(header["value"] for header in headers or () if header["key"] == OBJECT)
-            found[index] = digest_of(reference)
-    return found
+            digests[index] = digest_of(reference)
+    return digests
 
 
 def with_origins(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
@@ -354,17 +358,17 @@ def _restore_origins(origins: list[pa.Array], headers: pa.Array) -> list[pa.Arra
     """Returns the `SOURCE` columns and then the headers, as they were before the records became dead letters."""
     topic_names, partitions, offsets = (column.to_pylist() for column in origins)
     header_lists = headers.to_pylist()
-    for index, own in enumerate(header_lists):
-        named = {header["key"]: header["value"] for header in own or ()}
+    for index, header_list in enumerate(header_lists):
+        values_by_name = {header["key"]: header["value"] for header in header_list or ()}
         # A record stays as it is if one of a pipe's headers is missing, malformed or null.
         with contextlib.suppress(KeyError, ValueError, AttributeError):
-            topic, partition, offset, _pipe, _reason = (named[name].decode() for name in _OWN_HEADERS)
+            topic, partition, offset, _pipe, _reason = (values_by_name[name].decode() for name in _OWN_HEADERS)
             fits_columns = 0 <= int(partition) < 1 << 31 and 0 <= int(offset) < 1 << 63
             if fits_columns:
                 topic_names[index] = topic
                 partitions[index] = int(partition)
                 offsets[index] = int(offset)
-                header_lists[index] = [header for header in own if header["key"] not in _OWN_HEADERS] or None
+                header_lists[index] = [header for header in header_list if header["key"] not in _OWN_HEADERS] or None
     columns = [topic_names, partitions, offsets, header_lists]
     kinds = [*SOURCE.types, headers.type]
     return [pa.array(values, kind) for values, kind in zip(columns, kinds, strict=True)]
@@ -373,15 +377,15 @@ def _restore_origins(origins: list[pa.Array], headers: pa.Array) -> list[pa.Arra
 def dead_letters(records: pa.RecordBatch, reasons: Mapping[int, str], pipe: str) -> dict[str, pa.Array]:
     """Returns the columns to write to the dead-letter topic for the records whose indices are in `reasons`."""
     order = sorted(reasons)
-    chosen = records.take(order)
+    rejects = records.take(order)
     headers = []
-    for index, row in zip(order, chosen.select([*SOURCE.names, "_headers"]).to_pylist(), strict=True):
-        *origin, own = row.values()
-        added = (str(value).encode() for value in (*origin, pipe, reasons[index]))
-        pairs = [(header["key"], header["value"]) for header in own or ()]
-        pairs += zip(_OWN_HEADERS, added, strict=True)
+    for index, row in zip(order, rejects.select([*SOURCE.names, "_headers"]).to_pylist(), strict=True):
+        *origin, own_headers = row.values()
+        added_values = (str(value).encode() for value in (*origin, pipe, reasons[index]))
+        pairs = [(header["key"], header["value"]) for header in own_headers or ()]
+        pairs += zip(_OWN_HEADERS, added_values, strict=True)
         headers.append(pairs)
-    columns = {"value": chosen["value"], "key": chosen["_key"], "timestamp": chosen["_timestamp"]}
+    columns = {"value": rejects["value"], "key": rejects["_key"], "timestamp": rejects["_timestamp"]}
     return columns | {"headers": headers_array(headers)}
 
 
@@ -437,20 +441,20 @@ def _highest_so_far(
     values = table[name].chunks
     stored_keys = []
     if target is not None:
-        found = target.get_many(table.select(key).filter(needs_value), columns=[name], metadata=["_key"])
-        values = [*found[name].cast(values[0].type).chunks, *values]
-        stored_keys = found["_key"].to_pylist()
+        stored_rows = target.get_many(table.select(key).filter(needs_value), columns=[name], metadata=["_key"])
+        values = [*stored_rows[name].cast(values[0].type).chunks, *values]
+        stored_keys = stored_rows["_key"].to_pylist()
     candidates = pa.concat_arrays(values)
     ranks = pc.rank(candidates, tiebreaker="dense").to_pylist()
-    usable = pc.invert(candidates.is_null(nan_is_null=True)).to_pylist()
-    highest: dict[bytes, int] = {}  # by key, an index into `candidates`
-    chosen: list[int | None] = []
+    is_usable = pc.invert(candidates.is_null(nan_is_null=True)).to_pylist()
+    highest_by_key: dict[bytes, int] = {}  # by key, an index into `candidates`
+    indices: list[int | None] = []
     takes_highest = [False] * len(stored_keys) + needs_value.to_pylist()
     for index, row_key in enumerate(stored_keys + keys.to_pylist()):
-        if usable[index] and (row_key not in highest or ranks[index] > ranks[highest[row_key]]):
-            highest[row_key] = index
+        if is_usable[index] and (row_key not in highest_by_key or ranks[index] > ranks[highest_by_key[row_key]]):
+            highest_by_key[row_key] = index
         if takes_highest[index]:
-            chosen.append(highest.get(row_key))
+            indices.append(highest_by_key.get(row_key))
         else:
-            chosen.append(index)
-    return candidates.take(pa.array(chosen[len(stored_keys) :], pa.int64()))
+            indices.append(index)
+    return candidates.take(pa.array(indices[len(stored_keys) :], pa.int64()))

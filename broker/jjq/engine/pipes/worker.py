@@ -52,7 +52,7 @@ _SCHEMA_ATTEMPTS = 3  # other writers may add conflicting columns
 _DECODED_BYTES = 32 << 20  # the size limit of a decoded batch, not counting its text
 
 
-class _Result(NamedTuple):
+class _DecodeOutcome(NamedTuple):
     """A decoded batch, what it adds to the pipe's notes and warnings, and what to log once it is committed."""
 
     decoded: Decoded
@@ -89,7 +89,7 @@ class Worker:
         self._settings = pipe.settings
         self.progress: dict[int, Progress] = {}
         self._decoder = Decoder(self._settings, rescue=self._settings.on_error == "rescue", wait_s=registry_wait_s)
-        self._opened: Topic | None = None  # the target, until its settings or schema change
+        self._target_handle: Topic | None = None  # the target, until its settings or schema change
         self._columns: _Columns | None = None
         self._creation_warnings: list[str] = []  # from choosing the columns of a new target, which happens only once
         self._mirror = Mirror(self._settings, registry_wait_s) if self._settings.mirrors else None
@@ -115,18 +115,18 @@ class Worker:
 
         The `skipped` partitions move past lost records.
         """
-        before = {partition: self.at(partition) for partition in after}
-        move = Move(self.pipe, before, after, problem)
+        old_progress = {partition: self.at(partition) for partition in after}
+        move = Move(self.pipe, old_progress, after, problem)
         if skipped and self._mirror:
-            target = self._target()
+            target = self._open_target()
             target_ends = [offsets.end for offsets in target.offsets()] if target else []
-            newly_lost = {str(partition): (after[partition].offset, target_ends) for partition in skipped}
-            lost = self.pipe.notes.get(gaps.LOST, {}) | newly_lost
-            move = replace(move, notes=self.pipe.notes | {gaps.LOST: lost})
+            new_losses = {str(partition): (after[partition].offset, target_ends) for partition in skipped}
+            losses = self.pipe.notes.get(gaps.LOST, {}) | new_losses
+            move = replace(move, notes=self.pipe.notes | {gaps.LOST: losses})
         PipeCatalog(self._context.catalog.driver).move(move)
-        self._moved(move)
+        self._apply_move(move)
 
-    def _moved(self, move: Move) -> None:
+    def _apply_move(self, move: Move) -> None:
         """Applies a committed move to this worker's copy of the pipe and its progress."""
         self.progress |= move.after
         self.pipe = self.pipe._replace(target_id=move.target_id or self.pipe.target_id)
@@ -138,7 +138,7 @@ class Worker:
     def write(self, batch: Batch) -> None:
         """Commits the records, which have a value and `METADATA`, up to the first that stops the pipe."""
         records = targets.with_origins(_without_redacted(batch.records), self._settings.source)
-        refused = {_position(records, index): _IS_OBJECT for index in targets.large_objects(records)}
+        refusals = {_position_at(records, index): _IS_OBJECT for index in targets.large_objects(records)}
         conflicts = 0
         max_records = len(records)
         while True:
@@ -147,7 +147,7 @@ class Worker:
                 limit = _FIRST_EVENTS if starts_mirror else max_records
                 size = min(limit, len(records))
                 head = Batch(records, batch.ends).first(size)
-                if not self._attempt(head, refused):
+                if not self._try_commit(head, refusals):
                     continue
                 records = records.slice(size)
                 conflicts = 0
@@ -162,7 +162,7 @@ class Worker:
                 if conflicts == _SCHEMA_ATTEMPTS:
                     raise
 
-    def _target(self) -> Topic | None:
+    def _open_target(self) -> Topic | None:
         """Returns the topic that takes the rows, or None if it has yet to be created.
 
         If someone has meanwhile created the target with a key, a pipe without a key adopts it. This method then saves
@@ -187,49 +187,53 @@ class Worker:
             raise InvalidArgument(
                 f"the target {self._settings.target!r} was deleted; `jjq pipe rebuild {pipe.visible_name}` fills it again"
             )
-        if self._opened is None or self._opened.row != row:
-            self._opened = open_topic(context, row)
-        return self._opened
+        if self._target_handle is None or self._target_handle.row != row:
+            self._target_handle = open_topic(context, row)
+        return self._target_handle
 
-    def _attempt(self, batch: Batch, refused: dict[tuple[int, int], str]) -> bool:
+    def _try_commit(self, batch: Batch, refusals: dict[tuple[int, int], str]) -> bool:
         """Decodes a batch and commits it. Returns False if the caller must try the same batch again.
 
-        That happens after creating the target, or after adding a record to `refused`. This has the reason, by partition
+        That happens after creating the target, or after adding a record to `refusals`. This has the reason, by partition
         and offset, for each record that cannot become a row even if it decodes.
         """
-        target = self._target()
-        batch, stop, result = self._decode_until_stop(batch, target, refused)
-        decoded = result.decoded
+        target = self._open_target()
+        batch, stop, outcome = self._decode_until_stop(batch, target, refusals)
+        decoded = outcome.decoded
         records = batch.records
         # The other half of a changed key may be in the next batch, so only the first record of a batch stops the pipe.
         must_read_again = bool(stop and self._mirror and self.pipe.partitions != 1 and len(records))
         if must_read_again:
             stop = None
-        # `kept` has the source record of each row.
+        # `row_sources` has the source record of each row.
         if self._mirror:  # its last column has the headers to store, which replace those of the records
-            kept = records.drop_columns(["value", "_headers"]).take(decoded.indices)
-            kept = kept.append_column("_headers", decoded.columns[-1])
+            row_sources = records.drop_columns(["value", "_headers"]).take(decoded.indices)
+            row_sources = row_sources.append_column("_headers", decoded.columns[-1])
             decoded = decoded._replace(schema=pa.schema(list(decoded.schema)[:-1]), columns=decoded.columns[:-1])
         else:
-            kept = _taken(records, decoded.indices)
-        if len(kept) and not self._prepare_target(target, decoded, kept):
-            self._creation_warnings = result.warnings
+            row_sources = _take_ascending(records, decoded.indices)
+        if len(row_sources) and not self._prepare_target(target, decoded, row_sources):
+            self._creation_warnings = outcome.warnings
             return False
-        has_unused_records = len(kept) + len(decoded.rejected) < len(records)
+        has_unused_records = len(row_sources) + len(decoded.rejected) < len(records)
         if has_unused_records and not (self._mirror and target):
             decoded.rejected.update(self._deletes_to_keep(records, decoded))
-        dead = records.take(pa.array(decoded.rejected, pa.int64())) if decoded.rejected else records.slice(0, 0)
-        move = self._plan_move(batch, stop, kept, dead, target)
-        if result.notes or result.warnings:
-            notes = add_warnings(self.pipe.notes | result.notes, result.warnings)
+        rejects = records.take(pa.array(decoded.rejected, pa.int64())) if decoded.rejected else records.slice(0, 0)
+        move = self._plan_move(batch, stop, row_sources, rejects, target)
+        if outcome.notes or outcome.warnings:
+            notes = add_warnings(self.pipe.notes | outcome.notes, outcome.warnings)
             if notes != self.pipe.notes:
                 move = replace(move, notes=notes)
         if self._settings.on_error == "rescue":
-            rescued = decoded.columns[decoded.schema.names.index(RESCUED.name)]
-            move = replace(move, rescued=len(kept) - rescued.null_count)
+            rescued_column = decoded.columns[decoded.schema.names.index(RESCUED.name)]
+            move = replace(move, rescued=len(row_sources) - rescued_column.null_count)
         stage = staging.EngineStage(self._context, inline_bytes=staging.INLINE_BYTES)
         with stage:
-            if target is not None and len(kept) and not _stage_rows(stage, target, decoded, kept, refused):
+            if (
+                target is not None
+                and len(row_sources)
+                and not _stage_rows(stage, target, decoded, row_sources, refusals)
+            ):
                 return False
             keep_objects = None
             if decoded.rejected:
@@ -240,44 +244,44 @@ class Worker:
                 if keep_objects is not None:
                     keep_objects(tx, positions)
 
-            staged = stage.finish()
-            if staged:
-                staging.commit(self._context, CommitRequest(staged), in_same_transaction, self.pipe.scope)
+            staged_files = stage.finish()
+            if staged_files:
+                staging.commit(self._context, CommitRequest(staged_files), in_same_transaction, self.pipe.scope)
             else:
                 PipeCatalog(self._context.catalog.driver).move(move)
-        self._moved(move)
-        for message in result.log_messages:
+        self._apply_move(move)
+        for message in outcome.log_messages:
             log.warning("pipe %r: %s", self.pipe.visible_name, message)
         if must_read_again:
             raise Overtaken
         return True
 
     def _decode_until_stop(
-        self, batch: Batch, target: Topic | None, refused: dict[tuple[int, int], str]
-    ) -> tuple[Batch, _Stop | None, _Result]:
+        self, batch: Batch, target: Topic | None, refusals: dict[tuple[int, int], str]
+    ) -> tuple[Batch, _Stop | None, _DecodeOutcome]:
         """Decodes the records before the first one that stops the pipe. Returns them, the stop, and their result."""
         decode = self._decode_events if self._mirror else self._decode
         stop = None
         while True:
             records = batch.records
             try:
-                result = decode(records, target, _by_index(records, refused))
+                outcome = decode(records, target, _reasons_by_index(records, refusals))
             except Blocked as error:
                 misfits = {error.index: error.reason}
                 index = self._first_misfit(records, misfits)
                 if index is None:  # the event may be skipped, so it becomes a dead letter
-                    refused[_position(records, error.index)] = error.reason
+                    refusals[_position_at(records, error.index)] = error.reason
                     continue
             else:
-                misfits = result.decoded.rejected if self._settings.on_rejection == "stop" else {}
+                misfits = outcome.decoded.rejected if self._settings.on_rejection == "stop" else {}
                 index = self._first_misfit(records, misfits)
                 if index is None:
-                    return batch, stop, result
-            partition, offset = _position(records, index)
+                    return batch, stop, outcome
+            partition, offset = _position_at(records, index)
             stop = _Stop(partition, offset, reason=misfits[index])
             batch = batch.first(index)  # decodes again, so that the later records add no columns
 
-    def _prepare_target(self, target: Topic | None, decoded: Decoded, kept: pa.RecordBatch) -> bool:
+    def _prepare_target(self, target: Topic | None, decoded: Decoded, row_sources: pa.RecordBatch) -> bool:
         """Creates or adjusts the target for the decoded rows, and returns whether they can be written as they are.
 
         Returns False after creating the target. Raises Overtaken after replacing a provisional type.
@@ -288,7 +292,7 @@ class Worker:
                 draft = rebuild.create_draft(context, self.pipe, decoded.schema)
                 self.pipe = self.pipe._replace(target_id=draft.id)
             else:
-                targets.create_target(context, self._settings, decoded.schema, self._source())
+                targets.create_target(context, self._settings, decoded.schema, self._source_row())
             return False
         is_first = not any(progress.rows for progress in self.progress.values())
         if not is_first and decoded.schema.equals(target.schema, check_metadata=True):
@@ -298,7 +302,7 @@ class Worker:
             replace_types(context, target, new_types)
             raise Overtaken
         if not self._mirror and (is_first or not holds_fields(target.schema or (), decoded.schema)):
-            targets.compress_if_sparse(context, target, decoded.schema, kept["value"])
+            targets.compress_if_sparse(context, target, decoded.schema, row_sources["value"])
         return True
 
     def _deletes_to_keep(self, records: pa.RecordBatch, decoded: Decoded) -> dict[int, str]:
@@ -307,8 +311,8 @@ class Worker:
             return {}
         is_original = pc.equal(records[SOURCE_TOPIC], self._settings.source)  # a retried row may be superseded
         candidates = pc.indices_nonzero(pc.or_(is_original, records["value"].is_null())).to_pylist()
-        unused = set(candidates).difference(decoded.indices.to_pylist(), decoded.rejected)
-        return self._letter_keys.deletes_to_keep(self._dead_letter_topic(), records, unused, decoded.rejected)
+        unused_indices = set(candidates).difference(decoded.indices.to_pylist(), decoded.rejected)
+        return self._letter_keys.deletes_to_keep(self._dead_letter_topic(), records, unused_indices, decoded.rejected)
 
     def _may_have_letters(self) -> bool:
         return bool(self.pipe.rebuild or self._context.catalog.topic(str(self._settings.dead_letter)))
@@ -318,7 +322,7 @@ class Worker:
         context = self._context
         if self.pipe.rebuild:
             return open_topic(context, context.topic_row(self.pipe.rebuild.dead_id))
-        return open_topic(context, targets.dead_letter_topic(context, self._settings, self._source()))
+        return open_topic(context, targets.dead_letter_topic(context, self._settings, self._source_row()))
 
     def _columns_of(self, target: Topic | None) -> _Columns:
         """Returns the declared columns and those to decode, which are cached until the target's schema changes."""
@@ -326,12 +330,12 @@ class Worker:
         version = None if target is None else (target.id, target.schema_version)
         if self._columns is None or self._columns.version != version:
             if target is None:
-                declared = targets.declared_columns(settings)
+                declared_schema = targets.declared_columns(settings)
             else:
-                declared = targets.declared_in(self._context, settings, target.id)
+                declared_schema = targets.declared_in(self._context, settings, target.id)
             # Decode all columns except those that record a row's origin. Undeclared timestamps count as inferred.
-            own = targets.with_inferred_times(targets.own_columns(settings, target), declared)
-            self._columns = _Columns(version, declared, own)
+            columns_to_decode = targets.with_inferred_times(targets.own_columns(settings, target), declared_schema)
+            self._columns = _Columns(version, declared_schema, columns_to_decode)
         return self._columns
 
     def _columns_before_rebuild(self) -> pa.Schema:
@@ -340,10 +344,12 @@ class Worker:
         row = self._context.catalog.topic(self._settings.target)
         return NO_COLUMNS if row is None or row.schema is None else row.schema
 
-    def _source(self) -> TopicRow:
+    def _source_row(self) -> TopicRow:
         return self._context.topic_row(self.pipe.source_id)
 
-    def _decode_events(self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]) -> _Result:
+    def _decode_events(
+        self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]
+    ) -> _DecodeOutcome:
         """Decodes Debezium's change events. Raises Overtaken after giving the pipe the key of its first event."""
         assert self._mirror is not None
         pipes = [self.pipe]
@@ -364,7 +370,7 @@ class Worker:
             raise Overtaken
         if target is not None:
             rows = without_superseded(self._context, target, rows, records, self._settings.source)
-        return _Result(rows, state, warnings, log_messages)
+        return _DecodeOutcome(rows, state, warnings, log_messages)
 
     def _latest_letters(self) -> Mapping[bytes | None, tuple[int, int]]:
         """Returns the source partition and offset of each key's last dead letter."""
@@ -372,7 +378,7 @@ class Worker:
             return {}
         return self._letter_keys.latest(self._dead_letter_topic())
 
-    def _decode(self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]) -> _Result:
+    def _decode(self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]) -> _DecodeOutcome:
         """Decodes JSON, Avro or Protobuf into rows with the `SOURCE` columns. The `rejected` records give no row."""
         settings = self._settings
         if target is None:
@@ -381,21 +387,21 @@ class Worker:
         else:
             key = target.key or ()
             sequence_by = target.config.sequence_by
-        _, declared, own = self._columns_of(target)
-        rules = Rules(key, sequence_by, declared, self._columns_before_rebuild())
+        _, declared_schema, columns_to_decode = self._columns_of(target)
+        rules = Rules(key, sequence_by, declared_schema, self._columns_before_rebuild())
         topics = records[SOURCE_TOPIC]
         decode = functools.partial(
             self._decoder.decode, records["value"], topics=topics, headers=records["_headers"], max_bytes=_DECODED_BYTES
         )
-        decoded = decode(own, rules, records["_key"])
+        decoded = decode(columns_to_decode, rules, records["_key"])
         if target is None and sequence_by:
-            numeric = targets.with_numeric_sequence(decoded, sequence_by, own)
-            if numeric:
-                decoded = decode(numeric, rules, records["_key"])
+            numeric_schema = targets.with_numeric_sequence(decoded, sequence_by, columns_to_decode)
+            if numeric_schema:
+                decoded = decode(numeric_schema, rules, records["_key"])
         warnings = [*self._creation_warnings, *decoded.warnings]
         if key:
             decoded = without_placeholders(decoded, self._placeholder)
-        origins = _taken(records.select(SOURCE.names), decoded.indices).columns
+        origins = _take_ascending(records.select(SOURCE.names), decoded.indices).columns
         decoded = decoded._replace(schema=pa.schema([*decoded.schema, *SOURCE]), columns=decoded.columns + origins)
         if target is not None:
             decoded = without_superseded(self._context, target, decoded, records, settings.source)
@@ -409,7 +415,7 @@ class Worker:
             warnings.append(_KEEPS_DELETED)
         if warnings:
             warnings = unseen_warnings(self.pipe.notes, warnings)
-        return _Result(decoded, self._name_notes(), warnings, log_messages=warnings)
+        return _DecodeOutcome(decoded, self._name_notes(), warnings, log_messages=warnings)
 
     def _name_notes(self) -> dict[str, Any]:
         """Returns the notes that let renamed Protobuf and Avro fields keep their columns."""
@@ -422,10 +428,10 @@ class Worker:
 
     def _first_misfit(self, records: pa.RecordBatch, rejected: Mapping[int, str]) -> int | None:
         """The index of the first rejected record that may not be skipped."""
-        misfits = [index for index in sorted(rejected) if not self._may_skip(*_position(records, index))]
+        misfits = [index for index in sorted(rejected) if not self._may_skip(*_position_at(records, index))]
         if misfits and self.pipe.rebuild:
-            skipped = rebuild.were_skipped(self._context, self.pipe, records.take(misfits))
-            misfits = [index for index, was_skipped in zip(misfits, skipped, strict=True) if not was_skipped]
+            skip_flags = rebuild.were_skipped(self._context, self.pipe, records.take(misfits))
+            misfits = [index for index, was_skipped in zip(misfits, skip_flags, strict=True) if not was_skipped]
         return misfits[0] if misfits else None
 
     def _may_skip(self, partition: int, offset: int) -> bool:
@@ -437,15 +443,15 @@ class Worker:
         self,
         batch: Batch,
         stop: _Stop | None,
-        kept: pa.RecordBatch,
-        dead: pa.RecordBatch,
+        row_sources: pa.RecordBatch,
+        rejects: pa.RecordBatch,
         target: Topic | None,
     ) -> Move:
-        """Returns the change of progress for a batch whose `kept` records became rows, and `dead` ones dead letters."""
-        rows = counts(kept)
-        letters = counts(dead)
-        before = {partition: self.at(partition) for partition in batch.ends}
-        after = {}
+        """Returns the move for a batch in which `row_sources` became rows, and `rejects` dead letters."""
+        row_counts = counts(row_sources)
+        reject_counts = counts(rejects)
+        old_progress = {partition: self.at(partition) for partition in batch.ends}
+        new_progress = {}
         for partition, (offset, lineage) in batch.ends.items():
             if stop is not None and partition == stop.partition:
                 blocked = BLOCKED
@@ -453,16 +459,16 @@ class Worker:
                 blocked = MAY_SKIP
             else:
                 blocked = 0
-            after[partition] = Progress(
+            new_progress[partition] = Progress(
                 offset=offset,
                 lineage=lineage,
-                rows=before[partition].rows + rows[partition],
-                dead=before[partition].dead + letters[partition],
+                rows=old_progress[partition].rows + row_counts[partition],
+                dead=old_progress[partition].dead + reject_counts[partition],
                 blocked=blocked,
             )
         problem = None if stop is None else f"partition {stop.partition}, offset {stop.offset}: {stop.reason}"
         target_id = None if target is None else target.id
-        return Move(self.pipe, before, after, problem, target_id)
+        return Move(self.pipe, old_progress, new_progress, problem, target_id)
 
     def _stage_letters(
         self, stage: Stage, records: pa.RecordBatch, rejected: Mapping[int, str]
@@ -471,26 +477,26 @@ class Worker:
 
         If any refers to a large object, returns a function that the commit must call to keep those objects.
         """
-        dead = self._dead_letter_topic()
-        record_source(self._context, self._source(), dead.row)
-        letters = targets.dead_letters(records, rejected, self.pipe.visible_name)
-        if dead.config.timestamps != "producer":
-            del letters["timestamp"]
-        stage.write(dead, pa.table(letters), partition=0)
+        topic = self._dead_letter_topic()
+        record_source(self._context, self._source_row(), topic.row)
+        columns = targets.dead_letters(records, rejected, self.pipe.visible_name)
+        if topic.config.timestamps != "producer":
+            del columns["timestamp"]
+        stage.write(topic, pa.table(columns), partition=0)
         objects = targets.large_objects(records)
         digests = [objects.get(index) for index in sorted(rejected)]
         now = self._context.now_us()
 
         def keep_objects(tx: Statements, positions: Positions) -> None:
-            first_offset, _ = positions[dead.name][0]  # all letters are in partition 0
-            copy_references(tx, self.pipe.source_id, dead.id, 0, first_offset, digests, now)
+            first_offset, _ = positions[topic.name][0]  # all letters are in partition 0
+            copy_references(tx, self.pipe.source_id, topic.id, 0, first_offset, digests, now)
 
         return keep_objects if any(digests) else None
 
 
-def _taken(records: pa.RecordBatch, ascending: pa.Array) -> pa.RecordBatch:
+def _take_ascending(records: pa.RecordBatch, indices: pa.Array) -> pa.RecordBatch:
     """Returns the records at some ascending indices, without a copy if that is all of them."""
-    return records if len(ascending) == len(records) else records.take(ascending)
+    return records if len(indices) == len(records) else records.take(indices)
 
 
 def _without_redacted(records: pa.RecordBatch) -> pa.RecordBatch:
@@ -506,9 +512,9 @@ def _stage_rows(
     target: Topic,
     decoded: Decoded,
     records: pa.RecordBatch,
-    refused: dict[tuple[int, int], str],
+    refusals: dict[tuple[int, int], str],
 ) -> bool:
-    """Stages the decoded rows. If one is too large, adds its record to `refused` and returns False.
+    """Stages the decoded rows. If one is too large, adds its record to `refusals` and returns False.
 
     Without a declared key, rows keep their record's key and partition, and so their order.
     """
@@ -527,11 +533,11 @@ def _stage_rows(
             order = pc.sort_indices(partitions)
             table = table.take(order)
             records = records.drop_columns("value").take(order)
-    extra = {"headers": records["_headers"]}
+    metadata_columns = {"headers": records["_headers"]}
     if not target.key:
-        extra["keys"] = records["_key"]
+        metadata_columns["keys"] = records["_key"]
     if target.config.timestamps == "producer":
-        extra["timestamps"] = records["_timestamp"]
+        metadata_columns["timestamps"] = records["_timestamp"]
     stage.use(target)
     start = 0
     for partition, count in sorted(runs.items()):
@@ -541,17 +547,17 @@ def _stage_rows(
                 table.slice(start, count),
                 partition=partition,
                 merge_schema=True,
-                **{name: column.slice(start, count) for name, column in extra.items()},
+                **{name: column.slice(start, count) for name, column in metadata_columns.items()},
             )
         except RecordTooLarge as error:
             index = start + error.details.get("record", 0)
-            refused[_position(records, index)] = reason_of(error)
+            refusals[_position_at(records, index)] = reason_of(error)
             return False
         start += count
     return True
 
 
-def _by_index(records: pa.RecordBatch, reasons: Mapping[tuple[int, int], str]) -> dict[int, str]:
+def _reasons_by_index(records: pa.RecordBatch, reasons: Mapping[tuple[int, int], str]) -> dict[int, str]:
     """Converts reasons by partition and offset to reasons by index in `records`."""
     if not reasons:
         return {}
@@ -559,5 +565,5 @@ def _by_index(records: pa.RecordBatch, reasons: Mapping[tuple[int, int], str]) -
     return {index: reasons[position] for index, position in enumerate(positions) if position in reasons}
 
 
-def _position(records: pa.RecordBatch, index: int) -> tuple[int, int]:
+def _position_at(records: pa.RecordBatch, index: int) -> tuple[int, int]:
     return records["_partition"][index].as_py(), records["_offset"][index].as_py()

@@ -27,19 +27,25 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
             links.append((names[source], names[target], "table"))
             links.append((names[source], f"{names[target]}.dead", "dead_letters"))  # 0.7.0 recorded no source
     for key, value in catalog.driver.rows("letter_sources"):
-        _, source, dead = key.split()
-        if dead in names:  # the stored name stands in for a source that a correction has replaced
-            links.append((visible_name(names.get(source, value.split()[0])), visible_name(names[dead]), "dead_letters"))
+        _, source, dead_letter_id = key.split()
+        if dead_letter_id in names:  # the stored name stands in for a source that a correction has replaced
+            links.append(
+                (visible_name(names.get(source, value.split()[0])), visible_name(names[dead_letter_id]), "dead_letters")
+            )
     links += [(target, source, "source") for source, target, _ in links]
     tables = Tables(context)
     links += _query_links(context, tables)
     kinds = {topic.name: ""}
-    existing = set(names.values())
-    while new := {to: kind for source, to, kind in links if source in kinds and to not in kinds and to in existing}:
-        kinds |= new
-    replaced = {visible_name(row.name) for row in hidden_topics.replaced(context, None)}
-    found = [*kinds.items(), *((name, "replaced") for name in replaced.intersection(kinds))]
-    copies = [{"topic": name, "kind": kind} for name, kind in sorted(found) if kind]
+    topic_names = set(names.values())
+    while new_kinds := {
+        target: kind
+        for source, target, kind in links
+        if source in kinds and target not in kinds and target in topic_names
+    }:
+        kinds |= new_kinds
+    replaced_names = {visible_name(row.name) for row in hidden_topics.replaced(context, None)}
+    linked_topics = [*kinds.items(), *((name, "replaced") for name in replaced_names.intersection(kinds))]
+    copies = [{"topic": name, "kind": kind} for name, kind in sorted(linked_topics) if kind]
     for export in JobListCatalog(catalog.driver).entries().exports:
         row = tables.current(export.origin)
         if row is not None and row.name in kinds:

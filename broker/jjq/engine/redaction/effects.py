@@ -24,14 +24,14 @@ def uncovered_offsets(topic: Topic, plan: Sequence[Slice], read: latest.Read, er
     keys = pa.chunked_array([rows["_key"].cast(pa.large_binary()) for rows in matches], pa.large_binary())
     if not len(keys := keys.drop_null().unique()):
         return []
-    last_erased = dict[bytes, int]()
-    last_kept = dict[bytes, int]()
-    gone = set(erased.to_pylist())
+    last_erased_offsets = dict[bytes, int]()
+    last_intact_offsets = dict[bytes, int]()
+    erased_offsets = set(erased.to_pylist())
     for changes in latest.changes_in(topic, plan, read, []):
-        affected = pc.is_in(changes[0], keys)
-        for key, offset in zip(*(column.filter(affected).to_pylist() for column in changes), strict=True):
-            (last_erased if offset in gone else last_kept)[key] = offset
-    return sorted(offset for key, offset in last_kept.items() if offset < last_erased.get(key, -1))
+        is_affected = pc.is_in(changes[0], keys)
+        for key, offset in zip(*(column.filter(is_affected).to_pylist() for column in changes), strict=True):
+            (last_erased_offsets if offset in erased_offsets else last_intact_offsets)[key] = offset
+    return sorted(offset for key, offset in last_intact_offsets.items() if offset < last_erased_offsets.get(key, -1))
 
 
 def older_values(topic: Topic, positions: Sequence[list[int]]) -> list[dict[str, Any]]:
@@ -43,15 +43,15 @@ def older_values(topic: Topic, positions: Sequence[list[int]]) -> list[dict[str,
 def unread_changes(context: Context, topic: Topic, erased: Mapping[int, pa.Array]) -> list[dict[str, Any]]:
     """An entry of `copies` for each keyed table whose pipe has not read all of these offsets, given by partition."""
     pipes = PipeCatalog(context.catalog.driver)
-    found = []
+    effects = []
     for pipe in (pipe for pipe in pipes.all() if pipe.source_id == topic.id and not pipe.rebuild):
         target = context.catalog.topic(pipe.settings.target)
         if pipe.is_keyed or pipe.settings.mirrors or (target is not None and target.config.get("key")):
             progress = pipes.progress().get(pipe.id, {})
-            unread = sum(
+            unread_count = sum(
                 pc.greater_equal(offsets, progress.get(partition, Progress()).offset).true_count
                 for partition, offsets in erased.items()
             )
-            if unread:
-                found.append({"topic": pipe.settings.target, "kind": "unread_changes", "records": unread})
-    return found
+            if unread_count:
+                effects.append({"topic": pipe.settings.target, "kind": "unread_changes", "records": unread_count})
+    return effects

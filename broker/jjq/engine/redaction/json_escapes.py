@@ -24,7 +24,7 @@ _BACKSLASHES = re.compile(rb"\\+")
 _NEVER_ESCAPED = re.compile(rb'[\w ":,.{}\[\]-]*')
 
 
-def _unescaped(text: bytes) -> bytes:
+def _unescape_text(text: bytes) -> bytes:
     return _ESCAPE.sub(lambda match: _plain_spelling(match[0]), text)
 
 
@@ -32,12 +32,12 @@ def _unescaped(text: bytes) -> bytes:
 def _plain_spelling(escape: bytes) -> bytes:
     """Returns the character of an escape, as an encoder writes it that escapes as little as possible."""
     backslashes = len(escape) - len(escape.lstrip(b"\\"))
-    before = b""
+    prefix = b""
     if backslashes % 2:  # all but the last are escaped backslashes of the text itself
-        before = b"\\" * (backslashes - 1)
+        prefix = b"\\" * (backslashes - 1)
     character = json.loads(b'"%s"' % _BACKSLASHES.sub(rb"\\", escape))
     quoted = json.dumps(character, ensure_ascii=False)
-    return before + quoted[1:-1].encode(errors="backslashreplace")
+    return prefix + quoted[1:-1].encode(errors="backslashreplace")
 
 
 @dataclass
@@ -57,8 +57,8 @@ class _UnescapedColumn(Column):
             values = super().values(batch).cast(self.type)
             has_escapes = pc.match_substring_regex(values, r"\\[u/]").fill_null(False)
             if has_escapes.true_count:
-                converted = [_unescaped(value) for value in values.filter(has_escapes).to_pylist()]
-                values = pc.replace_with_mask(values, has_escapes, pa.array(converted, self.type))
+                unescaped_values = [_unescape_text(value) for value in values.filter(has_escapes).to_pylist()]
+                values = pc.replace_with_mask(values, has_escapes, pa.array(unescaped_values, self.type))
             self.last.batch = batch
             self.last.values = values
         return self.last.values
@@ -89,16 +89,16 @@ def in_any_spelling(predicate: Predicate) -> Predicate:
     def extend(term: Predicate) -> Predicate:
         if isinstance(term, Junction):
             return replace(term, parts=tuple(map(extend, term.parts)))
-        other: Predicate
+        unescaped_term: Predicate
         if isinstance(term, Matches) and _has_other_spellings(term.text):
             column = unescaped_column(term.column.path)
-            other = _UnescapedMatches(column, term.function, _unescaped(term.text), term.negated)
+            unescaped_term = _UnescapedMatches(column, term.function, _unescape_text(term.text), term.negated)
         elif isinstance(term, OneOf) and any(map(_is_json_with_other_spellings, term.constants)):
             column = unescaped_column(term.column.path)
-            other = _UnescapedOneOf(column, tuple(map(_unescaped, term.constants)), term.negated)
+            unescaped_term = _UnescapedOneOf(column, tuple(map(_unescape_text, term.constants)), term.negated)
         else:
             return term
-        return Junction(every=term.negated, parts=(term, other))
+        return Junction(every=term.negated, parts=(term, unescaped_term))
 
     return extend(predicate)
 

@@ -24,12 +24,14 @@ def only_own(headers: pa.Array) -> tuple[pa.Array, pa.Array]:
     """Returns the column `_headers` without the producers' headers, and a mask of the rows that this changes."""
     if not pc.is_in(headers.flatten().field("key"), pa.array([*_FORMS, _REASON])).true_count:
         return null_headers(len(headers)), headers.is_valid()
-    old = [row and [(header["key"], header["value"]) for header in row] for row in headers.to_pylist()]
-    new = [_kept(pairs or []) or None for pairs in old]
-    return headers_array(new), pa.array([before != after for before, after in zip(old, new, strict=True)])
+    old_headers = [row and [(header["key"], header["value"]) for header in row] for row in headers.to_pylist()]
+    new_headers = [_select_own_headers(pairs or []) or None for pairs in old_headers]
+    return headers_array(new_headers), pa.array(
+        [before != after for before, after in zip(old_headers, new_headers, strict=True)]
+    )
 
 
-def _kept(pairs: Pairs) -> Pairs:
+def _select_own_headers(pairs: Pairs) -> Pairs:
     return [
         (name, b"redacted" if name == _REASON else value)
         for name, value in pairs

@@ -32,14 +32,14 @@ def redaction_steps(
     first_steps = by_name(open_topic, start)
     if only_count:  # a restart would count the same records again
         return first_steps
-    running: Iterator[RedactionStep] | None = first_steps
+    running_steps: Iterator[RedactionStep] | None = first_steps
 
     def next_step(find: Callable[[str], Topic]) -> RedactionStep | None:
-        nonlocal running
-        steps = running or start(find)
-        running = None  # stays so if the step fails
+        nonlocal running_steps
+        steps = running_steps or start(find)
+        running_steps = None  # stays so if the step fails
         step = next(steps, None)
-        running = steps
+        running_steps = steps
         return step
 
     def all_steps() -> Iterator[RedactionStep]:

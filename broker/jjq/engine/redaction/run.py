@@ -47,14 +47,16 @@ _ONE_OUTPUT = {"segment_bytes": 1 << 40}  # repair prefers a copy to its origina
 def await_held(context: Context, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
     """Waits for the Kafka transactions that hold matching records, which would otherwise appear afterwards."""
     selection = Selection(topic, where, columns)
-    ends = functools.cache(topic.offsets)
-    user, metadata = selection.projection()
+    topic_offsets = functools.cache(topic.offsets)
+    user_schema, metadata = selection.projection()
 
     def matches(partition: int, batch: pa.RecordBatch) -> bool:
-        end = ends()[partition].end
-        part = Slice(topic.id, topic.name, partition, end, end + len(batch), 0, 0)
-        tested = project(batch, batch.schema, end, part, user, metadata, output_schema(user, metadata))
-        return bool(selection.matches(tested).true_count)
+        end = topic_offsets()[partition].end
+        pending_slice = Slice(topic.id, topic.name, partition, end, end + len(batch), 0, 0)
+        tested_columns = project(
+            batch, batch.schema, end, pending_slice, user_schema, metadata, output_schema(user_schema, metadata)
+        )
+        return bool(selection.matches(tested_columns).true_count)
 
     HeldTransactions(context).await_matches(topic.row, matches)
 
@@ -71,31 +73,38 @@ class Redaction:
         self._selection = Selection(topic, where, columns)
         self._erased_times: list[ErasedTimes] = []
         self._keys_end: dict[str, int] = {}
-        self._replaced: set[str] = set()  # segment IDs
+        self._replaced_segments: set[str] = set()  # segment IDs
         self._effects = redaction_state.unreported_effects(topic.row)
 
     def steps(self, only_count: bool) -> Iterator[RedactionStep]:
         """Searches the whole topic and only then rewrites segments, so that a refused condition changes nothing."""
         reader = self._reader.pinned(self._ranges)
-        found = list[OffsetRange]()
-        plans = [self._selection.filter.prune(reader.plan(*span, skip_lost=True), reader) for span in self._ranges]
-        done = 0
-        total = sum(part.end - part.start for plan in plans for part in plan)
+        match_ranges = list[OffsetRange]()
+        plans = [
+            self._selection.filter.prune(reader.plan(*offset_range, skip_lost=True), reader)
+            for offset_range in self._ranges
+        ]
+        searched_rows = 0
+        total_rows = sum(log_slice.end - log_slice.start for plan in plans for log_slice in plan)
         matches: dict[int, list[pa.Array]] = {}
-        for batch in self._read([part for plan in plans for part in plan], *self._selection.projection(["_partition"])):
+        for batch in self._read(
+            [log_slice for plan in plans for log_slice in plan], *self._selection.projection(["_partition"])
+        ):
             for partition, rows in by_partition(batch):
                 assert partition is not None
                 if len(offsets := self._search(partition, rows)):
                     matches.setdefault(partition, []).append(offsets)
-                found += _by_slice(plans[partition], offsets)
-                done += len(rows)
-                yield RedactionStep(len(offsets) if only_count else 0, done, total)
+                match_ranges += _by_slice(plans[partition], offsets)
+                searched_rows += len(rows)
+                yield RedactionStep(len(offsets) if only_count else 0, searched_rows, total_rows)
         if matches and "_key" in self._selection.erased:
-            yield from self._find_effects({partition: pa.concat_arrays(own) for partition, own in matches.items()})
+            yield from self._find_effects(
+                {partition: pa.concat_arrays(arrays) for partition, arrays in matches.items()}
+            )
         if not only_count:
-            yield from self._rewrite_all(found)
+            yield from self._rewrite_all(match_ranges)
             self._topic.refresh()
-            if found or not redaction_state.is_finished(self._topic.row):
+            if match_ranges or not redaction_state.is_finished(self._topic.row):
                 self._finish()
         yield RedactionStep(0, 1, 1, [*find_copies(self._context, self._topic.row), *self._effects])
 
@@ -103,29 +112,33 @@ class Redaction:
         """Notes what follows from erasing the record keys at these offsets, which are given by partition."""
         topic = self._topic
         positions = list[list[int]]()
-        for done, (partition, offsets) in enumerate(matches.items(), 1):
+        for done_count, (partition, offsets) in enumerate(matches.items(), 1):
             if not self._selection.is_everything:
                 self._keys_end[str(partition)] = offsets[-1].as_py() + 1
             if set(self._selection.filter.stored) - {"_key"}:  # otherwise all records of a key match, or none
                 plan = self._reader.plan(*self._ranges[partition], skip_lost=True)
-                positions += [[partition, at] for at in effects.uncovered_offsets(topic, plan, self._read, offsets)]
-                yield RedactionStep(0, done, len(matches))
-        found = effects.older_values(topic, positions) + effects.unread_changes(self._context, topic, matches)
-        self._effects += [effect for effect in found if effect not in self._effects]
+                positions += [
+                    [partition, offset] for offset in effects.uncovered_offsets(topic, plan, self._read, offsets)
+                ]
+                yield RedactionStep(0, done_count, len(matches))
+        new_effects = effects.older_values(topic, positions) + effects.unread_changes(self._context, topic, matches)
+        self._effects += [effect for effect in new_effects if effect not in self._effects]
 
-    def _read(self, plan: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def _read(self, plan: Sequence[Slice], user_schema: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Reads slices in order of partition and offset, and skips the records that expire meanwhile."""
         while plan:
             try:
-                yield from self._reader.read(plan, user, metadata, BATCH_BYTES)
+                yield from self._reader.read(plan, user_schema, metadata, BATCH_BYTES)
                 return
             except DataLoss as loss:
                 if loss.earliest <= loss.asked or self._reader.offsets(loss.partition).start < loss.earliest:
                     raise
                 plan = [
-                    part.part(max(part.start, loss.earliest), part.end) if part.partition == loss.partition else part
-                    for part in plan
-                    if (part.partition, part.end) > (loss.partition, loss.earliest)
+                    log_slice.part(max(log_slice.start, loss.earliest), log_slice.end)
+                    if log_slice.partition == loss.partition
+                    else log_slice
+                    for log_slice in plan
+                    if (log_slice.partition, log_slice.end) > (loss.partition, loss.earliest)
                 ]
 
     def _search(self, partition: int, batch: pa.RecordBatch) -> pa.Array:
@@ -136,23 +149,23 @@ class Redaction:
         if not selection.has_values(matches).false_count:
             return offsets
         plan = self._reader.plan(partition, offsets[0].as_py(), offsets[-1].as_py() + 1, skip_lost=True)
-        plan = intersect(plan, [(span.start, span.end) for span in _by_slice(plan, offsets)])
+        plan = intersect(plan, [(match_range.start, match_range.end) for match_range in _by_slice(plan, offsets)])
         batches = self._read(plan, *selection.projection(selection.erased))
-        filled = [rows["_offset"].filter(selection.has_values(rows)) for rows in batches]
-        return offsets.filter(pc.is_in(offsets, pa.chunked_array(filled, pa.int64())))
+        offsets_with_values = [rows["_offset"].filter(selection.has_values(rows)) for rows in batches]
+        return offsets.filter(pc.is_in(offsets, pa.chunked_array(offsets_with_values, pa.int64())))
 
-    def _rewrite_all(self, found: Sequence[OffsetRange]) -> Iterator[RedactionStep]:
-        if found:
+    def _rewrite_all(self, match_ranges: Sequence[OffsetRange]) -> Iterator[RedactionStep]:
+        if match_ranges:
             if columns := self._selection.time_columns():
-                self._erased_times = [ErasedTimes(None, columns, found)]
+                self._erased_times = [ErasedTimes(None, columns, match_ranges)]
             self._mark(finished=False)
-        reached: dict[int, int] = {}
-        for done, (partition, start, end) in enumerate(found, 1):
-            while (start := max(start, reached.get(partition, 0))) < end:
+        rewritten_ends: dict[int, int] = {}
+        for done_count, (partition, start, end) in enumerate(match_ranges, 1):
+            while (start := max(start, rewritten_ends.get(partition, 0))) < end:
                 if self._erased_times and redaction_state.is_finished(self._context.topic_row(self._topic.id)):
                     self._mark(finished=False)  # another redaction has finished meanwhile
-                with claims.hold_topic(self._context, self._topic.row, WAIT_S) as held:
-                    if not held:
+                with claims.hold_topic(self._context, self._topic.row, WAIT_S) as is_locked:
+                    if not is_locked:
                         raise StoreError(
                             f"the redaction of topic {self._topic.name!r} is unfinished, because maintenance is "
                             "running; run it again later"
@@ -162,38 +175,52 @@ class Redaction:
                     assert plan[0].segment is not None
                     records = self._rewrite(plan[0], plan[0].segment)
                 if records is not None:
-                    reached[partition] = plan[0].segment.end
-                    yield RedactionStep(records, done, len(found))
+                    rewritten_ends[partition] = plan[0].segment.end
+                    yield RedactionStep(records, done_count, len(match_ranges))
                 else:  # after a failover, the segment may even be active again
                     self._mark(finished=False)
 
-    def _rewrite(self, part: Slice, segment: Segment) -> int | None:
+    def _rewrite(self, log_slice: Slice, segment: Segment) -> int | None:
         """Returns the number of changed records, or None if the segment was replaced or removed meanwhile."""
         context = self._context
         selection = self._selection
         topic = self._topic.row
-        partition = part.partition
+        partition = log_slice.partition
         files = context.storage.segments(replace(topic, config=topic.config | _ONE_OUTPUT), partition)
         records = 0
-        objects = dict[int, str]()
-        (user, metadata) = selection.projection()
+        digests_by_offset = dict[int, str]()
+        (user_schema, metadata) = selection.projection()
 
         def scan(_: Segment) -> Batches:
             nonlocal records
-            for base, batch in files.scan(segment):
-                tested = project(batch, batch.schema, base, part, user, metadata, output_schema(user, metadata))
-                tested = tested.slice(0, max(0, self._ranges[partition].end - base))
-                matches = pa.concat_arrays([selection.matches(tested), pa.repeat(False, len(batch) - len(tested))])
-                rows = pc.and_(matches, selection.has_values(batch))
-                records += rows.true_count
-                if "_headers" in selection.erased and rows.true_count:
-                    pairs = zip(pc.indices_nonzero(rows), digests_in(batch["_headers"].filter(rows)), strict=True)
-                    objects.update((base + row.as_py(), digest) for row, digest in pairs if digest)
-                yield base, selection.erase(batch, rows)
+            for base_offset, batch in files.scan(segment):
+                tested_columns = project(
+                    batch,
+                    batch.schema,
+                    base_offset,
+                    log_slice,
+                    user_schema,
+                    metadata,
+                    output_schema(user_schema, metadata),
+                )
+                tested_columns = tested_columns.slice(0, max(0, self._ranges[partition].end - base_offset))
+                matches = pa.concat_arrays(
+                    [selection.matches(tested_columns), pa.repeat(False, len(batch) - len(tested_columns))]
+                )
+                erase_mask = pc.and_(matches, selection.has_values(batch))
+                records += erase_mask.true_count
+                if "_headers" in selection.erased and erase_mask.true_count:
+                    pairs = zip(
+                        pc.indices_nonzero(erase_mask), digests_in(batch["_headers"].filter(erase_mask)), strict=True
+                    )
+                    digests_by_offset.update((base_offset + row.as_py(), digest) for row, digest in pairs if digest)
+                yield base_offset, selection.erase(batch, erase_mask)
 
         def drop_references(tx: Statements) -> None:
-            place = {"topic_id": topic.id, "partition": partition}
-            tx.run_many("drop_record_references", [place | {"record_offset": offset} for offset in objects])
+            parameters = {"topic_id": topic.id, "partition": partition}
+            tx.run_many(
+                "drop_record_references", [parameters | {"record_offset": offset} for offset in digests_by_offset]
+            )
 
         # Above level 0, the cold store keeps the original until the copy is archived.
         level = segment.level if segment.key is None else max(segment.level, 1)
@@ -206,7 +233,7 @@ class Redaction:
                 due_at = context.now_us() + GRACE_US
                 if not context.catalog.history.swap(*output.rewrite, garbage, due_at, drop_references):
                     return None
-                self._replaced.add(segment.uuid)
+                self._replaced_segments.add(segment.uuid)
         except (DamagedSegment, StoreError):
             if output.segments or context.catalog.segment(segment.uuid) is not None:
                 raise
@@ -215,7 +242,7 @@ class Redaction:
             with contextlib.suppress(OSError, JjqError):
                 if not any(context.catalog.segment(copy.uuid) for copy in output.segments):
                     output.discard()
-        for digest in set(objects.values()):
+        for digest in set(digests_by_offset.values()):
             context.catalog.objects.drop_if_unreferenced(digest, context.objects.remove)
         return records
 
@@ -238,7 +265,9 @@ class Redaction:
         hidden_topics.erase(self._context, self._topic.name, lambda row: not is_replaced(row.name))
         pipes = PipeCatalog(self._context.catalog.driver)
         for pipe in (pipe for pipe in pipes.all() if pipe.source_id == self._topic.id):
-            if pipe.state == "stopped" and any(at.blocked for at in pipes.progress().get(pipe.id, {}).values()):
+            if pipe.state == "stopped" and any(
+                progress.blocked for progress in pipes.progress().get(pipe.id, {}).values()
+            ):
                 pipes.set_paused(pipe, False, False)  # its problem may quote a value; it stops again if that remains
             elif pipe.target_id is not None:
                 pipes.overtake(pipe.target_id)
@@ -246,12 +275,12 @@ class Redaction:
         self._mark(finished=True)
         time.sleep(redaction_state.RECHECK_S)
         # During the wait, a consumer could still write an old batch to the disk cache.
-        self._context.hot.decoded.forget(self._replaced)
+        self._context.hot.decoded.forget(self._replaced_segments)
 
 
 def _by_slice(plan: Sequence[Slice], offsets: pa.Array) -> Iterator[OffsetRange]:
     """For each slice that has any of these ascending offsets, the range from the first to the last of them."""
-    slice_of = functools.partial(bisect.bisect, [part.start for part in plan])
+    slice_of = functools.partial(bisect.bisect, [log_slice.start for log_slice in plan])
     for _, group in itertools.groupby(offsets.to_pylist() if plan else (), slice_of):
-        own = list(group)
-        yield OffsetRange(plan[0].partition, own[0], own[-1] + 1)
+        slice_offsets = list(group)
+        yield OffsetRange(plan[0].partition, slice_offsets[0], slice_offsets[-1] + 1)

@@ -39,12 +39,16 @@ class Selection:
         self.filter = Filter(in_any_spelling(predicate), {path[0]: path[0] for path in paths(predicate)})
         check_offsets_unmoved(topic.row, self.filter)
         # Without its rows' positions in the source, a pipe would write those rows again.
-        kept = {*METADATA_TYPES, *SOURCE.names}.difference(_METADATA)
-        self._paths = {_path_of(name, self._schema) for name in (set(fields) - kept if columns is None else columns)}
+        protected_names = {*METADATA_TYPES, *SOURCE.names}.difference(_METADATA)
+        self._paths = {
+            _path_of(name, self._schema) for name in (set(fields) - protected_names if columns is None else columns)
+        }
         self.erased = {path[0] for path in self._paths}  # the top-level columns that change
-        self.is_everything = all((name,) in self._paths for name in set(fields) - kept)
-        if fixed := sorted(self.erased & kept):
-            raise InvalidArgument(f"a redacted record keeps its position and time; leave out {', '.join(fixed)}")
+        self.is_everything = all((name,) in self._paths for name in set(fields) - protected_names)
+        if refused_names := sorted(self.erased & protected_names):
+            raise InvalidArgument(
+                f"a redacted record keeps its position and time; leave out {', '.join(refused_names)}"
+            )
         topic.select(sorted(self.erased.difference(_METADATA)))
         if topic.schema is None and "value" in self.erased and not self.erased.issuperset(_METADATA):
             raise InvalidArgument(
@@ -53,22 +57,24 @@ class Selection:
 
     def time_columns(self) -> list[str]:
         """The erased columns that are times or may have one as a field."""
-        erased = ((path, kind) for path, kind in _all_paths(self._schema) if path in self._paths)
-        return sorted({path[0] for path, kind in erased if pa.types.is_temporal(kind) or pa.types.is_struct(kind)})
+        erased_fields = ((path, kind) for path, kind in _all_paths(self._schema) if path in self._paths)
+        return sorted(
+            {path[0] for path, kind in erased_fields if pa.types.is_temporal(kind) or pa.types.is_struct(kind)}
+        )
 
     def projection(self, also: Collection[str] = ()) -> tuple[pa.Schema, list[str]]:
         """The columns and metadata columns to read for `matches`."""
         names = {*self.filter.stored, *also, "_offset"}
-        user = pa.schema([field for field in self._schema if field.name in names])
-        return user, [name for name in METADATA_TYPES if name in names]
+        user_schema = pa.schema([field for field in self._schema if field.name in names])
+        return user_schema, [name for name in METADATA_TYPES if name in names]
 
     def matches(self, batch: pa.RecordBatch) -> pa.Array:
         return self.filter.predicate.mask(batch).fill_null(False)
 
     def has_values(self, batch: pa.RecordBatch) -> pa.Array:
         """Marks the rows that have something to erase in the columns of this batch."""
-        valid = (self._is_set(batch[path[0]], path) for path in self._paths if path[0] in batch.schema.names)
-        return functools.reduce(pc.or_, valid, pa.repeat(False, len(batch)))
+        masks = (self._is_set(batch[path[0]], path) for path in self._paths if path[0] in batch.schema.names)
+        return functools.reduce(pc.or_, masks, pa.repeat(False, len(batch)))
 
     def _is_set(self, column: pa.Array, path: Path) -> pa.Array:
         if path == ("_headers",) and not self.is_everything:
@@ -84,21 +90,23 @@ class Selection:
 
         It builds new buffers even if no row is marked, because the old ones may have later rows' values as padding.
         """
-        kept = pc.if_else(rows, None, pc.arange(0, len(batch)))
-        columns = [self._erased(batch[name], (name,), kept) for name in batch.schema.names]
+        indices = pc.if_else(rows, None, pc.arange(0, len(batch)))
+        columns = [self._erase_in_column(batch[name], (name,), indices) for name in batch.schema.names]
         return pa.RecordBatch.from_arrays(columns, schema=batch.schema)
 
-    def _erased(self, column: pa.Array, path: Path, kept: pa.Array) -> pa.Array:
-        """`kept` has each row's index, or null for a row to erase."""
+    def _erase_in_column(self, column: pa.Array, path: Path, indices: pa.Array) -> pa.Array:
+        """`indices` has each row's index, or null for a row to erase."""
         if path in self._paths:
-            if path != ("_headers",) or self.is_everything or not kept.null_count:
-                return column.take(kept)
-            both = pa.concat_arrays([column, only_own(column)[0]])
-            return both.take(pc.coalesce(kept, pc.arange(len(column), len(both))))
+            if path != ("_headers",) or self.is_everything or not indices.null_count:
+                return column.take(indices)
+            candidates = pa.concat_arrays([column, only_own(column)[0]])
+            return candidates.take(pc.coalesce(indices, pc.arange(len(column), len(candidates))))
         if not (pa.types.is_struct(column.type) and any(other[: len(path)] == path for other in self._paths)):
             return column
         fields = list(column.type)
-        children = [self._erased(column.field(i), (*path, field.name), kept) for i, field in enumerate(fields)]
+        children = [
+            self._erase_in_column(column.field(i), (*path, field.name), indices) for i, field in enumerate(fields)
+        ]
         return pa.StructArray.from_arrays(children, fields=fields, mask=column.is_null())
 
 
@@ -113,14 +121,14 @@ def _path_of(name: str, schema: pa.Schema) -> Path:
     """A column whose name has dots takes precedence over a struct's field. The caller reports unknown columns."""
     if name in schema.names:
         return (name,)
-    known = [path for path, _ in _all_paths(schema) if name.startswith(f"{path[0]}.")]
-    found = [path for path in known if ".".join(path) == name]
-    if known and len(found) != 1:
+    field_paths = [path for path, _ in _all_paths(schema) if name.startswith(f"{path[0]}.")]
+    matching_paths = [path for path in field_paths if ".".join(path) == name]
+    if field_paths and len(matching_paths) != 1:
         raise InvalidArgument(
             f"{name!r} does not name one field of a struct, and a list or map is erased as a whole; "
-            f"choose from {', '.join(map('.'.join, known))}"
+            f"choose from {', '.join(map('.'.join, field_paths))}"
         )
-    return found[0] if found else (name,)
+    return matching_paths[0] if matching_paths else (name,)
 
 
 def check_topic(topic: Topic) -> None:

@@ -42,39 +42,41 @@ def after_swap(
 ) -> TopicRow:
     """Gives `new`, which was the draft, the spans that its writer noted and those of the topic that it corrects."""
     spans = []
-    noted = [Backdated(*entry) for entry in draft.swap.backdated_from_end]
+    draft_spans = [Backdated(*entry) for entry in draft.swap.backdated_from_end]
     if corrected is not None:
         for partition, start, end in corrected.swap.backdated:
-            first = translate(new, corrected, partition, start).offset
-            last = translate(new, corrected, partition, end).end
-            spans.append(Backdated(partition, first, last))
+            new_start = translate(new, corrected, partition, start).offset
+            new_end = translate(new, corrected, partition, end).end
+            spans.append(Backdated(partition, new_start, new_end))
         if draft.swap.backdated_if_carried:
             read_ends = [Copied(*entry).end for entry in draft.swap.copied]
-            carried = {bounds.partition for bounds in corrected_offsets if bounds.end > read_ends[bounds.partition]}
-            noted = [span for span in noted if span.partition in carried]
-    for span in noted:
+            carried_partitions = {
+                bounds.partition for bounds in corrected_offsets if bounds.end > read_ends[bounds.partition]
+            }
+            draft_spans = [span for span in draft_spans if span.partition in carried_partitions]
+    for span in draft_spans:
         end = offsets[span.partition].end
         spans.append(Backdated(span.partition, end + span.start, end + span.end))
     if not spans:
         return new
-    state = new.swap._replace(backdated=[list(span) for span in _normalised(spans, offsets)])
+    state = new.swap._replace(backdated=[list(span) for span in _normalise_spans(spans, offsets)])
     return replace(new, config=new.config | {SWAP: state.stored()})
 
 
-def _normalised(spans: Iterable[Backdated], offsets: Sequence[PartitionOffsets]) -> list[Backdated]:
+def _normalise_spans(spans: Iterable[Backdated], offsets: Sequence[PartitionOffsets]) -> list[Backdated]:
     """Cuts the spans to the topic's offsets, sorts and joins them, and limits their number."""
-    by_partition: dict[int, list[Backdated]] = {}
+    spans_by_partition: dict[int, list[Backdated]] = {}
     for partition, start, end in sorted(spans):
         bounds = offsets[partition]
         span = Backdated(partition, max(start, bounds.start), min(end, bounds.end))
         if span.end <= span.start:
             continue
-        own = by_partition.setdefault(partition, [])
-        if own and span.start <= own[-1].end:
-            previous = own.pop()
-            span = previous._replace(end=max(previous.end, span.end))
-        own.append(span)
-        if len(own) > _MAX_SPANS:
-            oldest = own.pop(0)
-            own[0] = own[0]._replace(start=oldest.start)
-    return [span for own in by_partition.values() for span in own]
+        partition_spans = spans_by_partition.setdefault(partition, [])
+        if partition_spans and span.start <= partition_spans[-1].end:
+            previous_span = partition_spans.pop()
+            span = previous_span._replace(end=max(previous_span.end, span.end))
+        partition_spans.append(span)
+        if len(partition_spans) > _MAX_SPANS:
+            oldest_span = partition_spans.pop(0)
+            partition_spans[0] = partition_spans[0]._replace(start=oldest_span.start)
+    return [span for partition_spans in spans_by_partition.values() for span in partition_spans]

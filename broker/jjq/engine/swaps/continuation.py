@@ -39,7 +39,7 @@ from jjq.storage.stage_writer import read_staged
 WAIT_S = 6.0  # for consumers to pass the removed records; Kafka's clients commit every 5 s
 _POLL_S = 0.1
 _LOCKED_BYTES = 512 << 10  # more is carried without locks first
-_PASSES = 5  # without locks, so that fast writers cannot starve a correction
+_MAX_PASSES = 5  # without locks, so that fast writers cannot starve a correction
 _EARLIER_IDS = 32
 _BLOCKING = {  # what a consumer has before the last removed row, and the remedy
     "unread": ("unread", "let consumers catch up, or move or delete them"),
@@ -61,45 +61,45 @@ class Handover:
         new_rows: Sequence[StagedFile],
     ) -> None:
         self._context = context
-        self._open = open_topic
+        self._open_topic = open_topic
         self.draft = draft
         self._new_rows = new_rows
         self._name = visible_name(draft.name)
         self._keeps_offsets = draft.swap.keeps_offsets
-        self._copied = [Copied(*entry) for entry in draft.swap.copied]
-        if expected is None or len(expected.partitions) != len(self._copied):
+        self._copies = [Copied(*entry) for entry in draft.swap.copied]
+        if expected is None or len(expected.partitions) != len(self._copies):
             raise InvalidArgument(f"the correction of topic {self._name!r} needs the offsets at which it was read")
         self._expected = expected
-        self._seen_by = list[str]()
+        self._users_past_changes = list[str]()
         self._old_starts = list[int]()
         self._is_piped = False
-        self._shifts = [0 if self._keeps_offsets else part.end - part.rows for part in self._copied]
+        self._shifts = [0 if self._keeps_offsets else copy.end - copy.rows for copy in self._copies]
 
     def prepare(self) -> None:
         """Waits for lagging consumers, and carries most new records. Raises CommitConflict or TopicInUse."""
         self._check_channel_consumers()
         deadline = time.monotonic() + WAIT_S
-        while (error := self._blocked(self._context.catalog.driver, *self._unchanged())) is not None:
+        while (error := self._blocking_error(self._context.catalog.driver, *self._read_unchanged_topic())) is not None:
             if time.monotonic() >= deadline or not self._keeps_offsets:
                 raise error
             time.sleep(_POLL_S)
         objects.share(self._context, [self._expected.id], self.draft.id)
         self._context.sink.check(self._new_rows)
-        for number in range(_PASSES):
-            tail = self._tail()
-            is_local = not any(piece.cold_url for piece in tail)
-            if not tail or (number and is_local and sum(piece.bytes for piece in tail) <= _LOCKED_BYTES):
+        for pass_number in range(_MAX_PASSES):
+            tail = self._plan_tail()
+            is_local = not any(tail_slice.cold_url for tail_slice in tail)
+            if not tail or (pass_number and is_local and sum(tail_slice.bytes for tail_slice in tail) <= _LOCKED_BYTES):
                 break
-            self._append(tail)
+            self._append_to_draft(tail)
 
     def _check_channel_consumers(self) -> None:
-        """One of an older release would stay on the old topic, and move the channel back to that topic's end."""
+        """Refuses consumers of an older release, which would move the channel back to the end of the old topic."""
         context = self._context
         for channel in context.catalog.channels() if self._keeps_offsets else ():
             if channel.topic_id == self._expected.id:
-                listed = context.catalog.channel_state(channel).consumers(context.now_us())
-                older = {consumer for consumer, *_ in listed if not continuations.can_switch(consumer)}
-                if older.difference(context.coordinator.dead_consumers(channel.id, older)):
+                consumers = context.catalog.channel_state(channel).consumers(context.now_us())
+                older_consumers = {consumer for consumer, *_ in consumers if not continuations.can_switch(consumer)}
+                if older_consumers.difference(context.coordinator.dead_consumers(channel.id, older_consumers)):
                     raise TopicInUse(
                         f"topic {self._name!r} was not corrected, because channel {channel.name!r} has a consumer in a "
                         "process or broker of jjq 0.9.0 or older; upgrade or stop that",
@@ -109,101 +109,128 @@ class Handover:
 
     def complete(self) -> None:
         """Gives the draft its last records."""
-        self._append(self._tail(), self._new_rows, staging.INLINE_BYTES)
+        self._append_to_draft(self._plan_tail(), self._new_rows, staging.INLINE_BYTES)
 
-    def _unchanged(self) -> tuple[TopicRow, list[PartitionOffsets]]:
+    def _read_unchanged_topic(self) -> tuple[TopicRow, list[PartitionOffsets]]:
         """Returns the old topic and its offsets. Raises CommitConflict for any change but appends and retention."""
-        if (old := self._context.catalog.topic(self._name)) is None:
+        if (old_topic := self._context.catalog.topic(self._name)) is None:
             raise Precondition.SAME_TOPIC.failed(self._name)
-        offsets = self._offsets(old)
-        self._check(self._context.catalog.driver, old, offsets)
-        return old, offsets
+        offsets = self._read_offsets(old_topic)
+        self._check_unchanged(self._context.catalog.driver, old_topic, offsets)
+        return old_topic, offsets
 
-    def _offsets(self, topic: TopicRow) -> list[PartitionOffsets]:
+    def _read_offsets(self, topic: TopicRow) -> list[PartitionOffsets]:
         return self._context.reader(topic.id, topic.name).source.offsets(range(topic.partitions))
 
-    def _check(self, reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> None:
+    def _check_unchanged(
+        self, reads: Statements | Driver, old_topic: TopicRow, offsets: Sequence[PartitionOffsets]
+    ) -> None:
         state = self.draft.swap
-        now = SwapState.of(old, offsets)
-        may_have_expired = now.removed != state.removed and may_expire(old) and not state.is_strict
-        if may_have_expired and not overwrites.was_trimmed(reads, old.id, state.removed or 0):
-            now = now._replace(removed=state.removed)
-        check_state(self._name, SwapState.seen_by(state), now)
-        read = SwapState.of(old, self._expected.partitions)._replace(topic_id=self._expected.id, removed=None)
-        check_state(self._name, read if state.is_strict else read._replace(records=None), now)
-        if now.records != read.records:  # an overwrite that only appended is a correction too
-            places = tuple((bounds.end, bounds.lineage) for bounds in self._expected.partitions)
+        current_state = SwapState.of(old_topic, offsets)
+        may_have_expired = current_state.removed != state.removed and may_expire(old_topic) and not state.is_strict
+        if may_have_expired and not overwrites.was_trimmed(reads, old_topic.id, state.removed or 0):
+            current_state = current_state._replace(removed=state.removed)
+        check_state(self._name, SwapState.seen_by(state), current_state)
+        read_state = SwapState.of(old_topic, self._expected.partitions)._replace(
+            topic_id=self._expected.id, removed=None
+        )
+        check_state(self._name, read_state if state.is_strict else read_state._replace(records=None), current_state)
+        if current_state.records != read_state.records:  # an overwrite that only appended is a correction too
+            positions = tuple((bounds.end, bounds.lineage) for bounds in self._expected.partitions)
             try:
                 overwrites.check_compared(
-                    reads, OverwritePoint(old.id, old.name, places, 0, tuple(e for e, _ in places))
+                    reads,
+                    OverwritePoint(old_topic.id, old_topic.name, positions, 0, tuple(end for end, _ in positions)),
                 )
             except CommitConflict:
                 raise Precondition.NO_NEW_RECORDS.failed(self._name) from None
-        if not self._keeps_offsets and continuations.is_marked(reads, old):
+        if not self._keeps_offsets and continuations.is_marked(reads, old_topic):
             raise Precondition.SAME_READERS.failed(self._name)
 
-    def _tail(self) -> list[Slice]:
+    def _plan_tail(self) -> list[Slice]:
         """The records that the draft lacks. Its own ends tell, because a shared store may roll `complete` back."""
-        old, offsets = self._unchanged()
-        starts = [bounds.end + shift for bounds, shift in zip(self._offsets(self.draft), self._shifts, strict=True)]
-        if any(start < part.end for start, part in zip(starts, self._copied, strict=True)):
+        old_topic, offsets = self._read_unchanged_topic()
+        start_offsets = [
+            bounds.end + shift for bounds, shift in zip(self._read_offsets(self.draft), self._shifts, strict=True)
+        ]
+        if any(start < copy.end for start, copy in zip(start_offsets, self._copies, strict=True)):
             raise InvalidArgument(f"the draft of topic {self._name!r} lacks a part of its corrected copy")
-        ranges = {at.partition: (start, at.end) for start, at in zip(starts, offsets, strict=True) if start < at.end}
-        topic = self._open(self._context, old)
-        intact = topic._log.plan_intact(ranges)
-        tail = [piece for p, span in ranges.items() for piece in intact.get(p) or topic.plan(p, *span)]
+        ranges = {
+            bounds.partition: (start, bounds.end)
+            for start, bounds in zip(start_offsets, offsets, strict=True)
+            if start < bounds.end
+        }
+        topic = self._open_topic(self._context, old_topic)
+        intact_plans = topic._log.plan_intact(ranges)
+        tail = [
+            tail_slice
+            for p, offset_range in ranges.items()
+            for tail_slice in intact_plans.get(p) or topic.plan(p, *offset_range)
+        ]
         if tail and self._new_rows and is_compacted(topic):
-            self._check_keys(old, tail)
+            self._check_keys(old_topic, tail)
         return tail
 
-    def _check_keys(self, old: TopicRow, tail: Sequence[Slice]) -> None:
+    def _check_keys(self, old_topic: TopicRow, tail: Sequence[Slice]) -> None:
         """New rows follow the carried records, so in a compacted topic they would hide a later value of their key."""
         context = self._context
-        staged = (read_staged(context.sink, context.metadata(f.topic_id), ["_key"], f) for f in self._new_rows)
-        keys = pa.concat_tables(staged)["_key"]
-        for batch in context.reader(old.id, old.name).read(tail, pa.schema([]), ("_key",), 64 << 20):
-            if len(both := keys.filter(pc.is_in(keys, batch["_key"]))):
-                raise Precondition.KEYS_UNCHANGED.failed(self._name, key=short_repr(both[0].as_py()))
+        staged_tables = (read_staged(context.sink, context.metadata(f.topic_id), ["_key"], f) for f in self._new_rows)
+        keys = pa.concat_tables(staged_tables)["_key"]
+        for batch in context.reader(old_topic.id, old_topic.name).read(tail, pa.schema([]), ("_key",), 64 << 20):
+            if len(shared_keys := keys.filter(pc.is_in(keys, batch["_key"]))):
+                raise Precondition.KEYS_UNCHANGED.failed(self._name, key=short_repr(shared_keys[0].as_py()))
 
-    def _append(self, tail: Sequence[Slice], files: Sequence[StagedFile] = (), inline_bytes: int = 0) -> None:
+    def _append_to_draft(self, tail: Sequence[Slice], files: Sequence[StagedFile] = (), inline_bytes: int = 0) -> None:
         context = self._context
         old_id = self._expected.id
-        starts = [bounds.end for bounds in self._offsets(self.draft)] if context.catalog.objects.has_any(old_id) else []
+        start_offsets = (
+            [bounds.end for bounds in self._read_offsets(self.draft)] if context.catalog.objects.has_any(old_id) else []
+        )
         if tail:
-            fill(context, self._open, self.draft.id, old_id, tail, inline_bytes=inline_bytes, is_tail=True)
+            fill(context, self._open_topic, self.draft.id, old_id, tail, inline_bytes=inline_bytes, is_tail=True)
         if files:
             context.sink.commit(CommitBatch(files, None, None, None, None, is_checked=True))
-        if starts:
-            objects.share(context, [old_id], self.draft.id, starts)
+        if start_offsets:
+            objects.share(context, [old_id], self.draft.id, start_offsets)
 
-    def _blocked(
-        self, reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]
+    def _blocking_error(
+        self, reads: Statements | Driver, old_topic: TopicRow, offsets: Sequence[PartitionOffsets]
     ) -> TopicInUse | None:
-        positions = continuations.consumer_positions(reads, old)
+        positions = continuations.consumer_positions(reads, old_topic)
         lags = Counter[str]()
-        self._is_piped = any(who.startswith("pipe ") for who, _, _ in positions)
-        self._seen_by = sorted({who for who, p, offset in positions if 0 <= self._copied[p].first_changed < offset})
-        blocking = {who for who, p, offset in positions if offset < self._copied[p].floor or not self._keeps_offsets}
-        if not (users := sorted(blocking)):
+        self._is_piped = any(user.startswith("pipe ") for user, _, _ in positions)
+        self._users_past_changes = sorted(
+            {user for user, p, offset in positions if 0 <= self._copies[p].first_changed < offset}
+        )
+        blocking_users = {
+            user for user, p, offset in positions if offset < self._copies[p].floor or not self._keeps_offsets
+        }
+        if not (users := sorted(blocking_users)):
             return None
-        for who, partition, offset in positions:
-            lags[who] += max(0, offsets[partition].end - max(offset, offsets[partition].start))
-        details: dict[str, Any] = {"topic": old.name, "users": users, "lags": {who: lags[who] for who in users}}
-        problem = f"topic {old.name!r} was not corrected, because these consumers"
+        for user, partition, offset in positions:
+            lags[user] += max(0, offsets[partition].end - max(offset, offsets[partition].start))
+        details: dict[str, Any] = {
+            "topic": old_topic.name,
+            "users": users,
+            "lags": {user: lags[user] for user in users},
+        }
+        problem = f"topic {old_topic.name!r} was not corrected, because these consumers"
         if not self._keeps_offsets:
-            named = ", ".join(f"{who} (lag {counted(lags[who], 'record')})" for who in users)
+            user_list = ", ".join(f"{user} (lag {counted(lags[user], 'record')})" for user in users)
             return TopicInUse(
-                f"{problem} began to use it meanwhile: {named}", hint=Hint("repeat the correction"), **details
+                f"{problem} began to use it meanwhile: {user_list}", hint=Hint("repeat the correction"), **details
             )
-        held = continuations.unfinished_jobs(reads, old, [part.floor for part in self._copied], self._context.now_us())
-        states = {who: held.get(who, "unread") for who in users}
-        named = ", ".join(
-            f"{who} (a record up to there is {_BLOCKING[state][0]}; lag {counted(lags[who], 'record')})"
-            for who, state in states.items()
+        job_states = continuations.unfinished_jobs(
+            reads, old_topic, [copy.floor for copy in self._copies], self._context.now_us()
+        )
+        states = {user: job_states.get(user, "unread") for user in users}
+        user_list = ", ".join(
+            f"{user} (a record up to there is {_BLOCKING[state][0]}; lag {counted(lags[user], 'record')})"
+            for user, state in states.items()
         )
         advice = "; ".join(remedy for state, (_, remedy) in _BLOCKING.items() if state in states.values())
         return TopicInUse(
-            f"{problem} must first pass the last removed row: {named}",
+            f"{problem} must first pass the last removed row: {user_list}",
             hint=Hint(f"{advice}, and then repeat the correction"),
             states=states,
             **details,
@@ -212,16 +239,18 @@ class Handover:
     def check(self, tx: Statements, old: TopicRow) -> None:
         """The last check, in the swap's transaction, since consumers and trims do not wait for the topic's lock."""
         offsets = versions.closed_offsets(tx, old.id)
-        added = Counter[int]()
-        self._check(tx, old, offsets)
+        added_rows = Counter[int]()
+        self._check_unchanged(tx, old, offsets)
         self._old_starts = [bounds.start for bounds in offsets]
-        if (error := self._blocked(tx, old, offsets)) is not None:
+        if (error := self._blocking_error(tx, old, offsets)) is not None:
             raise error
         self._is_piped = self._is_piped or tx.row("has_route_from", topic_id=old.id) is not None  # of a deleted pipe
         for file in self._new_rows:
-            added[file.partition] += file.rows
-        for before, after, shift in zip(offsets, versions.closed_offsets(tx, self.draft.id), self._shifts, strict=True):
-            if after.end != before.end - shift + added[after.partition]:
+            added_rows[file.partition] += file.rows
+        for old_bounds, draft_bounds, shift in zip(
+            offsets, versions.closed_offsets(tx, self.draft.id), self._shifts, strict=True
+        ):
+            if draft_bounds.end != old_bounds.end - shift + added_rows[draft_bounds.partition]:
                 raise Precondition.NO_NEW_RECORDS.failed(self._name)
 
     @property
@@ -236,85 +265,90 @@ class Handover:
             tx.run("rename_topic", id=new.id, name=new.name, created_at=new.created_at)
             tx.run_both("copy_lineages", "copy_current_lineages", [{"old": old.id, "new": new.id}])
             record_removal(tx, new.id, 0)  # no earlier state of this topic had lower offsets
-            continuations.move_consumers(tx, old, new, self._copied)
+            continuations.move_consumers(tx, old, new, self._copies)
         offsets = versions.closed_offsets(tx, new.id)
-        state = new.swap._replace(continues=self._continuation(old, offsets)._asdict())
+        state = new.swap._replace(continues=self._build_continuation(old, offsets)._asdict())
         new = replace(new, config=new.config | {SWAP: state.stored()})
         continuations.move_writers(tx, old, new, offsets)
         return new, offsets
 
-    def _continuation(self, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> Continuation:
-        """Describes how the positions of `old`, and of the topics before it, map to those of the draft."""
-        last = old.swap.continuation
-        floors = [part.floor for part in self._copied]
-        last_kept = last if last and last.kept else None  # the previous correction, if it kept the offsets
-        highest = dict(enumerate(last_kept.highest_floors)) if last_kept else {}
+    def _build_continuation(self, old_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> Continuation:
+        """Describes how the positions of `old_topic`, and of the topics before it, map to those of the draft."""
+        last_correction = old_topic.swap.continuation
+        floors = [copy.floor for copy in self._copies]
+        last_kept = (
+            last_correction if last_correction and last_correction.kept else None
+        )  # the previous correction, if it kept the offsets
+        highest_floors = dict(enumerate(last_kept.highest_floors)) if last_kept else {}
         keeping = last_kept if self._keeps_offsets else None  # the same, if this correction keeps them too
-        first_id = first_of_series(last, old.id, self.draft.id)
+        first_id = first_of_series(last_correction, old_topic.id, self.draft.id)
         early_shifts: Sequence[int] = self._old_starts
-        lowest: Sequence[int] = ()
+        lowest_offsets: Sequence[int] = ()
         numbered_by = self.draft.id
-        kept = 0
+        stable_count = 0
         without_rows = 0
         if self._keeps_offsets:
-            early_shifts = [-part.removed for part in self._copied]
-            lowest_from = last if last and last.lowest else keeping
-            lowest = self._lowest(old, lowest_from)
-            numbered_by = old.numbered_by
-            kept = keeping.kept + 1 if keeping else 1
+            early_shifts = [-copy.removed for copy in self._copies]
+            lowest_from = last_correction if last_correction and last_correction.lowest else keeping
+            lowest_offsets = self._lowest_intact_offsets(old_topic, lowest_from)
+            numbered_by = old_topic.numbered_by
+            stable_count = keeping.kept + 1 if keeping else 1
             if not self._new_rows:
                 without_rows = keeping.without_rows + 1 if keeping else 1
         return Continuation(
-            since=last.since if last else old.named_at,
-            earlier=[*old.earlier_ids, old.id][-_EARLIER_IDS:],
+            since=last_correction.since if last_correction else old_topic.named_at,
+            earlier=[*old_topic.earlier_ids, old_topic.id][-_EARLIER_IDS:],
             numbered_by=numbered_by,
-            kept=kept,
+            kept=stable_count,
             starts=[bounds.start for bounds in offsets],
             floors=floors,
             shifts=self._shifts,
-            highest_floors=[max(floor, highest.get(partition, 0)) for partition, floor in enumerate(floors)],
-            first_removed=[part.first_removed for part in self._copied],
+            highest_floors=[max(floor, highest_floors.get(partition, 0)) for partition, floor in enumerate(floors)],
+            first_removed=[part.first_removed for part in self._copies],
             early_shifts=early_shifts,
             inserted=[
-                max(0, part.rows + part.removed - (part.end - start))
-                for part, start in zip(self._copied, self._old_starts, strict=True)
+                max(0, copy.rows + copy.removed - (copy.end - start))
+                for copy, start in zip(self._copies, self._old_starts, strict=True)
             ],
-            lowest=lowest,
-            piped_floors=self._piped_floors(last, offsets),
+            lowest=lowest_offsets,
+            piped_floors=self._piped_floors(last_correction, offsets),
             earlier_removals=keeping.recent_removals() if keeping else (),
             without_rows=without_rows,
             first_id=first_id,
             last_id=first_id and self.draft.id,
-        ).after(last)
+        ).after(last_correction)
 
-    def _lowest(self, old: TopicRow, last: Continuation | None) -> list[int]:
+    def _lowest_intact_offsets(self, old_topic: TopicRow, last_correction: Continuation | None) -> list[int]:
         """Returns each partition's lowest position that has lost no record.
 
         Once records have expired, a position before the old start has lost some.
         """
-        lowest = list(self._old_starts)
-        if has_bases(old.config):
-            lowest = [emptied_at(old, partition) for partition in range(len(lowest))]
-        if last:
-            for partition, start in enumerate(last.starts):
-                if start == lowest[partition]:  # nothing has expired since the previous correction
-                    lowest[partition] = last.lowest_of(partition)
-        return lowest
+        lowest_offsets = list(self._old_starts)
+        if has_bases(old_topic.config):
+            lowest_offsets = [emptied_at(old_topic, partition) for partition in range(len(lowest_offsets))]
+        if last_correction:
+            for partition, start in enumerate(last_correction.starts):
+                if start == lowest_offsets[partition]:  # nothing has expired since the previous correction
+                    lowest_offsets[partition] = last_correction.lowest_of(partition)
+        return lowest_offsets
 
-    def _piped_floors(self, last: Continuation | None, offsets: Sequence[PartitionOffsets]) -> list[int]:
+    def _piped_floors(self, last_correction: Continuation | None, offsets: Sequence[PartitionOffsets]) -> list[int]:
         # A release without the field gives no `last_id` either.
-        before = (
-            last.piped_floors or (() if last.last_id or not self._is_piped else last.highest_floors) if last else ()
+        earlier_floors = (
+            last_correction.piped_floors
+            or (() if last_correction.last_id or not self._is_piped else last_correction.highest_floors)
+            if last_correction
+            else ()
         )
-        if not (self._is_piped or before):
+        if not (self._is_piped or earlier_floors):
             return []
-        moved = (
-            bounds.end + shift if shift else part.floor
-            for part, bounds, shift in zip(self._copied, offsets, self._shifts, strict=True)
+        new_floors = (
+            bounds.end + shift if shift else copy.floor
+            for copy, bounds, shift in zip(self._copies, offsets, self._shifts, strict=True)
         )
-        return list(map(max, zip_longest(moved, before, fillvalue=0)))
+        return list(map(max, zip_longest(new_floors, earlier_floors, fillvalue=0)))
 
     def report(self) -> None:
-        if self._seen_by:
+        if self._users_past_changes:
             message = "topic %r was corrected; these consumers are past rows that it changed, and are not told: %s"
-            _log.warning(message, self._name, ", ".join(self._seen_by))
+            _log.warning(message, self._name, ", ".join(self._users_past_changes))

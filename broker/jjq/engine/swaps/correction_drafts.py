@@ -22,28 +22,32 @@ _log = logging.getLogger("jjq.topic")
 
 def mark(context: Context, topics: Iterable[TopicRow]) -> None:
     """See `Topic.keep_offsets`. Only a process's first call for a topic uses the catalog, once for all of them."""
-    unknown = [row for row in topics if not context.metadata(row.id).is_marked and not row.config.get("ephemeral")]
-    if context.read_only or not unknown:
+    unchecked_topics = [
+        row for row in topics if not context.metadata(row.id).is_marked and not row.config.get("ephemeral")
+    ]
+    if context.read_only or not unchecked_topics:
         return
     driver = context.catalog.driver
-    marked = {key for (key,) in driver.rows("marks")}
-    new = [row for row in unknown if mark_key(row) not in marked]
+    stored_keys = {key for (key,) in driver.rows("marks")}
+    unmarked_topics = [row for row in unchecked_topics if mark_key(row) not in stored_keys]
 
     def save() -> None:
         with driver.scoped("marks").write(durable=True) as tx:  # a swap's transaction sees it, or precedes it
-            tx.run_many("add_meta", [{"key": mark_key(row), "value": "1"} for row in new])
+            tx.run_many("add_meta", [{"key": mark_key(row), "value": "1"} for row in unmarked_topics])
 
     try:
-        if new:
+        if unmarked_topics:
             context.catalog.retry(save)
     except StoreError as error:
         if context.cluster is not None:  # a directory's disk may be full, and readers must be able to drain it
             raise
-        _log.warning("a correction of topic %r may change the offsets of its readers: %s", new[0].name, error)
+        _log.warning(
+            "a correction of topic %r may change the offsets of its readers: %s", unmarked_topics[0].name, error
+        )
         return
-    for row in new:
+    for row in unmarked_topics:
         context.storage.topics.save_copy(row.id)
-    for row in unknown:
+    for row in unchecked_topics:
         context.metadata(row.id).is_marked = True
 
 
@@ -78,9 +82,9 @@ def begin_copy(context: Context, draft_id: str, copied: Sequence[Copied], remove
             if len(copied) != draft.partitions:
                 raise Precondition.SAME_DEFINITION.failed(visible_name(draft.name))
             if state.keeps_offsets:
-                if any(part.rows > part.end for part in copied):
+                if any(copy.rows > copy.end for copy in copied):
                     raise InvalidArgument("a corrected copy that keeps the offsets cannot have additional rows")
-                _set_starts(context, draft_id, [part.end - part.rows for part in copied])
+                _set_starts(context, draft_id, [copy.end - copy.rows for copy in copied])
             state = state._replace(
                 copied=copied, is_strict=is_strict, removed=state.removed if removed is None else removed
             )
@@ -89,15 +93,15 @@ def begin_copy(context: Context, draft_id: str, copied: Sequence[Copied], remove
     context.catalog.retry(attempt)
 
 
-def start_at(context: Context, draft: TopicRow, ends: Sequence[int]) -> TopicRow:
+def start_at(context: Context, draft: TopicRow, end_offsets: Sequence[int]) -> TopicRow:
     """Makes the new draft of a replacement start at the `used_ends` of the topic that it replaces."""
-    starts = [ends[p] if p < len(ends) else 0 for p in range(draft.partitions)]
-    state = draft.swap._replace(continues=Continuation.starting_at(starts)._asdict())
+    start_offsets = [end_offsets[p] if p < len(end_offsets) else 0 for p in range(draft.partitions)]
+    state = draft.swap._replace(continues=Continuation.starting_at(start_offsets)._asdict())
     row = replace(draft, config=draft.config | {SWAP: state.stored()})
 
     def attempt() -> None:
         with context.storage.topics.lock(draft.id) as lock:
-            _set_starts(context, draft.id, starts)
+            _set_starts(context, draft.id, start_offsets)
             lock.save(row)
 
     context.catalog.retry(attempt)
@@ -106,13 +110,13 @@ def start_at(context: Context, draft: TopicRow, ends: Sequence[int]) -> TopicRow
 
 def used_ends(reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> list[int]:
     """The offsets up to which readers may hold positions in a marked topic, including its removed partitions."""
-    ends = [*(bounds.end for bounds in offsets), *old.swap.former_ends[len(offsets) :]]
-    return ends if any(ends) and is_marked(reads, old) else []
+    end_offsets = [*(bounds.end for bounds in offsets), *old.swap.former_ends[len(offsets) :]]
+    return end_offsets if any(end_offsets) and is_marked(reads, old) else []
 
 
-def reuses_offsets(draft: TopicRow, ends: Sequence[int]) -> bool:
-    starts = first_starts(draft) or [0] * draft.partitions
-    return any(start < end for start, end in zip(starts, ends, strict=False))
+def reuses_offsets(draft: TopicRow, end_offsets: Sequence[int]) -> bool:
+    start_offsets = first_starts(draft) or [0] * draft.partitions
+    return any(start < end for start, end in zip(start_offsets, end_offsets, strict=False))
 
 
 def with_former_ends(tx: Statements, old: TopicRow, new: TopicRow) -> TopicRow:
@@ -123,8 +127,8 @@ def with_former_ends(tx: Statements, old: TopicRow, new: TopicRow) -> TopicRow:
     return replace(new, config=new.config | {SWAP: state.stored()})
 
 
-def _set_starts(context: Context, draft_id: str, starts: Sequence[int]) -> None:
-    values = [{"topic_id": draft_id, "partition": p, "start_offset": start} for p, start in enumerate(starts)]
+def _set_starts(context: Context, draft_id: str, start_offsets: Sequence[int]) -> None:
+    values = [{"topic_id": draft_id, "partition": p, "start_offset": start} for p, start in enumerate(start_offsets)]
     with context.catalog.driver.write(durable=True) as tx:
         tx.run_many("start_draft_at", values)
 

@@ -25,7 +25,7 @@ from jjq.storage.context import Context
 from jjq.storage.kept_files import KeptFile, aged
 
 OpenTopic = Callable[[Context, TopicRow], Topic]  # an argument, because topic handles depend on this package
-_Part = StagedFile | Slice
+_FileOrSlice = StagedFile | Slice
 _SMALL_BYTES = 256 << 10
 _LAYOUT_SETTINGS = ("key", "sequence_by", "cleanup_policy")
 
@@ -36,20 +36,20 @@ def staged_for(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -
     It copies those that were staged for the topic that it replaces. A correction also takes those of an earlier attempt.
     """
     name = visible_name(draft.name)
-    own = [file for file in files if file.topic_id == draft.id]
-    old = context.catalog.topic(name) if len(own) < len(files) else None
+    draft_files = [file for file in files if file.topic_id == draft.id]
+    old_topic = context.catalog.topic(name) if len(draft_files) < len(files) else None
     for topic_id in dict.fromkeys(file.topic_id for file in files if file.topic_id != draft.id):
-        others = [file for file in files if file.topic_id == topic_id]
-        if old is None:
+        other_files = [file for file in files if file.topic_id == topic_id]
+        if old_topic is None:
             raise Precondition.SAME_TOPIC.failed(name)
-        is_repeat = bool(draft.swap.copied) and topic_id != old.id
-        is_for_draft = others[0].topic.startswith(DRAFT) and visible_name(others[0].topic) == name
-        is_from_earlier_attempt = is_repeat and (is_for_draft or old.continues(topic_id))
-        if topic_id != old.id and not is_from_earlier_attempt:
+        is_repeat = bool(draft.swap.copied) and topic_id != old_topic.id
+        is_for_draft = other_files[0].topic.startswith(DRAFT) and visible_name(other_files[0].topic) == name
+        is_from_earlier_attempt = is_repeat and (is_for_draft or old_topic.continues(topic_id))
+        if topic_id != old_topic.id and not is_from_earlier_attempt:
             raise Precondition.SAME_TOPIC.failed(name)
-        successor = old if is_repeat and not is_for_draft else None
-        own += staging.restage(context, draft, others, successor)
-    return own
+        successor = old_topic if is_repeat and not is_for_draft else None
+        draft_files += staging.restage(context, draft, other_files, successor)
+    return draft_files
 
 
 def fill(
@@ -57,7 +57,7 @@ def fill(
     open_topic: OpenTopic,
     draft_id: str,
     source_id: str,
-    parts: Sequence[_Part],
+    parts: Sequence[_FileOrSlice],
     origins: Mapping[str, int] | None = {},
     *,
     inline_bytes: int = 0,
@@ -74,107 +74,129 @@ def fill(
     if any(isinstance(part, StagedFile) and part.topic_id != draft.id for part in parts):
         raise InvalidArgument(f"a file was not staged for the draft {draft.name!r}")
     log = LogAccess(source.pinned(), False)
-    kept = list[KeptFile]()
-    rewritten = list[StagedFile]()
+    reused_files = list[KeptFile]()
+    rewritten_files = list[StagedFile]()
     try:
-        planned = _planned(log, parts)
-        copyable = _copyable(context, source, draft, planned)
-        least = _SMALL_BYTES if is_tail else 0
-        kept = context.storage.copier.copy(source.id, [file for file in copyable if file.length >= least])
-        copies = {file.source.uuid: file for file in kept}
-        partitions = [[copies.pop(_whole(part), part) for part in own] for own in planned]
+        plans = _plan_by_partition(log, parts)
+        copyable_files = _find_copyable_files(context, source, draft, plans)
+        min_bytes = _SMALL_BYTES if is_tail else 0
+        reused_files = context.storage.copier.copy(
+            source.id, [file for file in copyable_files if file.length >= min_bytes]
+        )
+        copies = {file.source.uuid: file for file in reused_files}
+        partitions = [[copies.pop(_covered_segment_id(part), part) for part in plan] for plan in plans]
         files, new_stage = (
             list[StagedFile](),
             functools.partial(staging.EngineStage, context, inline_bytes=inline_bytes),
         )
-        ends, group = (
+        source_ends, age_group_of = (
             dict(origins or {}),
             functools.partial(age_group, None if origins is None or is_tail else draft.config),
         )
-        for ready, runs in passes(partitions, lambda part: group(part) if isinstance(part, Slice) else None):
-            files += [part for part in ready if isinstance(part, StagedFile)]
+        for ready_parts, runs in passes(
+            partitions, lambda part: age_group_of(part) if isinstance(part, Slice) else None
+        ):
+            files += [part for part in ready_parts if isinstance(part, StagedFile)]
             if slices := [part for run in runs for part in run if isinstance(part, Slice)]:
-                first = len(rewritten)
-                stage_records(new_stage, draft, log.read(slices, source.select(None), CARRIED), rewritten)
-                files += rewritten[first:]
-                last = {part.partition: part.end for part in slices}
-                ends |= {file.uuid: last[file.partition] for file in rewritten[first:] if file.partition in last}
+                first_index = len(rewritten_files)
+                stage_records(new_stage, draft, log.read(slices, source.select(None), CARRIED), rewritten_files)
+                files += rewritten_files[first_index:]
+                end_offsets = {part.partition: part.end for part in slices}
+                source_ends |= {
+                    file.uuid: end_offsets[file.partition]
+                    for file in rewritten_files[first_index:]
+                    if file.partition in end_offsets
+                }
         if origins is None:
             files = [replace(file, appended_at=None) if isinstance(file, KeptFile) else file for file in files]
         else:
-            files = list(_with_ages(context, source, files, ends))
+            files = list(_with_ages(context, source, files, source_ends))
         staging.commit(context, CommitRequest(files))
     except BaseException as error:
         with contextlib.suppress(JjqError):  # maintenance removes leftovers
-            context.storage.copier.discard(kept)
-            context.sink.discard(rewritten)
+            context.storage.copier.discard(reused_files)
+            context.sink.discard(rewritten_files)
         if isinstance(error, DataLoss | SchemaMismatch):
             _check_unchanged(context, draft.row)  # a conflict is the better explanation
         raise
-    context.storage.copier.committed(kept)
-    context.catalog.driver.retry(lambda: _copy_statistics(context, kept))
+    context.storage.copier.committed(reused_files)
+    context.catalog.driver.retry(lambda: _copy_statistics(context, reused_files))
 
 
 def _with_ages(
-    context: Context, source: Topic, files: Sequence[StagedFile], ends: Mapping[str, int]
+    context: Context, source: Topic, files: Sequence[StagedFile], source_ends: Mapping[str, int]
 ) -> Iterator[StagedFile]:
     """Gives each rewritten file the append time of the source's segment in which its records end."""
-    partitions = sorted({file.partition for file in files if file.uuid in ends and file.partition < source.partitions})
-    listed = context.reader(source.id, source.name).source.listing(partitions) if partitions else []
-    by_partition = {partition: segments for partition, (segments, _) in zip(partitions, listed, strict=True)}
+    partitions = sorted(
+        {file.partition for file in files if file.uuid in source_ends and file.partition < source.partitions}
+    )
+    listings = context.reader(source.id, source.name).source.listing(partitions) if partitions else []
+    segments_by_partition = {partition: segments for partition, (segments, _) in zip(partitions, listings, strict=True)}
     for file in files:
-        segments = by_partition.get(file.partition, []) if file.uuid in ends else []
-        index = bisect.bisect_left(segments, ends.get(file.uuid, 0), key=lambda segment: segment.end)
+        segments = segments_by_partition.get(file.partition, []) if file.uuid in source_ends else []
+        index = bisect.bisect_left(segments, source_ends.get(file.uuid, 0), key=lambda segment: segment.end)
         yield aged(file, segments[index].appended_at) if index < len(segments) else file
 
 
-def _planned(log: LogAccess, parts: Sequence[_Part]) -> list[list[_Part]]:
+def _plan_by_partition(log: LogAccess, parts: Sequence[_FileOrSlice]) -> list[list[_FileOrSlice]]:
     """The parts of each partition, with one slice for each current segment."""
-    by_partition: dict[int, list[_Part]] = {}
+    parts_by_partition: dict[int, list[_FileOrSlice]] = {}
     for part in parts:
-        by_partition.setdefault(part.partition, []).append(part)
+        parts_by_partition.setdefault(part.partition, []).append(part)
     ranges = []
-    for partition, own in by_partition.items():
-        slices = [part for part in own if isinstance(part, Slice)]
+    for partition, partition_parts in parts_by_partition.items():
+        slices = [part for part in partition_parts if isinstance(part, Slice)]
         if (edges := [edge for part in slices for edge in (part.start, part.end)]) != sorted(edges):
             raise InvalidArgument(f"the offsets to keep in partition {partition} overlap or are out of order")
         start, end = (edges[0], edges[-1]) if edges else (0, 0)
         ranges.append((TablePart(partition, start, end, slices[0].lineage if slices else None, ()), start, end))
 
-    def current(own: Sequence[_Part], plan: Sequence[Slice]) -> Iterator[_Part]:
-        for is_slice, group in itertools.groupby(own, lambda part: isinstance(part, Slice)):
+    def replan_slices(partition_parts: Sequence[_FileOrSlice], plan: Sequence[Slice]) -> Iterator[_FileOrSlice]:
+        for is_slice, group in itertools.groupby(partition_parts, lambda part: isinstance(part, Slice)):
             run = list(group)
             yield from intersect(plan, spans_of(cast(list[Slice], run))) if is_slice else run
 
-    return [list(current(own, plan)) for own, plan in zip(by_partition.values(), log.slices(ranges), strict=True)]
+    return [
+        list(replan_slices(partition_parts, plan))
+        for partition_parts, plan in zip(parts_by_partition.values(), log.slices(ranges), strict=True)
+    ]
 
 
-def _whole(part: _Part) -> str:
-    """The ID of the sealed segment of which a part has every record, or else an empty text."""
+def _covered_segment_id(part: _FileOrSlice) -> str:
+    """Returns a sealed segment's ID if the slice covers all of it, and otherwise an empty string."""
     if not isinstance(part, Slice) or (segment := part.segment) is None or segment.kind != "arrow":
         return ""
     return segment.uuid if (part.start, part.end) == (segment.base, segment.end) else ""
 
 
-def _copyable(context: Context, source: Topic, draft: Topic, planned: Sequence[Sequence[_Part]]) -> Iterator[KeptFile]:
+def _find_copyable_files(
+    context: Context, source: Topic, draft: Topic, plans: Sequence[Sequence[_FileOrSlice]]
+) -> Iterator[KeptFile]:
     """The segments for which a stage of the draft would write the same records to the same partition."""
     if any(getattr(source.config, name) != getattr(draft.config, name) for name in _LAYOUT_SETTINGS):
         return
     schema = context.metadata(draft.id).physical(draft.schema_version)
-    physical = context.metadata(source.id).physical
-    fits = functools.cache(lambda version: physical(version).equals(schema, check_metadata=True))
-    for part in itertools.chain(*planned) if source.partitions == draft.partitions else ():
-        if isinstance(part, Slice) and part.segment and _whole(part) and fits(part.segment.schema_version):
+    source_schema_of = context.metadata(source.id).physical
+    has_draft_schema = functools.cache(lambda version: source_schema_of(version).equals(schema, check_metadata=True))
+    for part in itertools.chain(*plans) if source.partitions == draft.partitions else ():
+        if (
+            isinstance(part, Slice)
+            and part.segment
+            and _covered_segment_id(part)
+            and has_draft_schema(part.segment.schema_version)
+        ):
             yield KeptFile.of(part.segment, draft.row, part.partition)
 
 
 def _check_unchanged(context: Context, draft: TopicRow) -> None:
-    if (old := context.catalog.topic(visible_name(draft.name))) is not None:
-        offsets = context.reader(old.id, old.name).source.offsets(range(old.partitions))
-        check_state(old.name, SwapState.seen_by(draft.swap), SwapState.of(old, offsets))
+    if (old_topic := context.catalog.topic(visible_name(draft.name))) is not None:
+        offsets = context.reader(old_topic.id, old_topic.name).source.offsets(range(old_topic.partitions))
+        check_state(old_topic.name, SwapState.seen_by(draft.swap), SwapState.of(old_topic, offsets))
 
 
-def _copy_statistics(context: Context, kept: Sequence[KeptFile]) -> None:
-    if kept:
+def _copy_statistics(context: Context, reused_files: Sequence[KeptFile]) -> None:
+    if reused_files:
         with context.catalog.driver.scoped("file statistics").write(durable=False) as tx:
-            tx.run_many("copy_file_statistics", [{"uuid": file.uuid, "source": file.source.uuid} for file in kept])
+            tx.run_many(
+                "copy_file_statistics", [{"uuid": file.uuid, "source": file.source.uuid} for file in reused_files]
+            )

@@ -29,9 +29,9 @@ from jjq.storage.upkeep import STAGED_US
 
 KEPT_US = DAY_US  # how long a replaced topic is kept
 _PLANNING_US = 10 * 10**6  # allowed between a load's read point and the creation of its draft
-_CHECKED = 64  # retired topics that a swap considers; loads may still need the oldest
+_MAX_CHECKED = 64  # retired topics that a swap considers; loads may still need the oldest
 _EARLIER_KEPT = 2  # replaced topics of a name, besides the latest
-_DISCARDED = Meta.DISCARDED_DRAFTS.key()
+_DISCARDED_KEY = Meta.DISCARDED_DRAFTS.key()
 _MAX_DISCARDED = 200
 
 
@@ -44,7 +44,7 @@ def earlier_name(row: TopicRow) -> str:
     return replaced_name(visible_name(row.name), row.id)
 
 
-def _find(context: Context, name: str | None, *, retired: bool = False) -> list[tuple[TopicRow, int, int]]:
+def _find_hidden(context: Context, name: str | None, *, retired: bool = False) -> list[tuple[TopicRow, int, int]]:
     """The hidden topics of one name or of all, oldest first, with the records and bytes of their closed segments."""
     pattern = "#%" if name is None else f"#%:{name}"
     rows = context.catalog.driver.rows("hidden_topics", pattern=pattern, retired=int(retired))
@@ -53,31 +53,35 @@ def _find(context: Context, name: str | None, *, retired: bool = False) -> list[
 
 def statistics(context: Context, name: str | None) -> dict[str, list[dict[str, Any]]]:
     """The entries `hidden` and `retired` of `Store.stats`. Shared bytes are also counted for a newer topic."""
-    found = _find(context, name, retired=True)
+    hidden_topics = _find_hidden(context, name, retired=True)
     retired_ids = retired(context)
-    names = {visible_name(row.name) for row, _, _ in found}
-    current = [row.id for row in context.catalog.topics(names)] if names else []
-    newest_first = sorted((row for row, _, _ in found), key=lambda row: (row.id in retired_ids, -row.created_at))
-    shared = context.storage.copier.shared_bytes([*current, *(row.id for row in newest_first)])
-    drafts = [row.id for row, _, _ in found if not is_replaced(row.name)]
-    used = context.storage.topics.used_bytes(drafts) if drafts else {}
-    hidden = []
+    names = {visible_name(row.name) for row, _, _ in hidden_topics}
+    current_ids = [row.id for row in context.catalog.topics(names)] if names else []
+    newest_first = sorted(
+        (row for row, _, _ in hidden_topics), key=lambda row: (row.id in retired_ids, -row.created_at)
+    )
+    shared_bytes = context.storage.copier.shared_bytes([*current_ids, *(row.id for row in newest_first)])
+    draft_ids = [row.id for row, _, _ in hidden_topics if not is_replaced(row.name)]
+    used_bytes = context.storage.topics.used_bytes(draft_ids) if draft_ids else {}
+    reports = []
     totals = dict[str, dict[str, Any]]()
-    for row, _, closed_bytes in found:
+    for row, _, closed_bytes in hidden_topics:
         topic = visible_name(row.name)
-        size = max(closed_bytes, used.get(row.id, 0))
-        sizes = {"bytes": size, "shared_bytes": min(size, shared[row.id])}
-        sizes |= _own_tiers(context, row, size - sizes["shared_bytes"])
+        size = max(closed_bytes, used_bytes.get(row.id, 0))
+        sizes = {"bytes": size, "shared_bytes": min(size, shared_bytes[row.id])}
+        sizes |= _unshared_bytes_by_tier(context, row, size - sizes["shared_bytes"])
         if row.id in retired_ids:
             total = totals.setdefault(topic, {"topic": topic})
             total |= {key: total.get(key, 0) + value for key, value in ({"count": 1} | sizes).items()}
         else:
             kind = "replaced" if is_replaced(row.name) else "draft"
-            hidden.append({"topic": topic, "kind": kind, "name": row.name, "id": row.id, "at": _hidden_at(row)} | sizes)
-    return {"hidden": hidden, "retired": list(totals.values())}
+            reports.append(
+                {"topic": topic, "kind": kind, "name": row.name, "id": row.id, "at": _hidden_at(row)} | sizes
+            )
+    return {"hidden": reports, "retired": list(totals.values())}
 
 
-def _own_tiers(context: Context, row: TopicRow, own_bytes: int) -> dict[str, int]:
+def _unshared_bytes_by_tier(context: Context, row: TopicRow, own_bytes: int) -> dict[str, int]:
     """Where the bytes are that a hidden topic shares with no other. A shared store's count as objects."""
     if context.cluster is not None:
         return {"local_bytes": 0, "cold_bytes": own_bytes}
@@ -90,27 +94,29 @@ def _own_tiers(context: Context, row: TopicRow, own_bytes: int) -> dict[str, int
 
 def describe(context: Context, name: str) -> dict[str, Any]:
     """The entries `replaced`, `replaced_earlier` and `drafts` of `Topic.describe`, if it has them."""
-    found = _find(context, name)
+    hidden_topics = _find_hidden(context, name)
     entries: dict[str, Any] = {}
-    if not all(is_replaced(row.name) for row, _, _ in found):
+    if not all(is_replaced(row.name) for row, _, _ in hidden_topics):
         entries["drafts"] = [report for report in statistics(context, name)["hidden"] if report["kind"] == "draft"]
-    for row, records, size in sorted(found, key=lambda entry: -_hidden_at(entry[0])):
-        at = _hidden_at(row)
-        kept = {"id": row.id, "at": at, "kept_until": at + KEPT_US, "records": records, "bytes": size}
+    for row, records, size in sorted(hidden_topics, key=lambda entry: -_hidden_at(entry[0])):
+        hidden_at = _hidden_at(row)
+        report = {"id": row.id, "at": hidden_at, "kept_until": hidden_at + KEPT_US, "records": records, "bytes": size}
         if row.name == replaced_name(name):
-            entries["replaced"] = kept
+            entries["replaced"] = report
         elif is_replaced(row.name):
-            entries.setdefault("replaced_earlier", []).append(kept)
+            entries.setdefault("replaced_earlier", []).append(report)
     return entries
 
 
 def replaced(context: Context, name: str | None) -> list[TopicRow]:
-    return [row for row, _, _ in _find(context, name) if is_replaced(row.name)]
+    return [row for row, _, _ in _find_hidden(context, name) if is_replaced(row.name)]
 
 
 def retired(context: Context, count: int = MAX_OFFSET) -> dict[str, int]:
     """When the first `count` retired topics were retired, by ID."""
-    return {topic_id: int(at) for topic_id, at in context.catalog.driver.rows("retired_topics", count=count)}
+    return {
+        topic_id: int(retired_at) for topic_id, retired_at in context.catalog.driver.rows("retired_topics", count=count)
+    }
 
 
 def _retire(context: Context, row: TopicRow) -> None:
@@ -120,12 +126,16 @@ def _retire(context: Context, row: TopicRow) -> None:
 
 def after_swap(context: Context, name: str) -> None:
     """Retires the surplus of a name. It deletes more retired topics than it adds, in case nothing runs maintenance."""
-    if rows := _surplus(context, name, context.now_us()):
+    if rows := _find_surplus_topics(context, name, context.now_us()):
         for row in rows:
             _retire(context, row)
-        due = (topic_id for topic_id, at in retired(context, _CHECKED).items() if context.now_us() - at >= GRACE_US)
-        deleted = (topic_id for topic_id in due if delete_retired(context, topic_id))
-        list(itertools.islice(deleted, len(rows) + 1))
+        due_ids = (
+            topic_id
+            for topic_id, retired_at in retired(context, _MAX_CHECKED).items()
+            if context.now_us() - retired_at >= GRACE_US
+        )
+        deleted_ids = (topic_id for topic_id in due_ids if delete_retired(context, topic_id))
+        list(itertools.islice(deleted_ids, len(rows) + 1))
 
 
 def delete_retired(context: Context, topic_id: str) -> bool:
@@ -144,30 +154,36 @@ def _is_needed_by_a_load(context: Context, row: TopicRow) -> bool:
     """A load compares the rows that it replaces with those of the topic that it started from."""
     if context.now_us() - _hidden_at(row) >= KEPT_US:  # the load has probably been killed
         return False
-    drafts = [draft for draft, _, _ in _find(context, visible_name(row.name)) if draft.swap.mode in (CORRECT, HOLD)]
+    drafts = [
+        draft for draft, _, _ in _find_hidden(context, visible_name(row.name)) if draft.swap.mode in (CORRECT, HOLD)
+    ]
     periods = row.swap.current_during
     return any(start <= draft.created_at < end + _PLANNING_US for draft in drafts for start, end in periods)
 
 
-def _surplus(context: Context, name: str, now: int) -> list[TopicRow]:
+def _find_surplus_topics(context: Context, name: str, now: int) -> list[TopicRow]:
     """Returns the earlier replaced topics beyond the limit.
 
     Those that were current for longest are kept, because a faulty job replaces a topic many times in a row. One that a
     revert has copied comes last, since its copy has the same past.
     """
     rows = replaced(context, name)
-    origin = next((row.origin for row in rows if row.name == replaced_name(name)), None)
-    earlier = [row for row in rows if row.name == earlier_name(row)]
-    usable = [row for row in earlier if row.origin == origin and _current_us(row) and now - _hidden_at(row) < KEPT_US]
-    usable.sort(key=_current_us, reverse=True)
-    if len(usable) > _EARLIER_KEPT:
-        others = [*rows, *filter(None, [context.catalog.topic(name)])]
-        usable.sort(key=lambda row: any(other.swap.original(row.id) for other in others))
-    kept = usable[:_EARLIER_KEPT]
-    return [row for row in earlier if row not in kept]
+    table_id = next((row.origin for row in rows if row.name == replaced_name(name)), None)
+    earlier_topics = [row for row in rows if row.name == earlier_name(row)]
+    usable_topics = [
+        row
+        for row in earlier_topics
+        if row.origin == table_id and _time_as_current_us(row) and now - _hidden_at(row) < KEPT_US
+    ]
+    usable_topics.sort(key=_time_as_current_us, reverse=True)
+    if len(usable_topics) > _EARLIER_KEPT:
+        possible_copies = [*rows, *filter(None, [context.catalog.topic(name)])]
+        usable_topics.sort(key=lambda row: any(other.swap.original(row.id) for other in possible_copies))
+    retained_topics = usable_topics[:_EARLIER_KEPT]
+    return [row for row in earlier_topics if row not in retained_topics]
 
 
-def _current_us(row: TopicRow) -> int:
+def _time_as_current_us(row: TopicRow) -> int:
     return sum(end - start for start, end in row.swap.current_during)
 
 
@@ -177,10 +193,10 @@ def _hidden_at(row: TopicRow) -> int:
 
 def erase(context: Context, name: str, only: Callable[[TopicRow], object] = bool) -> bool:
     """Deletes the drafts and replaced topics of a name, and returns whether there were any."""
-    rows = [row for row, _, _ in _find(context, name, retired=True) if only(row)]
-    if drafts := [row.name.split(":")[1] for row in rows if row.name.startswith(DRAFT)]:
-        earlier = (context.catalog.meta(_DISCARDED) or "").split()
-        context.catalog.set_meta(_DISCARDED, " ".join([*earlier, *drafts][-_MAX_DISCARDED:]))
+    rows = [row for row, _, _ in _find_hidden(context, name, retired=True) if only(row)]
+    if draft_ids := [row.name.split(":")[1] for row in rows if row.name.startswith(DRAFT)]:
+        earlier_ids = (context.catalog.meta(_DISCARDED_KEY) or "").split()
+        context.catalog.set_meta(_DISCARDED_KEY, " ".join([*earlier_ids, *draft_ids][-_MAX_DISCARDED:]))
     for row in rows:
         with contextlib.suppress(TopicDeleted):  # also if it has been swapped in meanwhile
             topics.delete(context, row)
@@ -192,7 +208,7 @@ def find_unless_discarded(context: Context, name: str) -> TopicRow | None:
     try:
         return topics.find(context, name)
     except TopicNotFound:
-        if name.startswith(DRAFT) and name.split(":")[1] in (context.catalog.meta(_DISCARDED) or ""):
+        if name.startswith(DRAFT) and name.split(":")[1] in (context.catalog.meta(_DISCARDED_KEY) or ""):
             return None
         raise
 
@@ -222,19 +238,23 @@ def delete_with_topic(context: Context, name: str) -> None:
 def erase_after_rename(context: Context, old_name: str, renamed: TopicRow) -> None:
     """Deletes the drafts and retired topics that a topic has left under its old name, where an erasure would miss them."""
 
-    def is_left(row: TopicRow) -> bool:
+    def is_left_behind(row: TopicRow) -> bool:
         if is_replaced(row.name):
             return row.origin == renamed.origin and row.named_at < renamed.named_at
         return bool(row.swap.replaces) and row.created_at <= renamed.named_at
 
-    erase(context, old_name, is_left)
+    erase(context, old_name, is_left_behind)
 
 
 def reap(context: Context, row: TopicRow, now: int) -> None:
     """Deletes a hidden topic if it was replaced, or abandoned as a draft, long enough ago."""
     if is_replaced(row.name):
         is_due = now - _hidden_at(row) >= KEPT_US
-        if not is_due and row.name == earlier_name(row) and row in _surplus(context, visible_name(row.name), now):
+        if (
+            not is_due
+            and row.name == earlier_name(row)
+            and row in _find_surplus_topics(context, visible_name(row.name), now)
+        ):
             _retire(context, row)
     else:
         is_due = (

@@ -16,27 +16,27 @@ from jjq.history.swap_record import SwapRecord
 from jjq.model import PartitionOffsets, TopicRow
 from jjq.scans.history import emptied_at, first_starts, table_starts, visible_from
 
-_ORIGINALS = 4  # a topic that is reverted again and again is a copy of a copy
+_MAX_ORIGINALS = 4  # a topic that is reverted again and again is a copy of a copy
 
 
 def inherit(
     tx: Statements,
     source: TopicRow,
-    before: Sequence[PartitionOffsets],
+    source_offsets: Sequence[PartitionOffsets],
     copy: TopicRow,
-    after: Sequence[PartitionOffsets],
+    copy_offsets: Sequence[PartitionOffsets],
 ) -> SwapRecord:
     """Copies the catalog's history of `source`, and returns the copy's record. The offsets are those of the two topics."""
     bases = [snapshot for snapshot, is_usable in snapshot_rows(tx, source.id) if is_usable and snapshot.is_base]
-    starts = table_starts(before, bases)
+    start_offsets = table_starts(source_offsets, bases)
     original = Original(
         id=source.id,
-        starts=[bounds.start for bounds in before],
-        lineages=[bounds.lineage for bounds in before],
-        removed=sum(starts.values()),
+        starts=[bounds.start for bounds in source_offsets],
+        lineages=[bounds.lineage for bounds in source_offsets],
+        removed=sum(start_offsets.values()),
         emptied_at=last_emptied(source),
-        shifts=[new.end - old.end for old, new in zip(before, after, strict=True)],
-        copy_lineages=[bounds.lineage for bounds in after],
+        shifts=[new.end - old.end for old, new in zip(source_offsets, copy_offsets, strict=True)],
+        copy_lineages=[bounds.lineage for bounds in copy_offsets],
     )
     _copy_commit_times(tx, original, copy)
     _copy_feed_versions(tx, source, original, copy)
@@ -44,33 +44,33 @@ def inherit(
     record = copy.swap._replace(base_until=base_until)
 
     is_read_by_key = bool(source.config.get("key")) or source.config.get("cleanup_policy") == "compact"
-    if is_read_by_key and any(start > emptied_at(source, partition) for partition, start in starts.items()):
+    if is_read_by_key and any(start > emptied_at(source, partition) for partition, start in start_offsets.items()):
         return record  # the earlier tables lack keys, which the copy cannot report
 
     complete_from = visible_from(source)
     if is_read_by_key:
         if has_commit_times(source.config):
             complete_from = max(complete_from, base_until, original.emptied_at)
-    elif any(bounds.start for bounds in after):
+    elif any(bounds.start for bounds in copy_offsets):
         tx.run("drop_removal_time", topic_id=copy.id)
-        record_removal(tx, copy.id, _last_removal(tx, original, copy.named_at))
+        record_removal(tx, copy.id, _last_removal_time(tx, original, copy.named_at))
     else:  # the catalog has no time of removal for a topic that starts at 0
-        complete_from = max(complete_from, _last_removal(tx, original, copy.named_at))
+        complete_from = max(complete_from, _last_removal_time(tx, original, copy.named_at))
     periods = [[max(start, complete_from), end] for start, end in source.swap.current_during if complete_from < end]
     if periods:
         record = record._replace(current_during=periods, history_from=periods[0][0])
-    return record._replace(copy_of=[found._asdict() for found in _originals(source, original)])
+    return record._replace(copy_of=[ancestor._asdict() for ancestor in _list_originals(source, original)])
 
 
-def _originals(source: TopicRow, original: Original) -> list[Original]:
+def _list_originals(source: TopicRow, original: Original) -> list[Original]:
     """Lists the source after the topics of which it is still a complete copy."""
     if original.emptied_at or original.removed > sum(first_starts(source)):
         return [original]
-    earlier = (Original.load(stored).through(original) for stored in source.swap.copy_of)
-    return [*filter(None, earlier), original][-_ORIGINALS:]
+    ancestors = (Original.load(stored).through(original) for stored in source.swap.copy_of)
+    return [*filter(None, ancestors), original][-_MAX_ORIGINALS:]
 
 
-def _last_removal(tx: Statements, original: Original, now: int) -> int:
+def _last_removal_time(tx: Statements, original: Original, now: int) -> int:
     """Returns when the original last lost its oldest records, or 0. An unrecorded removal counts as happening now."""
     removed, removed_at = tx.row("removal_time", topic_id=original.id) or (0, 0)
     return int(removed_at) if removed == sum(original.starts) else now
@@ -79,8 +79,10 @@ def _last_removal(tx: Statements, original: Original, now: int) -> int:
 def _copy_commit_times(tx: Statements, original: Original, copy: TopicRow) -> None:
     """Replaces the times of the commits that filled the copy."""
     commits = []
-    for committed_at, delay, stored in tx.rows("topic_commit_times", topic_id=original.id):
-        offsets = {name: original.offset_in_copy(int(name), offset) for name, offset in json.loads(stored).items()}
+    for committed_at, delay, offsets_json in tx.rows("topic_commit_times", topic_id=original.id):
+        offsets = {
+            name: original.offset_in_copy(int(name), offset) for name, offset in json.loads(offsets_json).items()
+        }
         commits.append(
             {"topic_id": copy.id, "committed_at": committed_at, "delay": delay, "offsets": json.dumps(offsets)}
         )
@@ -94,10 +96,12 @@ def _copy_feed_versions(tx: Statements, source: TopicRow, original: Original, co
     for version in feed_versions.after(tx, source, -1, MAX_OFFSET):
         if version.lineages != original.lineages[: len(version.lineages)]:
             return
-        ends = version.ends + [0] * (source.partitions - len(version.ends))
+        end_offsets = version.ends + [0] * (source.partitions - len(version.ends))
         values = version._asdict()
         values["topic_id"] = copy.id
-        values["ends"] = json.dumps([original.offset_in_copy(partition, end) for partition, end in enumerate(ends)])
+        values["ends"] = json.dumps(
+            [original.offset_in_copy(partition, end) for partition, end in enumerate(end_offsets)]
+        )
         values["lineages"] = json.dumps(original.copy_lineages)
         versions.append(values)
     tx.run_many("add_copied_feed_version", versions)

@@ -21,23 +21,27 @@ def after_swap(tx: Statements, old: TopicRow, new: TopicRow, change: Change | No
     is_copy = change is not None and (change.removed is not None or change.operation in ("restore", "revert"))
     if not is_copy or not (config.retention_segments or config.retention_bytes):
         return new
-    before = _segments(tx, old)
-    after = _segments(tx, new)
-    old_rows, new_rows = (sum(segment.rows for own in side.values() for segment in own) for side in (before, after))
-    ends = list[list[int]]()
+    old_segments = _read_closed_segments(tx, old)
+    new_segments = _read_closed_segments(tx, new)
+    old_rows, new_rows = (
+        sum(segment.rows for segments in side.values() for segment in segments) for side in (old_segments, new_segments)
+    )
+    early_ends = list[list[int]]()
     weights = list[list[int | None]]()
-    for partition, segments in after.items():
-        inherited = inherit(before.get(partition, []), weighting(old, partition), segments, config, new_rows - old_rows)
-        ends += [[partition, end] for end in sorted(inherited.closed_early)]
-        weights += [[partition, *weight] for weight in inherited.weights]
-    return replace(new, config=new.config | {CLOSED_EARLY: ends, WEIGHTS: weights})
+    for partition, segments in new_segments.items():
+        new_weighting = inherit(
+            old_segments.get(partition, []), weighting(old, partition), segments, config, new_rows - old_rows
+        )
+        early_ends += [[partition, end] for end in sorted(new_weighting.closed_early)]
+        weights += [[partition, *weight] for weight in new_weighting.weights]
+    return replace(new, config=new.config | {CLOSED_EARLY: early_ends, WEIGHTS: weights})
 
 
-def _segments(tx: Statements, topic: TopicRow) -> dict[int, list[Segment]]:
-    found: dict[int, list[Segment]] = {}
+def _read_closed_segments(tx: Statements, topic: TopicRow) -> dict[int, list[Segment]]:
+    segments_by_partition: dict[int, list[Segment]] = {}
     for partition, *row in tx.rows("closed_segments", topic_id=topic.id):
-        found.setdefault(partition, []).append(Segment(*row))
-    return found
+        segments_by_partition.setdefault(partition, []).append(Segment(*row))
+    return segments_by_partition
 
 
 def may_expire(topics: list[TopicRow]) -> list[TopicRow]:
@@ -45,12 +49,12 @@ def may_expire(topics: list[TopicRow]) -> list[TopicRow]:
 
     A draft lacks the consumers that retention waits for, and a replaced topic lacks later changes of the limits.
     """
-    current = {topic.origin: topic for topic in topics if not is_hidden(topic.name)}
+    current_topics = {topic.origin: topic for topic in topics if not is_hidden(topic.name)}
 
     def is_exempt(topic: TopicRow) -> bool:
         if topic.name.startswith(DRAFT):
             # A rebuilt table may be copied, which would forget its missing keys and the deletes in its base.
             return bool(topic.swap.replaces and (topic.config.get("key") or not topic.swap.pipes))
-        return is_replaced(topic.name) and bool(raised_limits(current.get(topic.origin, topic), topic))
+        return is_replaced(topic.name) and bool(raised_limits(current_topics.get(topic.origin, topic), topic))
 
     return [topic for topic in topics if not is_exempt(topic)]

@@ -20,21 +20,23 @@ from jjq.storage.reader import LOST
 def split_at_gaps(context: Context, draft_id: str, records: Records) -> Iterator[Records]:
     """Yields the records between gaps. Once the caller has copied them, it appends the gaps that follow to the draft."""
     ranges = [OffsetRange(partition, 0, end) for partition, (end, _) in records.ends.items()]
-    covered = context.reader(records.topic.id, records.topic.name).source.cover(ranges)
+    coverage = context.reader(records.topic.id, records.topic.name).source.cover(ranges)
     gaps = {}
-    for wanted, (_, segments) in zip(ranges, covered, strict=True):
-        lost = [segment for segment in segments if segment.kind == LOST and segment.base < wanted.end]
-        gaps[wanted.partition] = [replace(segment, end=min(segment.end, wanted.end)) for segment in lost]
+    for offset_range, (_, segments) in zip(ranges, coverage, strict=True):
+        lost_segments = [segment for segment in segments if segment.kind == LOST and segment.base < offset_range.end]
+        gaps[offset_range.partition] = [
+            replace(segment, end=min(segment.end, offset_range.end)) for segment in lost_segments
+        ]
     start_offsets: dict[int, int] = {}
     while any(gaps.values()):
         next_gaps = {partition: remaining.pop(0) for partition, remaining in gaps.items() if remaining}
-        end_places = dict(records.ends)
+        end_positions = dict(records.ends)
         for partition, gap in next_gaps.items():
-            _, lineage = end_places[partition]
-            end_places[partition] = (gap.base, lineage)
-        yield records._replace(starts=start_offsets, ends=end_places)
+            _, lineage = end_positions[partition]
+            end_positions[partition] = (gap.base, lineage)
+        yield records._replace(starts=start_offsets, ends=end_positions)
         _append_gaps(context, draft_id, next_gaps)
-        start_offsets = {partition: end for partition, (end, _) in end_places.items()}
+        start_offsets = {partition: end for partition, (end, _) in end_positions.items()}
         start_offsets |= {partition: gap.end for partition, gap in next_gaps.items()}
     yield records._replace(starts=start_offsets)
 

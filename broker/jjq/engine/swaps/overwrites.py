@@ -15,8 +15,8 @@ from jjq.plans.preconditions import Precondition
 from jjq.scans.history import emptied_at
 from jjq.storage.context import Context
 
-_KEPT = 16  # earlier overwrites are joined into one, which includes the appends between them
-_REPORTED = 100  # partitions in one error, whose size gRPC limits
+_MAX_OVERWRITES = 16  # earlier overwrites are joined into one, which includes the appends between them
+_MAX_REPORTED = 100  # partitions in one error, whose size gRPC limits
 
 Spans = dict[str, list[int]]  # the start, end and lineage, by partition
 
@@ -48,7 +48,7 @@ def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[Sp
         ]
         if spans:
             error = Precondition.NO_OVERLAPPING_OVERWRITE.failed(point.topic)
-            error.details["spans"] = spans[:_REPORTED]
+            error.details["spans"] = spans[:_MAX_REPORTED]
             raise error
     return overwrites
 
@@ -56,7 +56,7 @@ def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[Sp
 def record(tx: Statements, point: OverwritePoint, written: Mapping[int, tuple[int, int]]) -> None:
     """Checks again and adds an overwrite, in the transaction that commits it."""
     overwrites = [*check_compared(tx, point), {str(p): [*span, point.places[p][1]] for p, span in written.items()}]
-    if len(overwrites) > _KEPT:
+    if len(overwrites) > _MAX_OVERWRITES:
         overwrites[:2] = [{p: [0, *span[1:]] for p, span in (overwrites[0] | overwrites[1]).items()}]
     tx.run("set_meta", key=key_of(point), value=json.dumps(overwrites))
 
@@ -71,17 +71,17 @@ class LastLoad(NamedTuple):
 def last_load(context: Context, topic: TopicRow, since: int) -> LastLoad | None:
     """Returns None if the topic has had no load since that time, or since it was last swapped in."""
     driver = context.catalog.driver
-    found = None
+    legacy_load = None
     since = max(since, topic.swap.swapped_at)
     if text := context.catalog.meta(Meta.LAST_LOAD.key(topic.id)):  # as version 0.7.0 recorded it
-        point, rows, at, swapped_at = json.loads(text)
-        if at >= since and swapped_at == topic.swap.swapped_at:
-            found = LastLoad(ReadPoint.from_json(point), rows)
-            since = at
-    [(number,)] = driver.rows("last_load", origin=topic.origin, topic_id=topic.id, since=since)
-    if number is None:
-        return found
-    load, before = versions.find(driver, topic.origin, 2, number)
-    is_gone = before.state.starts < sum(emptied_at(topic, partition) for partition in range(topic.partitions))
-    point = ReadPoint(topic.id, topic.name, before.state.places, -1 if is_gone else last_emptied(topic))
+        point, rows, loaded_at, swapped_at = json.loads(text)
+        if loaded_at >= since and swapped_at == topic.swap.swapped_at:
+            legacy_load = LastLoad(ReadPoint.from_json(point), rows)
+            since = loaded_at
+    [(version_number,)] = driver.rows("last_load", origin=topic.origin, topic_id=topic.id, since=since)
+    if version_number is None:
+        return legacy_load
+    load, previous_version = versions.find(driver, topic.origin, 2, version_number)
+    is_gone = previous_version.state.starts < sum(emptied_at(topic, partition) for partition in range(topic.partitions))
+    point = ReadPoint(topic.id, topic.name, previous_version.state.places, -1 if is_gone else last_emptied(topic))
     return LastLoad(point, load.summary.added)

@@ -30,9 +30,9 @@ from jjq.plans.restoring import Restore
 from jjq.plans.target import WriteStore
 from jjq.storage.context import Context
 
-_COPIES = 6
+_MAX_COPIES = 6
 _GAP_FACTOR = 10  # a copy leaves room for this many times the records that arrived during the earlier attempts
-_LEAST_GAP = 1000
+_MIN_GAP = 1000
 
 
 def revert(
@@ -46,25 +46,28 @@ def revert(
     """See `Store.revert_topic`. `authorize` gets the replaced topic, and may raise."""
     row = context.catalog.topic(name)
     if row and (load := last_load(context, row, context.now_us() - KEPT_US)):
-        correction = _correction(context, open_topic, store, row)
+        correction = _begin_correction(context, open_topic, store, row)
         check_may_change(correction.topic)
-        written = sum(load.before.ends.values()) + load.rows
-        return _Copy(context, correction, load.before, written, force).run()
+        end_sum = sum(load.before.ends.values()) + load.rows
+        return _RevertByCopy(context, correction, load.before, end_sum, force).run()
     if row and continuations.is_marked(context.catalog.driver, row):
-        earlier = context.catalog.topic(replaced_name(name))
-        if earlier is not None:
-            authorize(earlier)
-            correction = _correction(context, open_topic, store, row)
-            point = ReadPoint.of(correction.topic.pinned(earlier.id))
-            return _Copy(context, correction, point, row.swap.written, force).run()
+        earlier_topic = context.catalog.topic(replaced_name(name))
+        if earlier_topic is not None:
+            authorize(earlier_topic)
+            correction = _begin_correction(context, open_topic, store, row)
+            point = ReadPoint.of(correction.topic.pinned(earlier_topic.id))
+            return _RevertByCopy(context, correction, point, row.swap.written, force).run()
 
-    def check(tx: Statements, replaced: TopicRow, current: TopicRow | None) -> None:
-        authorize(replaced)
-        if current is None:
+    def check(tx: Statements, replaced_topic: TopicRow, current_topic: TopicRow | None) -> None:
+        authorize(replaced_topic)
+        if current_topic is None:
             return
-        if not force and sum(bounds.end for bounds in versions.closed_offsets(tx, current.id)) > current.swap.written:
-            raise _gained_records(name)
-        if continuations.is_marked(tx, current):
+        if (
+            not force
+            and sum(bounds.end for bounds in versions.closed_offsets(tx, current_topic.id)) > current_topic.swap.written
+        ):
+            raise _gained_records_error(name)
+        if continuations.is_marked(tx, current_topic):
             raise Precondition.SAME_READERS.failed(name)
 
     try:
@@ -75,32 +78,34 @@ def revert(
     return revert(context, open_topic, store, name, force, authorize)  # the topic has just been marked
 
 
-def _correction(context: Context, open_topic: OpenTopic, store: WriteStore, row: TopicRow) -> Correction:
+def _begin_correction(context: Context, open_topic: OpenTopic, store: WriteStore, row: TopicRow) -> Correction:
     correction = Correction(store, open_topic(context, row))
     if correction.topic.id != row.id:
         raise Precondition.SAME_TOPIC.failed(row.name)
     return correction
 
 
-class _Copy:
+class _RevertByCopy:
     """Replaces a topic with a copy of the state at `point`. Without `force`, its ends must still add up to `written`."""
 
-    def __init__(self, context: Context, correction: Correction, point: ReadPoint, written: int, force: bool) -> None:
+    def __init__(
+        self, context: Context, correction: Correction, point: ReadPoint, max_end_sum: int, force: bool
+    ) -> None:
         self._context = context
         self._store = correction.store
         self._topic = correction.topic
         self._name = correction.topic.name
-        self._read_at = correction.point
-        self._written = written
+        self._read_point = correction.point
+        self._max_end_sum = max_end_sum
         self._force = force
-        self._check_written(sum(correction.point.ends.values()))
+        self._check_no_new_records(sum(correction.point.ends.values()))
         self._restore = Restore(correction, point, is_revert=True)
         self._undoes_load = point.topic_id == correction.topic.id
 
     def run(self) -> TopicRow:
         restore = self._restore
         if restore.forgotten and not (self._force or self._undoes_load):
-            raise _needs_force(restore.forgotten, topic=self._name, forgotten_deletes=restore.forgotten_deletes)
+            raise _needs_force_error(restore.forgotten, topic=self._name, forgotten_deletes=restore.forgotten_deletes)
         if not restore.changes_nothing:
             restore.warn_of_forgotten()
             with losing_as_conflict(self._name):
@@ -110,16 +115,16 @@ class _Copy:
     def _outrun_writers(self) -> None:
         """Repeats the copy at later offsets until it starts after all that the present topic has given out."""
         gap = 0
-        for _ in range(_COPIES - 1):
+        for _ in range(_MAX_COPIES - 1):
             try:
                 return self._copy_and_swap(gap)
             except CommitConflict as error:
                 if not Precondition.SAME_READERS.has_failed(error):
                     raise
-            ends = self._read_at.ends
-            gained = max(bounds.end - ends.get(bounds.partition, 0) for bounds in self._topic.offsets())
-            if gained:
-                gap = max(_LEAST_GAP, gained * _GAP_FACTOR)
+            end_offsets = self._read_point.ends
+            gained_records = max(bounds.end - end_offsets.get(bounds.partition, 0) for bounds in self._topic.offsets())
+            if gained_records:
+                gap = max(_MIN_GAP, gained_records * _GAP_FACTOR)
         return self._copy_and_swap(gap)
 
     def _copy_and_swap(self, gap: int) -> None:
@@ -135,36 +140,38 @@ class _Copy:
                 self._context,
                 [draft],
                 check_unchanged=False,
-                also=lambda tx: self._check(tx, draft),
+                also=lambda tx: self._check_unchanged(tx, draft),
                 label=swap.Label(change),
             )
 
-    def _check(self, tx: Statements, draft: TopicRow) -> None:
+    def _check_unchanged(self, tx: Statements, draft: TopicRow) -> None:
         """Checks the present topic in the swap's transaction. Its trims matter only if it is also the copy's source."""
-        found = tx.row("topic_by_name", name=self._name)
-        current = topic_row(found) if found else None
-        if current is None or current.id != self._read_at.topic_id:
+        row = tx.row("topic_by_name", name=self._name)
+        current_topic = topic_row(row) if row else None
+        if current_topic is None or current_topic.id != self._read_point.topic_id:
             raise Precondition.SAME_TOPIC.failed(self._name)
-        offsets = versions.closed_offsets(tx, current.id)
-        self._check_written(sum(bounds.end for bounds in offsets))
-        seen = SwapState.seen_by(draft.swap)
-        assert seen is not None
-        seen = seen._replace(records=None, removed=seen.removed if self._undoes_load else None)
-        check_state(self._name, seen, SwapState.of(current, offsets))
+        offsets = versions.closed_offsets(tx, current_topic.id)
+        self._check_no_new_records(sum(bounds.end for bounds in offsets))
+        expected_state = SwapState.seen_by(draft.swap)
+        assert expected_state is not None
+        expected_state = expected_state._replace(
+            records=None, removed=expected_state.removed if self._undoes_load else None
+        )
+        check_state(self._name, expected_state, SwapState.of(current_topic, offsets))
 
-    def _check_written(self, written: int) -> None:
-        if written > self._written and not self._force:
-            raise _gained_records(self._name)
+    def _check_no_new_records(self, end_sum: int) -> None:
+        if end_sum > self._max_end_sum and not self._force:
+            raise _gained_records_error(self._name)
 
 
-def _gained_records(name: str) -> CommitConflict:
-    return _needs_force(
+def _gained_records_error(name: str) -> CommitConflict:
+    return _needs_force_error(
         f"topic {name!r} has gained records since it was overwritten or swapped in, and the earlier topic lacks them",
         topic=name,
     )
 
 
-def _needs_force(message: str, **details: Any) -> CommitConflict:
+def _needs_force_error(message: str, **details: Any) -> CommitConflict:
     hint = Hint(
         "pass force=True to revert anyway", cli="add --force to revert anyway", http="add force=true to revert anyway"
     )

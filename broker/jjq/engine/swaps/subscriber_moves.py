@@ -22,20 +22,22 @@ def set_following(catalog: Catalog, topic_id: str, name: str, follows: bool) -> 
         catalog.driver.run("set_meta" if follows else "drop_meta", durable=True, key=key, value="1")
 
 
-def move(tx: Statements, name: str, before: TopicRow, topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> str:
+def move(tx: Statements, name: str, old_topic: TopicRow, topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> str:
     """Moves a subscriber to a new topic, and returns its old ID. Its open handles cannot move it back.
 
     It keeps its lag if the topic keeps the offsets, and otherwise goes to the ends.
     """
-    old = SubscriberRow(*tx.rows("subscriber", name=name)[0])
-    new = dataclasses.replace(old, id=uuid.uuid4().hex, topic_id=topic.id)
-    places = {at.partition: (at.end, at.lineage) for at in offsets}
-    if topic.keeps_offsets_of(before.id):
-        for partition, offset, lineage in tx.rows("cursors", subscriber_id=old.id):
-            places[partition] = translate(topic, before.id, partition, offset).offset, lineage
-    drop_subscriber(tx, old.id)
-    tx.run("add_subscriber", **dataclasses.asdict(new))
-    tx.run("set_meta", key=Meta.FOLLOWS.key(new.id), value="1")
-    cursors = ({"partition": p, "next_offset": offset, "lineage": lineage} for p, (offset, lineage) in places.items())
-    tx.run_many("set_cursor", [{"subscriber_id": new.id, **cursor} for cursor in cursors])
-    return old.id
+    old_row = SubscriberRow(*tx.rows("subscriber", name=name)[0])
+    new_row = dataclasses.replace(old_row, id=uuid.uuid4().hex, topic_id=topic.id)
+    positions = {bounds.partition: (bounds.end, bounds.lineage) for bounds in offsets}
+    if topic.keeps_offsets_of(old_topic.id):
+        for partition, offset, lineage in tx.rows("cursors", subscriber_id=old_row.id):
+            positions[partition] = translate(topic, old_topic.id, partition, offset).offset, lineage
+    drop_subscriber(tx, old_row.id)
+    tx.run("add_subscriber", **dataclasses.asdict(new_row))
+    tx.run("set_meta", key=Meta.FOLLOWS.key(new_row.id), value="1")
+    cursors = (
+        {"partition": p, "next_offset": offset, "lineage": lineage} for p, (offset, lineage) in positions.items()
+    )
+    tx.run_many("set_cursor", [{"subscriber_id": new_row.id, **cursor} for cursor in cursors])
+    return old_row.id

@@ -19,8 +19,8 @@ def begin(
     lineage = max(bounds.lineage for bounds in offsets)
     if not lineage and issued_s < now_s:
         return new, offsets
-    number = max(lineage + 1, issued_s, now_s - 1)
-    tx.run("add_topic_lineage", topic_id=new.id, number=number)
-    tx.run("set_topic_lineage", topic_id=new.id, number=number)
-    config = new.config | {SWAP: new.swap._replace(first_epoch_s=epoch_s(new.created_at, number)).stored()}
-    return replace(new, config=config), [replace(bounds, lineage=number) for bounds in offsets]
+    new_lineage = max(lineage + 1, issued_s, now_s - 1)
+    tx.run("add_topic_lineage", topic_id=new.id, number=new_lineage)
+    tx.run("set_topic_lineage", topic_id=new.id, number=new_lineage)
+    config = new.config | {SWAP: new.swap._replace(first_epoch_s=epoch_s(new.created_at, new_lineage)).stored()}
+    return replace(new, config=config), [replace(bounds, lineage=new_lineage) for bounds in offsets]

@@ -75,11 +75,11 @@ from jjq.storage.context import Context
 
 _LATER_PERIODS = 15  # recorded after the first period in which a topic was current; each revert or rename adds one
 _COPY_OF_REPLACED = Change("revert")  # the revert of a load also counts its removed rows
-_UNDOING = "restore", "revert"
+_UNDO_OPERATIONS = "restore", "revert"
 _log = logging.getLogger("jjq.topic")
 
-_Offsets = Callable[[str], list[PartitionOffsets]]  # of a locked topic, by its ID
-Plan = Callable[[Statements, Mapping[str, TopicRow], _Offsets], Mapping[str, str]]
+_OffsetsOf = Callable[[str], list[PartitionOffsets]]  # of a locked topic, by its ID
+Plan = Callable[[Statements, Mapping[str, TopicRow], _OffsetsOf], Mapping[str, str]]
 
 
 class Label(NamedTuple):
@@ -104,35 +104,37 @@ def draft(
 
     The replacement of a marked topic starts `gap` offsets after that topic's ends.
     """
-    old = context.catalog.topic(name)
+    old_topic = context.catalog.topic(name)
     defaults = None
     state = SwapRecord(mode=mode, pipes=list(pipes))
-    _check_lasting(name, settings, *([old.config] if old else []))
+    _check_not_ephemeral(name, settings, *([old_topic.config] if old_topic else []))
     offsets: list[PartitionOffsets] = []
-    if old is not None:
+    if old_topic is not None:
         if mode == "create":
-            raise _exists(name)
+            raise _exists_error(name)
         if mode == CORRECT and schema == HOLD_SCHEMA:
             state = state._replace(mode=HOLD)
         elif mode == CORRECT:
-            if has_consumers(context, old):
+            if has_consumers(context, old_topic):
                 state = state._replace(keeps_offsets=True)
-            elif continuations.is_marked(context.catalog.driver, old):
+            elif continuations.is_marked(context.catalog.driver, old_topic):
                 state = state._replace(keeps_offsets=True, is_only_marked=True)
         else:
             check_unused(context, name, pipes=pipes)
-        context.metadata(old.id).drafted_version = old.schema_version  # older handles must copy every column too
-        offsets = context.reader(old.id, name).source.offsets(range(old.partitions))
-        state = SwapState.of(old, offsets).added_to(state)
+        context.metadata(
+            old_topic.id
+        ).drafted_version = old_topic.schema_version  # older handles must copy every column too
+        offsets = context.reader(old_topic.id, name).source.offsets(range(old_topic.partitions))
+        state = SwapState.of(old_topic, offsets).added_to(state)
         if mode == "overwrite" or (mode == CORRECT and schema is None):
-            defaults = TopicConfig.from_dict(old.config)
-            partitions = partitions or old.partitions
-            if schema is None and old.schema is not None:
-                schema = without_deleted(old.schema) if defaults.key else old.schema
-    stored = {SWAP: state.stored()}
+            defaults = TopicConfig.from_dict(old_topic.config)
+            partitions = partitions or old_topic.partitions
+            if schema is None and old_topic.schema is not None:
+                schema = without_deleted(old_topic.schema) if defaults.key else old_topic.schema
+    stored_state = {SWAP: state.stored()}
     # Requests and staged files name a schema version, and must stay valid in a successor.
-    version = old.schema_version if old and defaults and mode == CORRECT else 1
-    new = topics.create(
+    version = old_topic.schema_version if old_topic and defaults and mode == CORRECT else 1
+    draft_row = topics.create(
         context,
         hidden_topics.draft_name(name),
         partitions,
@@ -140,15 +142,17 @@ def draft(
         False,
         settings,
         defaults=defaults,
-        stored=stored,
+        stored=stored_state,
         schema_version=version,
-        topic_id=successor_id(old.swap.continuation) if old and mode == CORRECT else None,
+        topic_id=successor_id(old_topic.swap.continuation) if old_topic and mode == CORRECT else None,
     )
-    if old and version > 1:
-        context.catalog.driver.run("copy_earlier_schemas", durable=True, old=old.id, new=new.id, version=version)
-    if old and mode != CORRECT and (ends := used_ends(context.catalog.driver, old, offsets)):
-        return start_at(context, new, [end + gap for end in ends])
-    return new
+    if old_topic and version > 1:
+        context.catalog.driver.run(
+            "copy_earlier_schemas", durable=True, old=old_topic.id, new=draft_row.id, version=version
+        )
+    if old_topic and mode != CORRECT and (end_offsets := used_ends(context.catalog.driver, old_topic, offsets)):
+        return start_at(context, draft_row, [end + gap for end in end_offsets])
+    return draft_row
 
 
 def swap(
@@ -164,33 +168,33 @@ def swap(
 ) -> None:
     """Gives the drafts their names in one transaction. `also` runs at its start, and rolls it back by raising."""
 
-    def plan(tx: Statements, found: Mapping[str, TopicRow], offsets: _Offsets) -> dict[str, str]:
+    def plan(tx: Statements, topics_by_name: Mapping[str, TopicRow], offsets_of: _OffsetsOf) -> dict[str, str]:
         if also is not None:
             also(tx)
         moves: dict[str, str] = {}
-        for each in drafts:
-            name = visible_name(each.name)
-            if each.name not in found:
-                raise context.catalog.deleted(each.id)
+        for draft_row in drafts:
+            name = visible_name(draft_row.name)
+            if draft_row.name not in topics_by_name:
+                raise context.catalog.deleted(draft_row.id)
             if handover is not None:
-                handover.check(tx, found[name])
+                handover.check(tx, topics_by_name[name])
             elif check_unchanged:
-                _check_unchanged(offsets, each, found.get(name), expected)
-            if old := found.get(name):
-                if handover is None and reuses_offsets(each, used_ends(tx, old, offsets(old.id))):
+                _check_unchanged(offsets_of, draft_row, topics_by_name.get(name), expected)
+            if old_topic := topics_by_name.get(name):
+                if handover is None and reuses_offsets(draft_row, used_ends(tx, old_topic, offsets_of(old_topic.id))):
                     raise Precondition.SAME_READERS.failed(name)
                 if label is None or label.change != _COPY_OF_REPLACED:
-                    inherit_positions(tx, old.id, each.id)
-            moves |= {each.name: name, name: replaced_name(name)}
+                    inherit_positions(tx, old_topic.id, draft_row.id)
+            moves |= {draft_row.name: name, name: replaced_name(name)}
         return moves
 
-    names = [visible_name(each.name) for each in drafts]
-    for each, name in zip(drafts, names, strict=True) if handover is None else ():
+    names = [visible_name(draft_row.name) for draft_row in drafts]
+    for draft_row, name in zip(drafts, names, strict=True) if handover is None else ():
         sources = context.catalog.topic(name), *hidden_topics.replaced(context, name)  # a restore copies any of them
-        objects.share(context, [old.id for old in sources if old], each.id)
+        objects.share(context, [source.id for source in sources if source], draft_row.id)
     _move(
         context,
-        [*(each.name for each in drafts), *names, *map(replaced_name, names)],
+        [*(draft_row.name for draft_row in drafts), *names, *map(replaced_name, names)],
         plan,
         pipes,
         label or Label(),
@@ -198,24 +202,26 @@ def swap(
     )
 
 
-def _check_unchanged(offsets: _Offsets, new: TopicRow, old: TopicRow | None, expected: TopicOffsets | None) -> None:
-    name = visible_name(new.name)
-    state = new.swap
-    if old is not None and state.mode == "create":
-        raise _exists(name)
-    now = None if old is None else SwapState.of(old, offsets(old.id))
-    check_state(name, SwapState.seen_by(state._replace(mode=None)), now)
+def _check_unchanged(
+    offsets_of: _OffsetsOf, draft_row: TopicRow, old_topic: TopicRow | None, expected: TopicOffsets | None
+) -> None:
+    name = visible_name(draft_row.name)
+    state = draft_row.swap
+    if old_topic is not None and state.mode == "create":
+        raise _exists_error(name)
+    current_state = None if old_topic is None else SwapState.of(old_topic, offsets_of(old_topic.id))
+    check_state(name, SwapState.seen_by(state._replace(mode=None)), current_state)
     if expected is not None:
-        seen = SwapState.of(old or new, expected.partitions)
+        read_state = SwapState.of(old_topic or draft_row, expected.partitions)
         # A writer that knows only the ends gives 0 for the starts.
-        check_state(name, seen._replace(topic_id=expected.id, removed=seen.removed or None), now)
+        check_state(name, read_state._replace(topic_id=expected.id, removed=read_state.removed or None), current_state)
 
 
-def _written(offsets: Sequence[PartitionOffsets]) -> int:
+def _sum_end_offsets(offsets: Sequence[PartitionOffsets]) -> int:
     return sum(bounds.end for bounds in offsets)
 
 
-class _Repeated(Exception):
+class _RepeatedBatch(Exception):
     """Rolls back a swap whose writer has committed that batch before."""
 
 
@@ -223,115 +229,124 @@ def swap_once(
     context: Context, open_topic: OpenTopic, name: str, expected: TopicOffsets | None, batch: CommitRequest
 ) -> TopicRow:
     """See `Store.swap_topic`."""
-    new = draft_to_swap(context, name)
-    if not (batch.staged or new.swap.copied):
-        return _swap_once(context, new, expected, batch)
-    with _discarding_on_error(context, new):  # or a retry would add the rows again
-        given = batch.staged
+    draft_row = draft_to_swap(context, name)
+    if not (batch.staged or draft_row.swap.copied):
+        return _swap_once(context, draft_row, expected, batch)
+    with _discarding_on_error(context, draft_row):  # or a retry would add the rows again
+        staged_files = batch.staged
         batch = batch._replace(staged=())
-        files = staged_for(context, new, given)
-        if not new.swap.copied:
-            context.sink.discard([file for file in given if file not in files])
+        files = staged_for(context, draft_row, staged_files)
+        if not draft_row.swap.copied:
+            context.sink.discard([file for file in staged_files if file not in files])
             staging.commit(context, CommitRequest(files))
-            return _swap_once(context, new, expected, batch)
-        unused = [*files, *(file for file in given if file not in files)]
+            return _swap_once(context, draft_row, expected, batch)
+        unused_files = [*files, *(file for file in staged_files if file not in files)]
         try:
-            return _swap_once(context, new, expected, batch, Handover(context, open_topic, new, expected, files))
+            return _swap_once(
+                context, draft_row, expected, batch, Handover(context, open_topic, draft_row, expected, files)
+            )
         except CommitConflict as error:
             if may_copy_again(error):
-                unused = [file for file in files if file not in given]
+                unused_files = [file for file in files if file not in staged_files]
             raise
         finally:
             with contextlib.suppress(JjqError):
-                context.sink.discard(unused)  # unless they were committed
+                context.sink.discard(unused_files)  # unless they were committed
 
 
 def _swap_once(
     context: Context,
-    new: TopicRow,
+    draft_row: TopicRow,
     expected: TopicOffsets | None,
     batch: CommitRequest,
     handover: Handover | None = None,
 ) -> TopicRow:
-    name = new.name
+    name = draft_row.name
     writer = batch.writer
 
-    def record(tx: Statements) -> None:
+    def record_batch(tx: Statements) -> None:
         if writer is not None:
             if known_batch(tx, *writer) is not None:
-                raise _Repeated
-            spans = {bounds.partition: (bounds.start, bounds.end) for bounds in versions.closed_offsets(tx, new.id)}
+                raise _RepeatedBatch
+            ranges = {
+                bounds.partition: (bounds.start, bounds.end) for bounds in versions.closed_offsets(tx, draft_row.id)
+            }
             add_batch(
-                tx, writer, {visible_name(name): spans}, batch.run_id, context.now_us(), {visible_name(name): new.id}
+                tx,
+                writer,
+                {visible_name(name): ranges},
+                batch.run_id,
+                context.now_us(),
+                {visible_name(name): draft_row.id},
             )
 
     try:
         if handover is not None:
             if writer is not None and known_batch(context.catalog.driver, *writer) is not None:
-                raise _Repeated
+                raise _RepeatedBatch
             handover.prepare()
         label = Label(batch.change, writer[0] if writer else None)
-        swap(context, [new], expected=expected, also=record, label=label, handover=handover)
-    except _Repeated:
-        if (repeated := find_repeat(context, batch)) is None:  # the writer has just been reset
-            return _swap_once(context, new, expected, batch, handover)
-        check_swap_in_effect(context, batch, repeated, visible_name(name))
-        topics.delete(context, new)
+        swap(context, [draft_row], expected=expected, also=record_batch, label=label, handover=handover)
+    except _RepeatedBatch:
+        if (earlier_commit := find_repeat(context, batch)) is None:  # the writer has just been reset
+            return _swap_once(context, draft_row, expected, batch, handover)
+        check_swap_in_effect(context, batch, earlier_commit, visible_name(name))
+        topics.delete(context, draft_row)
         return topics.find(context, visible_name(name))
     if handover is not None:
         handover.report()
-    return context.topic_row(new.id)
+    return context.topic_row(draft_row.id)
 
 
 @contextlib.contextmanager
-def _discarding_on_error(context: Context, new: TopicRow) -> Iterator[None]:
+def _discarding_on_error(context: Context, draft_row: TopicRow) -> Iterator[None]:
     """A writer that may repeat its copy still needs the new rows that it staged for the draft, and deletes it later."""
     try:
         yield
     except BaseException as error:
-        if not (new.swap.copied and may_copy_again(error)):
+        if not (draft_row.swap.copied and may_copy_again(error)):
             with contextlib.suppress(JjqError):  # maintenance removes an abandoned draft
-                topics.delete(context, new)
+                topics.delete(context, draft_row)
         raise
 
 
 def swap_back(context: Context, name: str, check: Callable[[Statements, TopicRow, TopicRow | None], None]) -> TopicRow:
     """Gives the replaced topic its name back. `check` gets that topic and the current one, both locked, and may raise."""
-    kept = replaced_name(name)
+    hidden_name = replaced_name(name)
 
-    def plan(tx: Statements, found: Mapping[str, TopicRow], _: _Offsets) -> dict[str, str]:
-        if kept not in found:
+    def plan(tx: Statements, topics_by_name: Mapping[str, TopicRow], _: _OffsetsOf) -> dict[str, str]:
+        if hidden_name not in topics_by_name:
             raise TopicNotFound(f"there is no earlier topic {name!r} to revert to; a replaced topic is kept for a day")
-        check(tx, found[kept], found.get(name))
-        return {kept: name, name: kept}
+        check(tx, topics_by_name[hidden_name], topics_by_name.get(name))
+        return {hidden_name: name, name: hidden_name}
 
-    return _move(context, [name, kept], plan, label=Label(Change("revert")))[name]
+    return _move(context, [name, hidden_name], plan, label=Label(Change("revert")))[name]
 
 
 def rename(context: Context, name: str, new_name: str) -> TopicRow:
     """See `Store.rename_topic`."""
     row = topics.find(context, name)
-    _check_lasting(name, row.config)
-    _check_lasting(new_name)
+    _check_not_ephemeral(name, row.config)
+    _check_not_ephemeral(new_name)
     moves = {name: new_name, replaced_name(name): replaced_name(new_name)}
-    moves |= {earlier_name(old): replaced_name(new_name, old.id) for old in hidden_topics.replaced(context, name)}
+    moves |= {earlier_name(topic): replaced_name(new_name, topic.id) for topic in hidden_topics.replaced(context, name)}
 
-    def plan(_: Statements, found: Mapping[str, TopicRow], _offsets: _Offsets) -> dict[str, str]:
-        if name not in found:
+    def plan(_: Statements, topics_by_name: Mapping[str, TopicRow], _offsets: _OffsetsOf) -> dict[str, str]:
+        if name not in topics_by_name:
             raise context.catalog.deleted(row.id)
-        if new_name in found:
-            raise _exists(new_name)
+        if new_name in topics_by_name:
+            raise _exists_error(new_name)
         return moves
 
-    renamed = _move(context, [*moves, *moves.values()], plan)[new_name]
+    renamed_topic = _move(context, [*moves, *moves.values()], plan)[new_name]
     try:
-        erase_after_rename(context, name, renamed)
+        erase_after_rename(context, name, renamed_topic)
     except JjqError as error:  # the rename has succeeded
         _log.warning("maintenance will delete the drafts of topic %r: %s", name, error)
-    return renamed
+    return renamed_topic
 
 
-class _Stale(Exception):
+class _StaleNames(Exception):
     """A name changed hands before its topic was locked."""
 
 
@@ -353,49 +368,65 @@ def _move(
 
     def attempt() -> list[TopicRow]:
         # During another swap, two of these reads can find the same topic.
-        known = {name: row for name in names if (row := catalog.topic(name))}
-        ids = {name: row.id for name, row in known.items()}
+        topics_to_lock = {name: row for name in names if (row := catalog.topic(name))}
+        locked_ids = {name: row.id for name, row in topics_to_lock.items()}
         with contextlib.ExitStack() as stack:
             if handover is None:
-                _lock(context, stack, known.values())
+                _lock_topics(context, stack, topics_to_lock.values())
             else:  # only its own swap locks a draft together with another topic, so this order is safe
-                _lock(context, stack, [row for row in known.values() if row.id != handover.draft.id])
+                _lock_topics(context, stack, [row for row in topics_to_lock.values() if row.id != handover.draft.id])
                 handover.complete()
-                _lock(context, stack, [handover.draft])
+                _lock_topics(context, stack, [handover.draft])
             with catalog.driver.write(durable=True) as tx:
                 rows = tx.row_each("topic_by_name", [{"name": name} for name in names])
-                found = {row[1]: topic_row(row) for row in rows if row}
-                if {name: row.id for name, row in found.items()} != ids:
-                    raise _Stale
-                offsets = functools.cache(functools.partial(versions.closed_offsets, tx))
-                moves = {old: new for old, new in plan(tx, found, offsets).items() if old in found}
-                for name in moves.values() - found.keys():
+                topics_by_name = {row[1]: topic_row(row) for row in rows if row}
+                if {name: row.id for name, row in topics_by_name.items()} != locked_ids:
+                    raise _StaleNames
+                offsets_of = functools.cache(functools.partial(versions.closed_offsets, tx))
+                moves = {
+                    old_name: new_name
+                    for old_name, new_name in plan(tx, topics_by_name, offsets_of).items()
+                    if old_name in topics_by_name
+                }
+                for name in moves.values() - topics_by_name.keys():
                     check_no_view(tx, name)
-                switching = {
-                    name: _check_unused(tx, found[name], pipes, is_rename=label is None, continues=handover is not None)
+                switching_subscribers = {
+                    name: _check_unused(
+                        tx, topics_by_name[name], pipes, is_rename=label is None, continues=handover is not None
+                    )
                     for name in moves
                 }
-                successors = {new: found[old] for old, new in moves.items()}
+                successors = {new_name: topics_by_name[old_name] for old_name, new_name in moves.items()}
                 for name in (name for name in moves if not is_hidden(name)):
-                    check_committable(tx, found[name], successors.get(name), context.now_us())
-                moves |= {name: earlier_name(found[name]) for name in found.keys() & moves.values() - moves.keys()}
-                renamed = _rename(tx, [(found[old], new) for old, new in moves.items()], offsets, context.now_us())
+                    check_committable(tx, topics_by_name[name], successors.get(name), context.now_us())
+                moves |= {
+                    name: earlier_name(topics_by_name[name])
+                    for name in topics_by_name.keys() & moves.values() - moves.keys()
+                }
+                new_rows = _rename_rows(
+                    tx,
+                    [(topics_by_name[old_name], new_name) for old_name, new_name in moves.items()],
+                    offsets_of,
+                    context.now_us(),
+                )
                 moved_subscribers.clear()
                 for i, source in enumerate(moves):
-                    if not is_hidden(name := renamed[i].name):
-                        renamed[i], ends = _take_name(tx, found[source], renamed[i], found, offsets, label, handover)
-                        for subscriber in switching.get(name, ()):
+                    if not is_hidden(name := new_rows[i].name):
+                        new_rows[i], offsets = _take_name(
+                            tx, topics_by_name[source], new_rows[i], topics_by_name, offsets_of, label, handover
+                        )
+                        for subscriber in switching_subscribers.get(name, ()):
                             moved_subscribers.append(
-                                subscriber_moves.move(tx, subscriber, found[name], renamed[i], ends)
+                                subscriber_moves.move(tx, subscriber, topics_by_name[name], new_rows[i], offsets)
                             )
-                    update_topic(tx, renamed[i])
-                return renamed
+                    update_topic(tx, new_rows[i])
+                return new_rows
 
     context.check_open(write=True)
-    moved = None
-    while moved is None:
-        with contextlib.suppress(_Stale):
-            moved = catalog.retry(attempt)
+    moved_topics = None
+    while moved_topics is None:
+        with contextlib.suppress(_StaleNames):
+            moved_topics = catalog.retry(attempt)
     context.coordinator.notify_topic_list()
     for subscriber_id in moved_subscribers:
         context.coordinator.forget_subscriber(subscriber_id)
@@ -404,29 +435,31 @@ def _move(
             hidden_topics.after_swap(context, name)
         except JjqError as error:  # the swap has succeeded
             _log.warning("maintenance will delete an earlier topic %r: %s", name, error)
-    return {row.name: row for row in moved}
+    return {row.name: row for row in moved_topics}
 
 
-def _lock(context: Context, stack: contextlib.ExitStack, rows: Iterable[TopicRow]) -> None:
-    by_id = {row.id: row for row in rows}
+def _lock_topics(context: Context, stack: contextlib.ExitStack, rows: Iterable[TopicRow]) -> None:
+    topics_by_id = {row.id: row for row in rows}
     try:
-        locks = stack.enter_context(context.storage.topics.lock_all(set(by_id)))
+        locks = stack.enter_context(context.storage.topics.lock_all(set(topics_by_id)))
     except TopicDeleted:
-        raise _Stale from None
+        raise _StaleNames from None
     for topic_id, lock in locks.items():
-        close_early(context, lock, by_id[topic_id])
+        close_early(context, lock, topics_by_id[topic_id])
         stack.enter_context(lock.renaming())
 
 
-def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], offsets: _Offsets, now: int) -> list[TopicRow]:
+def _rename_rows(
+    tx: Statements, moves: Sequence[tuple[TopicRow, str]], offsets_of: _OffsetsOf, now: int
+) -> list[TopicRow]:
     now = max(now, *(row.named_at + 1 for row, _ in moves))  # repair relies on the order, even if the clock steps back
-    renamed = []
+    new_rows = []
     names = {row.id: name for row, name in moves}
     for row, name in moves:
         state = row.swap
         if row.name.startswith(DRAFT):
-            origin = next((old.origin for old, _ in moves if old.name == name), row.id)
-            state = SwapRecord(origin=origin, history_from=now if state.replaces else 0, continues=state.continues)
+            table_id = next((topic.origin for topic, _ in moves if topic.name == name), row.id)
+            state = SwapRecord(origin=table_id, history_from=now if state.replaces else 0, continues=state.continues)
         state = state._replace(at=now, names=names)
         if not is_hidden(name) and state.continues:  # it begins a new series, with the same starts
             series = {"since": now, "earlier": [], "numbered_by": row.id, "kept": 0}
@@ -438,89 +471,106 @@ def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], offsets: _Off
         elif state.swapped_at and not state.current_during:  # an older version replaced it
             state = state._replace(current_during=[[row.created_at, state.swapped_at]])
         if is_hidden(row.name) != is_hidden(name):
-            state = state._replace(swapped_at=now, written=_written(offsets(row.id)), last_visible_as=None)
+            state = state._replace(swapped_at=now, written=_sum_end_offsets(offsets_of(row.id)), last_visible_as=None)
         elif is_replaced(name):
             state = state._replace(last_visible_as=row.last_visible_as)
         created_at = row.created_at if is_hidden(name) else now  # Kafka's clients detect a new topic by this
-        renamed.append(replace(row, name=name, config=row.config | {SWAP: state.stored()}, created_at=created_at))
-    values = [{"id": row.id, "name": row.name, "created_at": row.created_at} for row in renamed]
+        new_rows.append(replace(row, name=name, config=row.config | {SWAP: state.stored()}, created_at=created_at))
+    values = [{"id": row.id, "name": row.name, "created_at": row.created_at} for row in new_rows]
     # Names must be unique after every statement.
-    tx.run_many("rename_topic", [*(each | {"name": f"#{each['id']}"} for each in values), *values])
-    return renamed
+    tx.run_many("rename_topic", [*(parameters | {"name": f"#{parameters['id']}"} for parameters in values), *values])
+    return new_rows
 
 
 def _take_name(
     tx: Statements,
     source: TopicRow,
-    new: TopicRow,
-    found: Mapping[str, TopicRow],
-    offsets: _Offsets,
+    new_topic: TopicRow,
+    topics_by_name: Mapping[str, TopicRow],
+    offsets_of: _OffsetsOf,
     label: Label | None,
     handover: Handover | None,
 ) -> tuple[TopicRow, list[PartitionOffsets]]:
-    """Finishes renaming `source` to `new`. Returns the topic to save, and its offsets.
+    """Finishes renaming `source` to `new_topic`. Returns the topic to save, and its offsets.
 
-    `found` has the topics by their former names.
+    `topics_by_name` has the topics by their former names.
     """
-    given = label.change if label else None
+    labelled_change = label.change if label else None
     was_draft = source.name.startswith(DRAFT)
-    original = found.get(replaced_name(new.name)) if was_draft and given == _COPY_OF_REPLACED else None
-    old = found.get(new.name)
-    if old is not None:
-        new = inherited_retention.after_swap(tx, original or old, new, given, was_draft)
-        new = _noting_changed_settings(old, new)
-        new = inherit_redaction_time(old, new)
-        new = with_former_ends(tx, old, new)
-        new = renames.inherit_names(old, new)
-        is_undo = not was_draft or bool(given and given.operation in _UNDOING)
+    reverted_topic = (
+        topics_by_name.get(replaced_name(new_topic.name))
+        if was_draft and labelled_change == _COPY_OF_REPLACED
+        else None
+    )
+    old_topic = topics_by_name.get(new_topic.name)
+    if old_topic is not None:
+        new_topic = inherited_retention.after_swap(
+            tx, reverted_topic or old_topic, new_topic, labelled_change, was_draft
+        )
+        new_topic = _record_changed_settings(old_topic, new_topic)
+        new_topic = inherit_redaction_time(old_topic, new_topic)
+        new_topic = with_former_ends(tx, old_topic, new_topic)
+        new_topic = renames.inherit_names(old_topic, new_topic)
+        is_undo = not was_draft or bool(labelled_change and labelled_change.operation in _UNDO_OPERATIONS)
         if handover:
-            new = _counting_on(tx, old, new, added=handover.added)
+            new_topic = _continue_push_counts(tx, old_topic, new_topic, added=handover.added)
         elif is_undo:
-            new = _counting_on(tx, old, new, added=(0, 0))
+            new_topic = _continue_push_counts(tx, old_topic, new_topic, added=(0, 0))
         else:
-            new = _counting_on(tx, old, new, added=None)
-    if handover and old:
-        new, ends = handover.commit(tx, old, new)
-        new = backdated.after_swap(source, new, ends, old, offsets(old.id))
+            new_topic = _continue_push_counts(tx, old_topic, new_topic, added=None)
+    if handover and old_topic:
+        new_topic, new_offsets = handover.commit(tx, old_topic, new_topic)
+        new_topic = backdated.after_swap(source, new_topic, new_offsets, old_topic, offsets_of(old_topic.id))
     else:
-        ends = offsets(new.id)
-        new = backdated.after_swap(source, new, ends)
+        new_offsets = offsets_of(new_topic.id)
+        new_topic = backdated.after_swap(source, new_topic, new_offsets)
     if was_draft and source.swap.continues:
-        record_removal(tx, new.id, 0)  # no earlier state of this topic had lower offsets
-    if new.numbered_by == new.id:
-        if old is None:
-            earlier = renames.earlier_use(tx, new.name)
-            issued_s = earlier.epoch_s
+        record_removal(tx, new_topic.id, 0)  # no earlier state of this topic had lower offsets
+    if new_topic.numbered_by == new_topic.id:
+        if old_topic is None:
+            earlier_use = renames.earlier_use(tx, new_topic.name)
+            issued_s = earlier_use.epoch_s
             if label is not None:
-                new = renames.with_earlier_use(new, earlier)
+                new_topic = renames.with_earlier_use(new_topic, earlier_use)
         else:
-            issued_s = last_epoch_s(old.created_at, [bounds.lineage for bounds in offsets(old.id)])
-        new, ends = succession.begin(tx, new, ends, was_draft=was_draft, issued_s=issued_s)
-    if original is not None:
-        new = reverted_copies.take_over(tx, original, new, ends)
-    after = versions.State.of(new, ends)
+            issued_s = last_epoch_s(old_topic.created_at, [bounds.lineage for bounds in offsets_of(old_topic.id)])
+        new_topic, new_offsets = succession.begin(tx, new_topic, new_offsets, was_draft=was_draft, issued_s=issued_s)
+    if reverted_topic is not None:
+        new_topic = reverted_copies.take_over(tx, reverted_topic, new_topic, new_offsets)
+    new_state = versions.State.of(new_topic, new_offsets)
     if label is None:
-        new = renames.record(tx, source, new, versions.State.of(source, offsets(source.id)), after)
+        new_topic = renames.record(tx, source, new_topic, versions.State.of(source, offsets_of(source.id)), new_state)
     else:
-        before = (old, versions.State.of(old, offsets(old.id))) if old else None
+        old_version = (old_topic, versions.State.of(old_topic, offsets_of(old_topic.id))) if old_topic else None
         change = label.change or Change(source.swap.mode or "replace")
-        versions.record_swap(tx, before, (new, after), change, label.writer)
-    return new, ends
+        versions.record_swap(tx, old_version, (new_topic, new_state), change, label.writer)
+    return new_topic, new_offsets
 
 
-def _counting_on(tx: Statements, old: TopicRow, new: TopicRow, added: tuple[int, int] | None) -> TopicRow:
+def _continue_push_counts(
+    tx: Statements, old_topic: TopicRow, new_topic: TopicRow, added: tuple[int, int] | None
+) -> TopicRow:
     """Continues the table's counts of pushed records and bytes. With None, all of the new topic counts as `added`."""
-    own = continuations.pushed_totals(tx, new) if added else (sum(first_starts(new)), 0)
-    parts = old.swap.pushed_before or (0, 0), continuations.pushed_totals(tx, old), added or (0, 0), own
-    before = [earlier + last + more - counted for earlier, last, more, counted in zip(*parts, strict=True)]
-    return replace(new, config=new.config | {SWAP: new.swap._replace(pushed_before=before).stored()})
+    own_totals = continuations.pushed_totals(tx, new_topic) if added else (sum(first_starts(new_topic)), 0)
+    totals = (
+        old_topic.swap.pushed_before or (0, 0),
+        continuations.pushed_totals(tx, old_topic),
+        added or (0, 0),
+        own_totals,
+    )
+    pushed_before = [earlier + last + more - counted for earlier, last, more, counted in zip(*totals, strict=True)]
+    return replace(
+        new_topic, config=new_topic.config | {SWAP: new_topic.swap._replace(pushed_before=pushed_before).stored()}
+    )
 
 
-def _noting_changed_settings(old: TopicRow, new: TopicRow) -> TopicRow:
+def _record_changed_settings(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
     """A restore undoes these changes, but not those of `alter_topic`."""
-    before, after = (TopicConfig.from_dict(row.config).to_dict() for row in (old, new))
-    state = new.swap.after_replacing(old.swap, (name for name in after if before[name] != after[name]))
-    return replace(new, config=new.config | {SWAP: state.stored()})
+    old_settings, new_settings = (TopicConfig.from_dict(row.config).to_dict() for row in (old_topic, new_topic))
+    state = new_topic.swap.after_replacing(
+        old_topic.swap, (name for name in new_settings if old_settings[name] != new_settings[name])
+    )
+    return replace(new_topic, config=new_topic.config | {SWAP: state.stored()})
 
 
 def check_unused(context: Context, name: str, *, pipes: Collection[str] = ()) -> None:
@@ -540,13 +590,13 @@ def _check_unused(
     """Returns the names of the subscribers that switch to a replacement instead of blocking it."""
     if is_hidden(row.name):
         return []
-    found = reads.rows("topic_users", topic_id=row.id, name=row.name)
-    switching = [name for kind, name in found if kind == "switching"]
+    user_rows = reads.rows("topic_users", topic_id=row.id, name=row.name)
+    switching_subscribers = [name for kind, name in user_rows if kind == "switching"]
     if continues:
-        return switching
-    users = [f"{kind} {name!r}" for kind, name in found if kind != "switching"]
-    users += [f"subscriber {name!r}" for name in switching if is_rename]
-    for pipe in (PipeRow(*each) for each in reads.rows("pipes")):
+        return switching_subscribers
+    users = [f"{kind} {name!r}" for kind, name in user_rows if kind != "switching"]
+    users += [f"subscriber {name!r}" for name in switching_subscribers if is_rename]
+    for pipe in (PipeRow(*columns) for columns in reads.rows("pipes")):
         settings = pipe.settings
         if pipe.id not in pipes and row.name in (settings.source, settings.target, settings.dead_letter):
             users.append(f"pipe {pipe.name!r}")
@@ -558,13 +608,13 @@ def _check_unused(
             topic=row.name,
             users=users,
         )
-    return switching
+    return switching_subscribers
 
 
-def _check_lasting(name: str, *settings: Mapping[str, Any]) -> None:
-    if name.endswith(EPHEMERAL) or any(each.get("ephemeral") for each in settings):
+def _check_not_ephemeral(name: str, *settings: Mapping[str, Any]) -> None:
+    if name.endswith(EPHEMERAL) or any(config.get("ephemeral") for config in settings):
         raise InvalidArgument(f"topic {name!r} is ephemeral, so it cannot take part in a replacement or be renamed")
 
 
-def _exists(name: str) -> TopicExists:
+def _exists_error(name: str) -> TopicExists:
     return TopicExists(f"topic {name!r} already exists")

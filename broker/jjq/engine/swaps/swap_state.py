@@ -26,13 +26,12 @@ class SwapState(NamedTuple):
 
     @classmethod
     def of(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> SwapState:
-        config = {
-            name: value for name, value in row.config.items() if name != CLOSED_EARLY
-        }  # the swap itself adds that
+        # The swap itself adds CLOSED_EARLY, so that setting must not count as a change.
+        config = {name: value for name, value in row.config.items() if name != CLOSED_EARLY}
         definition = zlib.crc32(json.dumps([row.partitions, row.schema_version, config], sort_keys=True).encode())
-        records = sum(each.end for each in offsets)
-        lineages = sum(each.lineage for each in offsets)
-        return cls(row.id, definition, records, lineages, sum(each.start for each in offsets))
+        records = sum(bounds.end for bounds in offsets)
+        lineages = sum(bounds.lineage for bounds in offsets)
+        return cls(row.id, definition, records, lineages, sum(bounds.start for bounds in offsets))
 
     def added_to(self, draft: SwapRecord) -> SwapRecord:
         replaces = [self.definition, [self.topic_id, self.records, self.lineages]]
@@ -46,20 +45,20 @@ class SwapState(NamedTuple):
         return cls(topic_id, definition, None if draft.mode == CORRECT else records, lineages, draft.removed)
 
 
-def check_state(name: str, seen: SwapState | None, now: SwapState | None) -> None:
+def check_state(name: str, expected_state: SwapState | None, current_state: SwapState | None) -> None:
     """Raises CommitConflict for the first precondition that fails. None stands for a missing topic."""
-    if seen is None or now is None:
-        holds = {Precondition.SAME_TOPIC: seen is now}
+    if expected_state is None or current_state is None:
+        outcomes = {Precondition.SAME_TOPIC: expected_state is current_state}
     else:
-        holds = {
-            Precondition.SAME_TOPIC: seen.topic_id == now.topic_id,
-            Precondition.SAME_DEFINITION: seen.definition == now.definition,
-            Precondition.SAME_LINEAGE: seen.lineages == now.lineages,
-            Precondition.NO_NEW_RECORDS: seen.records in (None, now.records),
-            Precondition.NOT_TRIMMED: seen.removed in (None, now.removed),
+        outcomes = {
+            Precondition.SAME_TOPIC: expected_state.topic_id == current_state.topic_id,
+            Precondition.SAME_DEFINITION: expected_state.definition == current_state.definition,
+            Precondition.SAME_LINEAGE: expected_state.lineages == current_state.lineages,
+            Precondition.NO_NEW_RECORDS: expected_state.records in (None, current_state.records),
+            Precondition.NOT_TRIMMED: expected_state.removed in (None, current_state.removed),
         }
-    for precondition, is_met in holds.items():
+    for precondition, is_met in outcomes.items():
         if not is_met:
-            if seen is not None and seen.records is None:
+            if expected_state is not None and expected_state.records is None:
                 raise precondition.failed(name)
             raise precondition.failed(name, Hint("stop its writers, and write the replacement again"))

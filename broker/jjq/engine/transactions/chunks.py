@@ -43,25 +43,25 @@ class Spill(NamedTuple):
 def encode(context: Context, topic: TopicRow, partition: int, request: Append, now: int) -> Frame:
     schema = context.metadata(topic.id).physical(request.version)
     sink = pa.BufferOutputStream()
-    stamps = stamp_array(request.stamps or [now] * request.rows, request.rows, False)
+    timestamps = stamp_array(request.stamps or [now] * request.rows, request.rows, False)
     with pa.ipc.new_stream(sink, schema) as stream:
-        stream.write_batch(batch_for(request, schema, request.version).add_column(0, schema.field(0), stamps))
+        stream.write_batch(batch_for(request, schema, request.version).add_column(0, schema.field(0), timestamps))
     body = sink.getvalue().to_pybytes()
-    head = json.dumps([topic.name, partition, len(body), crc32c(body)])
-    return Frame(topic, request.rows, b"%b\n%b" % (head.encode(), body))
+    header = json.dumps([topic.name, partition, len(body), crc32c(body)])
+    return Frame(topic, request.rows, b"%b\n%b" % (header.encode(), body))
 
 
 @contextlib.contextmanager
 def spilled(context: Context, name: str, frames: Sequence[Frame]) -> Iterator[Spill]:
     """Stores an object. Maintenance removes it unless the block adds it to the transaction."""
-    inline = {number: data for number, _, data in context.catalog.driver.rows("held_chunks", id=name) if data}
+    inline_chunks = {number: data for number, _, data in context.catalog.driver.rows("held_chunks", id=name) if data}
     with objects.upload(context) as upload:
         upload.add(f"{uuid.uuid4().hex}\n".encode())  # so that no two objects are equal, and none can be guessed
-        for data in (*inline.values(), *(frame.data for frame in frames)):
+        for data in (*inline_chunks.values(), *(frame.data for frame in frames)):
             upload.add(data)
         context.catalog.objects.reserve(upload.digest, upload.digest, upload.size, "", context.now_us())
         upload.keep()
-        yield Spill(upload.digest, list(inline))
+        yield Spill(upload.digest, list(inline_chunks))
 
 
 def read(context: Context, name: str) -> Iterator[tuple[str, int, pa.RecordBatch]]:
@@ -91,6 +91,6 @@ def adapted(batch: pa.RecordBatch, topic: TopicRow, partition: int) -> pa.Record
             f"an older version of jjq has replaced topic {topic.name!r} by one that cannot store a transaction's "
             "records; revert the topic, or run `jjq transaction abort`"
         )
-    given = dict(zip(batch.schema.names, batch.columns, strict=True))
-    columns = [as_version(given.get(field.name, pa.nulls(len(batch))), field) for field in schema]
+    columns_by_name = dict(zip(batch.schema.names, batch.columns, strict=True))
+    columns = [as_version(columns_by_name.get(field.name, pa.nulls(len(batch))), field) for field in schema]
     return pa.RecordBatch.from_arrays(columns, schema=schema)

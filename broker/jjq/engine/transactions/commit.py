@@ -33,21 +33,28 @@ def append_held(context: Context, row: TransactionRow) -> bool:
         save(tx, row._replace(phase=Phase.COMMITTED), context.now_us())
         may_have_committed = True
 
-    if not (staged := _stage(context, row.id)):
+    if not (staged_files := _stage(context, row.id)):
         return False
     try:
-        commit(context, CommitRequest(staged), complete, row.scope, None if context.cluster else check, versioned=False)
+        commit(
+            context,
+            CommitRequest(staged_files),
+            complete,
+            row.scope,
+            None if context.cluster else check,
+            versioned=False,
+        )
     finally:
         if not may_have_committed:
             with contextlib.suppress(JjqError):  # maintenance removes leftovers
-                context.sink.discard(staged)
+                context.sink.discard(staged_files)
     return True
 
 
 def _stage(context: Context, name: str) -> list[StagedFile]:
-    find = functools.cache(functools.partial(topics.find, context))
+    find_topic = functools.cache(functools.partial(topics.find, context))
     stage = EngineStage(context, inline_bytes=INLINE_BYTES)
     with stage:
         for topic, partition, batch in chunks.read(context, name):
-            stage.add_prepared(find(topic), partition, chunks.adapted(batch, find(topic), partition))
+            stage.add_prepared(find_topic(topic), partition, chunks.adapted(batch, find_topic(topic), partition))
         return stage.finish()

@@ -45,19 +45,19 @@ class HeldTransactions:
         self.spilled = functools.partial(chunks.spilled, context)
 
     def find(self, name: str) -> TransactionRow:
-        return next(iter(self._rows("transactional_id", id=name)), TransactionRow(name))
+        return next(iter(self._query_rows("transactional_id", id=name)), TransactionRow(name))
 
     def server(self) -> str:
         """`TransactionRow.server`, for an ID that has no row yet."""
         return str(self._driver.rows("database_server")[0][0])
 
     def all(self, *, only_open: bool) -> list[TransactionRow]:
-        return self._rows("open_transactions" if only_open else "transactional_ids")
+        return self._query_rows("open_transactions" if only_open else "transactional_ids")
 
     def count_open(self) -> int:
         return int(self._driver.rows("count_open_transactions")[0][0])
 
-    def _rows(self, query: str, /, **values: Any) -> list[TransactionRow]:
+    def _query_rows(self, query: str, /, **values: Any) -> list[TransactionRow]:
         return [TransactionRow(*row) for row in self._driver.rows(query, **values)]
 
     def save(
@@ -65,9 +65,9 @@ class HeldTransactions:
     ) -> TransactionRow:
         def attempt() -> TransactionRow:
             with self._driver.scoped(scope or row.scope).write(durable=True) as tx:
-                saved = save(tx, row, self._context.now_us())
+                saved_row = save(tx, row, self._context.now_us())
                 also(tx)
-                return saved
+                return saved_row
 
         return self._driver.retry(attempt)
 
@@ -82,18 +82,18 @@ class HeldTransactions:
             total = totals.setdefault(topic.id, {"topic_id": topic.id, "topic": topic.name, "records": 0, "bytes": 0})
             total.update(id=row.id, records=total["records"] + records, bytes=total["bytes"] + len(data))
 
-        def hold(tx: Statements) -> None:
+        def save_chunk(tx: Statements) -> None:
             if not all(tx.run_each("hold_topic", totals.values())):
                 raise TopicDeleted("a topic was replaced, renamed or deleted")
             if spill is None:
                 tx.run("hold_chunk", id=row.id, hash=None, data=b"".join(frame.data for frame in frames))
                 return
             tx.run("hold_chunk", id=row.id, hash=spill.digest, data=None)  # first, so that no number is used again
-            dropped = tx.run("drop_inline_chunks", id=row.id, last=max(spill.numbers, default=0))
-            if dropped != len(spill.numbers) or not tx.run("hold_object", hash=spill.digest):
+            dropped_count = tx.run("drop_inline_chunks", id=row.id, last=max(spill.numbers, default=0))
+            if dropped_count != len(spill.numbers) or not tx.run("hold_object", hash=spill.digest):
                 raise StaleSpill
 
-        self.save(row, hold)
+        self.save(row, save_chunk)
 
     def hold_offsets(
         self, row: TransactionRow, group: str, generation: int | None, offsets: Sequence[GroupOffset], has_epochs: bool
@@ -104,22 +104,24 @@ class HeldTransactions:
         Raises StaleGeneration or TopicDeleted.
         """
 
-        def hold(tx: Statements) -> None:
+        def save_offsets(tx: Statements) -> None:
             if not begin_commit(tx, group, generation):
                 raise StaleGeneration
-            if not all(tx.run_each("hold_offset", [{"id": row.id, "name": group, **at._asdict()} for at in offsets])):
+            if not all(
+                tx.run_each("hold_offset", [{"id": row.id, "name": group, **offset._asdict()} for offset in offsets])
+            ):
                 raise TopicDeleted("a topic was replaced or deleted")
             tx.run("note_group_commit", name=group, now=self._context.now_us(), has_epochs=int(has_epochs))
 
-        self.save(row, hold, f"group {group}")
+        self.save(row, save_offsets, f"group {group}")
 
     def unstable_offsets(self, group: str) -> dict[tuple[str, int], str]:
         """The topics and partitions in which transactions hold an offset of this group, and the ID of one of them."""
-        found = self._driver.rows("held_offsets", name=group)
+        pending_offsets = self._driver.rows("held_offsets", name=group)
         now = self._context.now_us()
-        for name in {name for _, _, name, due_at in found if due_at < now}:
+        for name in {name for _, _, name, due_at in pending_offsets if due_at < now}:
             self.end_if_due(self.find(name))
-        return {(topic, partition): name for topic, partition, name, _ in found}
+        return {(topic, partition): name for topic, partition, name, _ in pending_offsets}
 
     def commit(self, row: TransactionRow) -> bool:
         """Completes a decided commit. Returns False if another thread is doing that."""
@@ -150,12 +152,12 @@ class HeldTransactions:
 
     def sweep(self, attempt: Callable[..., object]) -> None:
         """Ends the transactions that are due, each through `attempt`, and forgets unused IDs."""
-        due = self._rows("due_transactions", now=self._context.now_us())
-        for row in due:
+        due_rows = self._query_rows("due_transactions", now=self._context.now_us())
+        for row in due_rows:
             attempt(f"transaction {row.id!r}", self.end_if_due, row)
-        if unused := [{"id": row.id, "revision": row.revision} for row in due if not row.is_open]:
+        if unused_ids := [{"id": row.id, "revision": row.revision} for row in due_rows if not row.is_open]:
             with self._driver.scoped("transactions").write(durable=False) as tx:
-                tx.run_many("drop_transactional_id", unused)
+                tx.run_many("drop_transactional_id", unused_ids)
 
     def abort(self, name: str) -> bool:
         """See `Store.abort_transaction`."""
@@ -175,32 +177,32 @@ class HeldTransactions:
         """Waits for the transactions that hold records which a redaction has to erase. Raises TopicInUse."""
 
         def is_running(row: TransactionRow) -> bool:
-            self.end_if_due(current := self.find(row.id))
-            return current.is_open and current.began_at == row.began_at
+            self.end_if_due(current_row := self.find(row.id))
+            return current_row.is_open and current_row.began_at == row.began_at
 
         def has_match(row: TransactionRow) -> bool:
             try:
-                own = (held[1:] for held in chunks.read(self._context, row.id) if held[0] == topic.name)
-                return any(matches(partition, chunks.adapted(batch, topic, partition)) for partition, batch in own)
+                batches = (frame[1:] for frame in chunks.read(self._context, row.id) if frame[0] == topic.name)
+                return any(matches(partition, chunks.adapted(batch, topic, partition)) for partition, batch in batches)
             except (InvalidArgument, DamagedSegment):  # it has just ended, or cannot be searched
                 return True
 
-        waiting = list(filter(has_match, self._rows("transactions_in_topic", topic=topic.name)))
+        awaited_rows = list(filter(has_match, self._query_rows("transactions_in_topic", topic=topic.name)))
         deadline = time.monotonic() + REDACTION_WAIT_S
-        while waiting := list(filter(is_running, waiting)):
+        while awaited_rows := list(filter(is_running, awaited_rows)):
             if time.monotonic() > deadline:
-                raise in_use(topic.name, "redacted", [row.id for row in waiting])
+                raise in_use(topic.name, "redacted", [row.id for row in awaited_rows])
             time.sleep(0.1)
 
     def statistics(self, topic: str | None) -> list[dict[str, Any]]:
         """The open transactions, or the parts of them that concern one topic."""
-        found: dict[str, dict[str, Any]] = {}
-        for name, phase, began_at, held, records, size in self._driver.rows("transaction_sizes"):
-            if topic in (None, held):
-                entry = found.setdefault(name, {"id": name, "topics": [], "records": 0, "bytes": 0})
-                entry["state"] = "open" if phase == Phase.OPEN else "committing"
-                entry["seconds"] = max(0, self._context.now_us() - began_at) / 1e6
-                if held is not None:
-                    entry["topics"].append(held)
-                    entry.update(records=entry["records"] + records, bytes=entry["bytes"] + size)
-        return list(found.values())
+        reports: dict[str, dict[str, Any]] = {}
+        for name, phase, began_at, topic_name, records, size in self._driver.rows("transaction_sizes"):
+            if topic in (None, topic_name):
+                report = reports.setdefault(name, {"id": name, "topics": [], "records": 0, "bytes": 0})
+                report["state"] = "open" if phase == Phase.OPEN else "committing"
+                report["seconds"] = max(0, self._context.now_us() - began_at) / 1e6
+                if topic_name is not None:
+                    report["topics"].append(topic_name)
+                    report.update(records=report["records"] + records, bytes=report["bytes"] + size)
+        return list(reports.values())

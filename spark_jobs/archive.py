@@ -53,11 +53,11 @@ def pipeline(spark: SparkSession, topic: jjq.Topic, options: argparse.Namespace)
         raise jobs.Refused(f"--date: the topic already has a column {options.date!r}; choose another name")
     require_same_date(spark, options)
     check_types(spark, records.schema, options)
-    dated = records.withColumn(options.date, F.to_date(F.col(quoted(time))))
+    dated_records = records.withColumn(options.date, F.to_date(F.col(quoted(time))))
     if options.format == "delta":
-        enable_delta_features(spark, dated.schema, options)
+        enable_delta_features(spark, dated_records.schema, options)
     return (
-        dated.repartition(quoted(options.date))  # one file per date and micro-batch, instead of one per task
+        dated_records.repartition(quoted(options.date))  # one file per date and micro-batch, instead of one per task
         .writeStream.format(options.format)
         .partitionBy(options.date)
         .option("mergeSchema", True)
@@ -76,24 +76,26 @@ def enable_delta_features(spark: SparkSession, schema: T.StructType, options: ar
     for name, kind in leaves:
         if isinstance(kind, T.DayTimeIntervalType):
             raise jobs.Refused(f"--format: Delta has no type for the duration column {name!r}; use --format parquet")
-    mapped = [name for name, _ in leaves if not NEED_COLUMN_MAPPING.isdisjoint(name)]
-    local = [name for name, kind in leaves if isinstance(kind, T.TimestampNTZType)]
+    mapped_columns = [name for name, _ in leaves if not NEED_COLUMN_MAPPING.isdisjoint(name)]
+    ntz_columns = [name for name, kind in leaves if isinstance(kind, T.TimestampNTZType)]
     if last_batch(spark, f"{options.output}/_delta_log", ".json") < 0:
-        if mapped:  # a stream cannot set the properties of the table that it creates
-            empty = spark.range(0).select([F.lit(None).cast(field.dataType).alias(field.name) for field in schema])
-            writer = empty.write.format("delta").option(MAPPING_MODE, "name")
+        if mapped_columns:  # a stream cannot set the properties of the table that it creates
+            empty_frame = spark.range(0).select(
+                [F.lit(None).cast(field.dataType).alias(field.name) for field in schema]
+            )
+            writer = empty_frame.write.format("delta").option(MAPPING_MODE, "name")
             writer.partitionBy(options.date).save(options.output)
-    elif mapped or local:
+    elif mapped_columns or ntz_columns:
         detail = spark.sql(f"DESCRIBE DETAIL {table}").collect()[0]
 
         def enable(setting: str, column: str) -> None:
             spark.sql(f"ALTER TABLE {table} SET TBLPROPERTIES ({setting})")
             warn(f"set {setting} on {options.output} for column {column!r}; its readers must support that")
 
-        if mapped and detail.properties.get(MAPPING_MODE, "none") == "none":
-            enable(f"'{MAPPING_MODE}' = 'name'", mapped[0])
-        if local and "timestampNtz" not in detail.tableFeatures:
-            enable("'delta.feature.timestampNtz' = 'supported'", local[0])
+        if mapped_columns and detail.properties.get(MAPPING_MODE, "none") == "none":
+            enable(f"'{MAPPING_MODE}' = 'name'", mapped_columns[0])
+        if ntz_columns and "timestampNtz" not in detail.tableFeatures:
+            enable("'delta.feature.timestampNtz' = 'supported'", ntz_columns[0])
 
 
 def require_same_date(spark: SparkSession, options: argparse.Namespace) -> None:
@@ -109,19 +111,22 @@ def require_same_date(spark: SparkSession, options: argparse.Namespace) -> None:
 def check_types(spark: SparkSession, schema: T.StructType, options: argparse.Namespace) -> None:
     """Report widened columns. Delta casts to the table's types, and Spark cannot merge Parquet files that differ."""
     if options.format == "delta":
-        written = last_batch(spark, f"{options.output}/_delta_log", ".json")
+        last_written_batch = last_batch(spark, f"{options.output}/_delta_log", ".json")
     else:
-        written = last_batch(spark, f"{options.output}/_spark_metadata")
-    archived = {}
-    if written >= 0:
+        last_written_batch = last_batch(spark, f"{options.output}/_spark_metadata")
+    archived_types = {}
+    if last_written_batch >= 0:
         with contextlib.suppress(PySparkException, Py4JJavaError):  # no files yet, or their owner removed them
-            archived = dict(leaf_types(spark.read.format(options.format).load(options.output).schema))
-    for name, new in leaf_types(schema):
-        old = archived.get(name, new)
-        change = f"column {name!r} is {new.simpleString()} in the topic, but {old.simpleString()} in {options.output}"
-        if options.format == "parquet" and old != new:
+            archived_types = dict(leaf_types(spark.read.format(options.format).load(options.output).schema))
+    for name, new_type in leaf_types(schema):
+        old_type = archived_types.get(name, new_type)
+        change = (
+            f"column {name!r} is {new_type.simpleString()} in the topic, "
+            f"but {old_type.simpleString()} in {options.output}"
+        )
+        if options.format == "parquet" and old_type != new_type:
             warn(f"{change}; give Spark the new types with spark.read.schema(...) to read the archive")
-        elif loses_digits(new, old):
+        elif loses_digits(new_type, old_type):
             raise jobs.Refused(f"{change}, which would lose digits; use a new --output and --checkpoint")
 
 
@@ -174,19 +179,19 @@ def require_matching_checkpoint(spark: SparkSession, options: argparse.Namespace
     output = options.output
     checkpoint = options.checkpoint
     try:
-        planned = last_batch(spark, f"{checkpoint}/offsets")
+        planned_batch = last_batch(spark, f"{checkpoint}/offsets")
         if options.format == "delta":
-            written = last_delta_batch(spark, options, is_new=planned < 0)
+            written_batch = last_delta_batch(spark, options, is_new=planned_batch < 0)
         else:
-            written = last_batch(spark, f"{output}/_spark_metadata")
+            written_batch = last_batch(spark, f"{output}/_spark_metadata")
     except Py4JJavaError as error:  # for example, Spark has no file system for the URI
         raise jobs.Refused(f"--output, --checkpoint: {error.java_exception.getMessage()}") from None
-    if written > planned:
+    if written_batch > planned_batch:
         raise jobs.Refused(
-            f"--output: {output} was written up to micro-batch {written} by a query with a checkpoint other than "
+            f"--output: {output} was written up to micro-batch {written_batch} by a query with a checkpoint other than "
             f"{checkpoint}; use that query's checkpoint, or another --output"
         )
-    if written < 0 and last_batch(spark, f"{checkpoint}/commits") >= 0:
+    if written_batch < 0 and last_batch(spark, f"{checkpoint}/commits") >= 0:
         problem = f"{output} lacks the records that were already archived with {checkpoint}"
         if options.format == "parquet":  # Spark cannot read a file sink's log without its first batches
             raise jobs.Refused(f"--output: {problem}; use the previous --output, or a new --checkpoint")
@@ -204,29 +209,29 @@ def last_delta_batch(spark: SparkSession, options: argparse.Namespace, is_new: b
     rows = history.select("version", "operationParameters").collect()
     commits = {version: parameters or {} for version, parameters in rows}
     query_id = json.loads(read_text(spark, f"{checkpoint}/metadata") or "{}").get("id", "")
-    own = [int(commit["epochId"]) for commit in commits.values() if commit.get("queryId") == query_id]
-    is_foreign = not own and (is_new or 0 in commits)  # Delta drops old history, so its absence proves nothing
+    own_batches = [int(commit["epochId"]) for commit in commits.values() if commit.get("queryId") == query_id]
+    is_foreign = not own_batches and (is_new or 0 in commits)  # Delta drops old history, so its absence proves nothing
     if is_foreign and not options.append:
         require_other_source(spark, options)
-    return max(own, default=-1)
+    return max(own_batches, default=-1)
 
 
 def require_other_source(spark: SparkSession, options: argparse.Namespace) -> None:
     """Compare the Delta table with the topic by partition and timestamp, because a correction changes offsets."""
-    archived = spark.read.format("delta").load(options.output)
+    archive = spark.read.format("delta").load(options.output)
     reader = spark.read.format("jjq").options(**jobs.store_options(options.store), topic=options.topic)
     names = ["partition", "timestamp"]
     if jobs.find_topic(options.store, options.topic).schema is not None:
         names = ["_partition", "_timestamp"]
         reader = reader.option("metadata", ",".join(names))
-    is_comparable = set(names) <= set(archived.columns)
-    if is_comparable and not reader.load().select(names).join(archived, names, "semi").isEmpty():
+    is_comparable = set(names) <= set(archive.columns)
+    if is_comparable and not reader.load().select(names).join(archive, names, "semi").isEmpty():
         raise jobs.Refused(
             f"--output: {options.output} has records with the partitions and timestamps of those in {options.topic!r}, "
             f"so {options.checkpoint} could archive them twice; use the table's own checkpoint or another --output, or "
             "pass --append if they are from another source"
         )
-    if not archived.isEmpty():  # an overwrite may have given the same rows new timestamps
+    if not archive.isEmpty():  # an overwrite may have given the same rows new timestamps
         warn(
             f"{options.output} has rows that were not written with {options.checkpoint}; if they are from "
             f"{options.topic!r} before an overwrite, it will have both versions"
@@ -273,9 +278,9 @@ class RedactionWatch:
         self._options = options
         self._due_at = 0.0
         self._directory = f"{options.checkpoint}/jjq-redactions"
-        self._seen = last_batch(spark, self._directory)
+        self._last_seen_at = last_batch(spark, self._directory)
         is_new = last_batch(spark, f"{options.checkpoint}/offsets") < 0
-        self._before_start = self._redacted_at() if is_new else 0
+        self._redacted_before_start = self._redacted_at() if is_new else 0
 
     def _redacted_at(self) -> int:
         with jjq.open(self._options.store, read_only=True) as store:
@@ -285,18 +290,18 @@ class RedactionWatch:
         if monotonic() < self._due_at:
             return
         self._due_at = monotonic() + REDACTION_CHECK_S
-        at = 0
+        at_us = 0
         with contextlib.suppress(jjq.JjqError):  # the query handles an outage or a deleted topic
-            at = self._redacted_at()
-        if at > max(self._seen, 0):
-            if at > self._before_start:
+            at_us = self._redacted_at()
+        if at_us > max(self._last_seen_at, 0):
+            if at_us > self._redacted_before_start:
                 warn(
-                    f"topic {self._options.topic!r} was redacted at {datetime.fromtimestamp(at / 1e6, UTC):%FT%TZ}, and "
+                    f"topic {self._options.topic!r} was redacted at {datetime.fromtimestamp(at_us / 1e6, UTC):%FT%TZ}, and "
                     f"{self._options.output} may still have the erased values; erase them there too"
                 )
-            files, path = hadoop_path(self._spark, f"{self._directory}/{at}")
+            files, path = hadoop_path(self._spark, f"{self._directory}/{at_us}")
             files.create(path).close()
-            self._seen = at
+            self._last_seen_at = at_us
 
 
 def run(spark: SparkSession, topic: jjq.Topic, options: argparse.Namespace) -> None:

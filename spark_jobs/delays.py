@@ -46,14 +46,14 @@ def hourly_delays(flights: DataFrame, watermark: str) -> DataFrame:
 
     Only integers are summed, so the result does not depend on the order of arrival.
     """
-    late = F.col("dep_delay") > LATE_MINUTES
+    is_late = F.col("dep_delay") > LATE_MINUTES
     return (
         flights.withWatermark("scheduled", watermark)
         .groupBy(F.window("scheduled", "1 hour"), "origin")
         .agg(
             F.count("*").alias("flights"),
             F.count_if(F.col("dep_delay").isNull()).alias("cancelled"),
-            F.count_if(late).alias("late"),
+            F.count_if(is_late).alias("late"),
             F.coalesce(F.sum("dep_delay"), F.lit(0)).alias("delay_minutes"),
             F.max("dep_delay").alias("max_delay"),
         )
@@ -88,9 +88,9 @@ def main(argv: Sequence[str] | None = None, spark: SparkSession | None = None) -
 
     with jobs.session("delays", spark) as spark:
         writer = pipeline(spark, options).option("checkpointLocation", options.checkpoint).queryName("delays")
-        began = time.monotonic()
+        began_at = time.monotonic()
         batches, rows = jobs.follow(writer.trigger(availableNow=True).start())
-        figures = {"batches": batches, "rows": rows, "seconds": round(time.monotonic() - began, 3)}
+        figures = {"batches": batches, "rows": rows, "seconds": round(time.monotonic() - began_at, 3)}
         if options.report:
             options.report.write_text(json.dumps(figures))
 

@@ -73,11 +73,11 @@ def push(workspace: Workspace, tables: dict[str, pa.Table], report: Callable[[st
     with jjq.open(workspace.store) as store:
         for name, table in tables.items():
             topic = store.create_topic(name, schema=table.schema)
-            began = time.monotonic()
+            began_at = time.monotonic()
             for start in range(0, table.num_rows, PUSH_ROWS):
-                part = table.slice(start, PUSH_ROWS)
-                topic.push_table(part)
-                report(name, start + part.num_rows, table.num_rows, time.monotonic() - began)
+                chunk = table.slice(start, PUSH_ROWS)
+                topic.push_table(chunk)
+                report(name, start + chunk.num_rows, table.num_rows, time.monotonic() - began_at)
 
 
 def result(workspace: Workspace) -> pa.Table:
@@ -98,17 +98,17 @@ def row_counts(table: pa.Table) -> Counter[tuple[object, ...]]:
     return Counter(zip(*columns, strict=True))
 
 
-def require_same(actual: pa.Table, wanted: pa.Table, what: str) -> None:
+def require_same(actual: pa.Table, expected_rows: pa.Table, label: str) -> None:
     """Raise Different unless both tables have exactly the same rows in the same order."""
-    if actual.schema.equals(wanted.schema) and actual.equals(wanted):
+    if actual.schema.equals(expected_rows.schema) and actual.equals(expected_rows):
         return
-    have = row_counts(actual)
-    want = row_counts(wanted)
-    surplus = have - want
-    missing = want - have
-    lines = [f"{what}: {counted(actual.num_rows, 'row')}, {wanted.num_rows:,} expected"]
-    if actual.schema != wanted.schema:
-        lines += [f"columns {actual.schema.to_string()}", f"instead of {wanted.schema.to_string()}"]
+    actual_counts = row_counts(actual)
+    expected_counts = row_counts(expected_rows)
+    surplus = actual_counts - expected_counts
+    missing = expected_counts - actual_counts
+    lines = [f"{label}: {counted(actual.num_rows, 'row')}, {expected_rows.num_rows:,} expected"]
+    if actual.schema != expected_rows.schema:
+        lines += [f"columns {actual.schema.to_string()}", f"instead of {expected_rows.schema.to_string()}"]
     for name, rows in (("surplus", surplus), ("missing", missing)):
         lines.append(f"{rows.total():,} {name}")
         lines += [f"  {row}" for row in list(rows)[:5]]
@@ -119,7 +119,7 @@ def require_intact(workspace: Workspace) -> str:
     """Verify the store and return a short summary. Raises Different if it is damaged."""
     with jjq.open(workspace.store, read_only=True) as store:
         report = store.verify()
-        rows = {topic.name: sum(span.end - span.start for span in topic.offsets()) for topic in store.topics()}
+        rows = {topic.name: sum(bounds.end - bounds.start for bounds in topic.offsets()) for topic in store.topics()}
     if not report.ok:
         raise Different(str(report))
     by_topic = ", ".join(f"{number:,} in {name}" for name, number in rows.items())
@@ -137,16 +137,16 @@ def run_killed(
     """
     with jjq.open(workspace.store, read_only=True) as store:
 
-        def rows() -> int:
+        def count_rows() -> int:
             try:
                 return sum(offsets.end for offsets in store.topic("delays").offsets())
             except jjq.TopicNotFound:
                 return 0
 
         with Job(workspace.store, workspace.checkpoint, rows_per_batch, log) as job:
-            job.kill_when(lambda: rows() >= kill_at_rows, JOB_SECONDS)
+            job.kill_when(lambda: count_rows() >= kill_at_rows, JOB_SECONDS)
         in_log = max(writer.last_batch for writer in store.writers()) + 1
-        in_topic = rows()
+        in_topic = count_rows()
         commits = list((workspace.checkpoint / "commits").glob("[0-9]*"))
         return in_topic, in_log, len(commits)
 
@@ -177,21 +177,21 @@ def show_run(figures: Figures, seconds: float) -> None:
 
 
 def show_table(title: str, frame: pd.DataFrame) -> None:
-    shown = frame[list(SHOWN)].rename(columns=SHOWN)
-    text = shown.to_string(index=False, header=True, na_rep="-", float_format="{:.2f}".format)
+    shown_columns = frame[list(SHOWN)].rename(columns=SHOWN)
+    text = shown_columns.to_string(index=False, header=True, na_rep="-", float_format="{:.2f}".format)
     print(f"   {title}")
     print("\n".join(f"     {line}" for line in text.splitlines()))
 
 
 def show_result(table: pa.Table) -> pd.DataFrame:
     frame = table.to_pandas()
-    local = frame.assign(hour=frame["hour"].dt.tz_convert("America/New_York").dt.strftime("%a %d %b %H:%M"))
-    busy = local[local["flights"] - local["cancelled"] >= WORST_DEPARTURES]
-    show_table("first and last hours, in New York time", pd.concat([local.head(3), local.tail(3)]))
+    local_hours = frame.assign(hour=frame["hour"].dt.tz_convert("America/New_York").dt.strftime("%a %d %b %H:%M"))
+    busy_hours = local_hours[local_hours["flights"] - local_hours["cancelled"] >= WORST_DEPARTURES]
+    show_table("first and last hours, in New York time", pd.concat([local_hours.head(3), local_hours.tail(3)]))
     print()
     show_table(
         f"the ten worst hours with at least {WORST_DEPARTURES} departures",
-        busy.nlargest(10, "mean_delay"),
+        busy_hours.nlargest(10, "mean_delay"),
     )
     return frame
 
@@ -200,57 +200,57 @@ def demo(directory: Path, fast: bool, picture: Path, workspace: Callable[[Path],
     sources = nyc2013.find_sources()
     until = nyc2013.month_start(1 + FAST_MONTHS) if fast else None
     per_batch = ROWS_PER_BATCH[fast]
-    first = workspace(directory / "first")
-    second = workspace(directory / "second")
+    first_run = workspace(directory / "first")
+    second_run = workspace(directory / "second")
 
     print("This takes a few minutes. Spark starts three times, and is silent until its first micro-batch ends.")
     period = f"the first {FAST_MONTHS} months of 2013" if fast else "2013"
     heading(1, f"Push the flights and hourly weather of New York's airports in {period}, in time order")
-    push(first, inputs(sources, until, sort=True), show_push)
+    push(first_run, inputs(sources, until, sort=True), show_push)
 
     heading(2, "Stream both topics through spark_jobs/delays.py, which joins them by hour into the topic delays")
-    began = time.monotonic()
-    with Job(first.store, first.checkpoint, per_batch) as job:
+    began_at = time.monotonic()
+    with Job(first_run.store, first_run.checkpoint, per_batch) as job:
         figures = job.wait(JOB_SECONDS)
-    show_run(figures, time.monotonic() - began)
+    show_run(figures, time.monotonic() - began_at)
 
     heading(3, "Read the topic delays, which has one row per airport and hour")
-    delays = result(first)
+    delays = result(first_run)
     frame = show_result(delays)
     draw(frame, picture)
     print(f"\n   {counted(delays.num_rows, 'row')}; plot of delay against wind and visibility: {picture}")
 
     heading(4, "Replay the unsorted records, as they were published, kill the job halfway and restart it")
-    push(second, inputs(sources, until, sort=False), lambda *_: None)
-    rows, in_log, in_checkpoint = run_killed(second, per_batch, delays.num_rows // 2)
+    push(second_run, inputs(sources, until, sort=False), lambda *_: None)
+    rows, in_log, in_checkpoint = run_killed(second_run, per_batch, delays.num_rows // 2)
     batches = counted(in_log, "micro-batch", "micro-batches")
     print(f"   SIGKILL with {counted(rows, 'row')} in delays: {batches} in the log, {in_checkpoint} in the checkpoint")
     print("   restarting from the first batch that the checkpoint has not committed", flush=True)
-    with Job(second.store, second.checkpoint, per_batch) as job:
+    with Job(second_run.store, second_run.checkpoint, per_batch) as job:
         job.wait(JOB_SECONDS)
-    require_same(result(second), delays, "the restarted job")
-    print(f"   the same {counted(delays.num_rows, 'row')}; the store is intact: {require_intact(second)}")
+    require_same(result(second_run), delays, "the restarted job")
+    print(f"   the same {counted(delays.num_rows, 'row')}; the store is intact: {require_intact(second_run)}")
 
     heading(5, "Compute the result with pandas from the CSV files")
-    began = time.monotonic()
+    began_at = time.monotonic()
     require_same(delays, expected(sources, until, delays.schema), "Spark's result against pandas'")
-    print(f"   the same {counted(delays.num_rows, 'row')}, {time.monotonic() - began:.1f} s")
+    print(f"   the same {counted(delays.num_rows, 'row')}, {time.monotonic() - began_at:.1f} s")
 
 
 @contextlib.contextmanager
-def working_directory(wanted: Path | None, keep: bool) -> Iterator[Path]:
-    """Yield `wanted`, which must be new or empty, or else a temporary directory that is removed unless `keep` is set."""
-    if wanted is None:
+def working_directory(path: Path | None, keep: bool) -> Iterator[Path]:
+    """Yield `path`, which must be new or empty, or else a temporary directory that is removed unless `keep` is set."""
+    if path is None:
         directory = Path(tempfile.mkdtemp(prefix="jjq-demo-"))
     else:
-        directory = wanted.resolve()
+        directory = path.resolve()
         directory.mkdir(parents=True, exist_ok=True)
         if any(directory.iterdir()):
             raise FileExistsError(f"{directory} is not empty; pass a new directory to --store")
     try:
         yield directory
     finally:
-        if wanted is None and not keep:
+        if path is None and not keep:
             shutil.rmtree(directory, ignore_errors=True)
         else:
             jjq_command = Path(sys.executable).with_name("jjq")  # the virtual environment may not be active
@@ -296,11 +296,11 @@ def main() -> int:
     if options.shared and (options.keep or options.store):
         parser.error("--shared removes its servers at the end, so it cannot be combined with --keep or --store")
     workspaces = shared_workspaces() if options.shared else contextlib.nullcontext(Workspace.under)
-    began = time.monotonic()
+    began_at = time.monotonic()
     try:
         with working_directory(options.store, options.keep) as directory, workspaces as workspace:
             demo(directory, options.fast, options.picture.resolve(), workspace)
-            print(f"\nAll three results are identical. Total time: {time.monotonic() - began:.0f} s.")
+            print(f"\nAll three results are identical. Total time: {time.monotonic() - began_at:.0f} s.")
             advice = ""
             if not (options.keep or options.store or options.shared):
                 advice = "; the stores are removed unless you pass --keep"

@@ -35,26 +35,26 @@ def pipeline(spark: SparkSession, files: jobs.FileStream, options: argparse.Name
 
 def choose_schema(spark: SparkSession, files: jobs.FileStream, options: argparse.Namespace) -> StructType:
     """Return the columns to read. A file stream needs them before it reads the first file."""
-    given = StructType.fromDDL(options.schema) if options.schema else StructType()
-    if not isinstance(given, StructType):
+    declared_schema = StructType.fromDDL(options.schema) if options.schema else StructType()
+    if not isinstance(declared_schema, StructType):
         raise jobs.Refused("--schema needs names and types, such as 'carrier STRING, delay INT'")
     if jobs.has_topic(options.store, options.output):
         reader = spark.read.format("jjq").options(**jobs.store_options(options.store), topic=options.output)
-        existing = reader.load().schema
-        require_subset(given, existing, options.output)
-        return existing
+        topic_schema = reader.load().schema
+        require_subset(declared_schema, topic_schema, options.output)
+        return topic_schema
     if options.schema:
-        files.require_header(given.names, "--schema")
-        return given
+        files.require_header(declared_schema.names, "--schema")
+        return declared_schema
     return files.infer_schema(spark)
 
 
-def require_subset(given: StructType, existing: StructType, topic: str) -> None:
+def require_subset(declared_schema: StructType, topic_schema: StructType, topic: str) -> None:
     """Reject a --schema that disagrees with the topic, because the topic's types would be used instead."""
-    types = {field.name.lower(): field.dataType for field in existing}
-    for field in given:
+    types = {field.name.lower(): field.dataType for field in topic_schema}
+    for field in declared_schema:
         if types.get(field.name.lower()) != field.dataType:
-            columns = existing.simpleString().removeprefix("struct<").removesuffix(">")
+            columns = topic_schema.simpleString().removeprefix("struct<").removesuffix(">")
             raise jobs.Refused(
                 f"--schema: {field.name} {field.dataType.simpleString()} is not a column of topic {topic!r}, which has "
                 f"{columns}; omit --schema, or choose another topic"

@@ -69,35 +69,35 @@ class Sources:
 def find_sources() -> Sources:
     """Return the files of the installed package. Raises FileNotFoundError if it is missing."""
     try:
-        listed = metadata.files(PACKAGE) or []
+        package_files = metadata.files(PACKAGE) or []
     except metadata.PackageNotFoundError:
-        listed = []
-    found = {file.name: Path(str(file.locate())) for file in listed}
+        package_files = []
+    paths = {file.name: Path(str(file.locate())) for file in package_files}
     try:
-        return Sources(found["flights.csv.zip"], found["weather.csv"])
-    except KeyError as missing:
+        return Sources(paths["flights.csv.zip"], paths["weather.csv"])
+    except KeyError as name:
         raise FileNotFoundError(
-            f"{missing} of the package {PACKAGE} is missing; in a jjq checkout, run pip install '.[demo]' or ./run setup"
+            f"{name} of the package {PACKAGE} is missing; in a jjq checkout, run pip install '.[demo]' or ./run setup"
         ) from None
 
 
 def write_csv(directory: Path) -> list[Path]:
     """Write monthly files such as flights/2013-01.csv, copy the lookup tables and return the paths."""
     sources = find_sources()
-    written = []
+    paths = []
     for name, path in (("flights", sources.flights), ("weather", sources.weather)):
         (directory / name).mkdir(parents=True, exist_ok=True)
-        for month, lines in _by_month(path):
+        for month, lines in _split_by_month(path):
             file = directory / name / f"{month}.csv"
             file.write_text("".join(lines))
-            written.append(file)
+            paths.append(file)
     for name in TABLES:
         shutil.copyfile(sources.weather.with_name(name), directory / name)
-        written.append(directory / name)
-    return written
+        paths.append(directory / name)
+    return paths
 
 
-def _by_month(path: Path) -> Iterator[tuple[str, list[str]]]:
+def _split_by_month(path: Path) -> Iterator[tuple[str, list[str]]]:
     """Yield each month in order, as a name such as 2013-01 and its lines with the header."""
     header, *lines = _csv_bytes(path).decode().splitlines(keepends=True)
     names = next(text_csv.reader([header]))
@@ -115,12 +115,12 @@ def read_flights(path: Path, until: datetime | None = None, *, sort: bool = True
     table = _read_csv(path, FLIGHT_CSV)
     minutes = pc.multiply(table["minute"].cast(pa.int64()), 60_000_000).cast(pa.duration("us"))
     table = table.append_column(FLIGHTS.field("scheduled"), pc.add(table["time_hour"], minutes))
-    return _before(table, "scheduled", until, sort)
+    return _select_before(table, "scheduled", until, sort)
 
 
 def read_weather(path: Path, until: datetime | None = None, *, sort: bool = True) -> pa.Table:
     """Return the weather before `until`, by default sorted by time."""
-    return _before(_read_csv(path, WEATHER), "time_hour", until, sort)
+    return _select_before(_read_csv(path, WEATHER), "time_hour", until, sort)
 
 
 def closed(flights: pa.Table, weather: pa.Table) -> tuple[pa.Table, pa.Table]:
@@ -129,11 +129,15 @@ def closed(flights: pa.Table, weather: pa.Table) -> tuple[pa.Table, pa.Table]:
     Spark keeps the last windows open until a later record advances the watermark. The closing record does that, and
     appears in no result because its own window stays open.
     """
-    last = max(pc.max(flights["scheduled"]).as_py(), pc.max(weather["time_hour"]).as_py())
-    closing = {"origin": CLOSING_ORIGIN, "scheduled": last + CLOSES_AFTER, "time_hour": last + CLOSES_AFTER}
+    last_time = max(pc.max(flights["scheduled"]).as_py(), pc.max(weather["time_hour"]).as_py())
+    closing_row = {
+        "origin": CLOSING_ORIGIN,
+        "scheduled": last_time + CLOSES_AFTER,
+        "time_hour": last_time + CLOSES_AFTER,
+    }
 
     def close(table: pa.Table) -> pa.Table:
-        return pa.concat_tables([table, pa.Table.from_pylist([closing], schema=table.schema)])
+        return pa.concat_tables([table, pa.Table.from_pylist([closing_row], schema=table.schema)])
 
     return close(flights), close(weather)
 
@@ -160,25 +164,25 @@ def _read_csv(path: Path, schema: pa.Schema) -> pa.Table:
     return csv.read_csv(io.BytesIO(_csv_bytes(path)), convert_options=options).cast(schema)
 
 
-def _before(table: pa.Table, column: str, until: datetime | None, sort: bool) -> pa.Table:
+def _select_before(table: pa.Table, column: str, until: datetime | None, sort: bool) -> pa.Table:
     if until is not None:
         table = table.filter(pc.less(table[column], pa.scalar(until, INSTANT)))
     if not sort:
         return table
     # The row number breaks ties.
-    numbered = table.append_column("_row", pa.array(range(table.num_rows), pa.int64()))
-    return numbered.sort_by([(column, "ascending"), ("_row", "ascending")]).drop_columns(["_row"])
+    numbered_rows = table.append_column("_row", pa.array(range(table.num_rows), pa.int64()))
+    return numbered_rows.sort_by([(column, "ascending"), ("_row", "ascending")]).drop_columns(["_row"])
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("directory", type=Path, help="output directory; created if missing")
     try:
-        written = write_csv(parser.parse_args().directory)
+        paths = write_csv(parser.parse_args().directory)
     except OSError as error:
         print(f"nyc2013: {error}", file=sys.stderr)
         return 1
-    print(f"{len(written)} files, {sum(path.stat().st_size for path in written):,} bytes")
+    print(f"{len(paths)} files, {sum(path.stat().st_size for path in paths):,} bytes")
     return 0
 
 

@@ -24,24 +24,24 @@ def draw(delays: pd.DataFrame, path: Path) -> None:
         (0, "wind_speed", WIND_MPH, "wind, mph"),
         (1, "visib", VISIBILITY_MILES, "visibility, miles"),
     ):
-        binned = _by_weather(delays, measure, edges)
-        _bars(axes[0, column], binned["mean_delay"], DELAY)
-        _bars(axes[1, column], binned["percent_cancelled"], CANCELLED)
-        axes[1, column].set_xticks(range(len(binned)), binned.index)
+        bins = _aggregate_by_weather(delays, measure, edges)
+        _draw_bars(axes[0, column], bins["mean_delay"], DELAY)
+        _draw_bars(axes[1, column], bins["percent_cancelled"], CANCELLED)
+        axes[1, column].set_xticks(range(len(bins)), bins.index)
         axes[1, column].set_xlabel(f"{label}, with the number of scheduled flights", color=GREY)
     axes[0, 0].set_ylabel("mean departure delay, minutes", color=GREY)
     axes[1, 0].set_ylabel("cancelled, percent", color=GREY)
-    first = delays["hour"].min().tz_convert("America/New_York")
-    last = delays["hour"].max().tz_convert("America/New_York")
+    first_hour = delays["hour"].min().tz_convert("America/New_York")
+    last_hour = delays["hour"].max().tz_convert("America/New_York")
     figure.suptitle(
-        f"Departures from EWR, JFK and LGA from {first:%Y-%m-%d} to {last:%Y-%m-%d}: "
+        f"Departures from EWR, JFK and LGA from {first_hour:%Y-%m-%d} to {last_hour:%Y-%m-%d}: "
         f"{delays['flights'].sum():,} flights in {len(delays):,} airport hours"
     )
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path, dpi=120)
 
 
-def _by_weather(delays: pd.DataFrame, measure: str, edges: list[float]) -> pd.DataFrame:
+def _aggregate_by_weather(delays: pd.DataFrame, measure: str, edges: list[float]) -> pd.DataFrame:
     """Aggregate by intervals of a weather column. Each hour is weighted by its number of flights."""
     intervals = pd.cut(delays[measure], edges, right=False)
     sums = delays.groupby(intervals, observed=False)[["flights", "cancelled", "delay_minutes"]].sum()
@@ -55,7 +55,7 @@ def _by_weather(delays: pd.DataFrame, measure: str, edges: list[float]) -> pd.Da
     ).set_axis([f"{name}\n{flights:,}" for name, flights in zip(names, sums["flights"], strict=True)])
 
 
-def _bars(axes: Axes, values: pd.Series, color: str) -> None:
+def _draw_bars(axes: Axes, values: pd.Series, color: str) -> None:
     bars = axes.bar(range(len(values)), values.fillna(0), color=color, width=0.7)
     axes.bar_label(bars, [f"{value:.1f}" for value in values], color=GREY, fontsize=9, padding=2)
     axes.spines[["top", "right"]].set_visible(False)

@@ -22,7 +22,7 @@ def hourly_delays(flights_csv: Path, weather_csv: Path, until: datetime | None =
 
     flights["left"] = flights["dep_delay"].notna()
     flights["late"] = flights["dep_delay"] > LATE_MINUTES
-    result = (
+    hours = (
         flights.groupby(["time_hour", "origin"])
         .agg(
             flights=("left", "size"),
@@ -33,12 +33,12 @@ def hourly_delays(flights_csv: Path, weather_csv: Path, until: datetime | None =
         )
         .reset_index()
     )
-    result.insert(3, "cancelled", result["flights"] - result["departed"])
+    hours.insert(3, "cancelled", hours["flights"] - hours["departed"])
     # 0/0 is NaN in pandas: an hour without departures has no mean.
-    result["mean_delay"] = result["delay_minutes"] / result["departed"]
-    result["share_late"] = result["late"] / result["departed"]
-    result = result.drop(columns="departed").merge(weather, on=["time_hour", "origin"], how="left", validate="1:1")
-    return result.rename(columns={"time_hour": "hour"}).sort_values(["hour", "origin"], ignore_index=True)
+    hours["mean_delay"] = hours["delay_minutes"] / hours["departed"]
+    hours["share_late"] = hours["late"] / hours["departed"]
+    hours = hours.drop(columns="departed").merge(weather, on=["time_hour", "origin"], how="left", validate="1:1")
+    return hours.rename(columns={"time_hour": "hour"}).sort_values(["hour", "origin"], ignore_index=True)
 
 
 def _read(path: Path, columns: list[str], until: datetime | None) -> pd.DataFrame:

@@ -68,22 +68,24 @@ def load(
     """Return the records of a range. If `history` has dropped the first ones, their table takes their place."""
 
     def read(**options: str | None) -> DataFrame:
-        given = {name: value for name, value in options.items() if value is not None}
-        reader = spark.read.format("jjq").options(**jobs.store_options(location), **more, **given, topic=topic.name)
+        set_options = {name: value for name, value in options.items() if value is not None}
+        reader = spark.read.format("jjq").options(
+            **jobs.store_options(location), **more, **set_options, topic=topic.name
+        )
         return reader.option("includeHeaders", topic.schema is None).load()
 
     with jjq.open(location, read_only=True) as store:
-        starts = {offsets.partition: offsets.start for offsets in store.topic(topic.name).offsets()}
-    if since is not None or topic.config.history_us is None or not any(starts.values()):
+        start_offsets = {offsets.partition: offsets.start for offsets in store.topic(topic.name).offsets()}
+    if since is not None or topic.config.history_us is None or not any(start_offsets.values()):
         # With this strategy, a range that starts after the last record is empty instead of an error.
         return read(startingTimestamp=since, startingOffsetsByTimestampStrategy="latest", endingTimestamp=until)
     if until is not None:
         read(latestByKey="true", endingTimestamp=until).isEmpty()  # fails if the table at that time is gone
-    boundary = json.dumps({topic.name: starts})
-    base = read(latestByKey="true", endingOffsets=boundary)
+    boundary = json.dumps({topic.name: start_offsets})
+    base_rows = read(latestByKey="true", endingOffsets=boundary)
     if topic.key:
-        base = base.withColumn("_deleted", F.lit(False))
-    return base.unionByName(read(startingOffsets=boundary, endingTimestamp=until))
+        base_rows = base_rows.withColumn("_deleted", F.lit(False))
+    return base_rows.unionByName(read(startingOffsets=boundary, endingTimestamp=until))
 
 
 def is_table_copy(source: jjq.Topic, target: jjq.Topic) -> bool:
@@ -95,21 +97,21 @@ def is_table_copy(source: jjq.Topic, target: jjq.Topic) -> bool:
 def part_of_table(changes: DataFrame, copied: DataFrame, condition: str, source: jjq.Topic) -> DataFrame:
     """Return the changes of each key that has matched, here or in the output. Those that do not match become deletes."""
     key = [quoted(name) for name in source.key or ["key"]]
-    matched = changes.where(condition).select(*key).union(copied.where(condition).select(*key))
+    matched_keys = changes.where(condition).select(*key).union(copied.where(condition).select(*key))
     matches = F.coalesce(F.expr(condition), F.lit(False))
     if source.key:
-        kept = {*source.key, source.config.sequence_by, "_partition", "_offset"}
-        values = {name: F.when(matches, F.col(quoted(name))) for name in changes.columns if name not in kept}
+        retained_names = {*source.key, source.config.sequence_by, "_partition", "_offset"}
+        values = {name: F.when(matches, F.col(quoted(name))) for name in changes.columns if name not in retained_names}
         order = ["_partition", "_offset"]
-        marked = values | {"_deleted": F.col("_deleted") | ~matches}
+        new_columns = values | {"_deleted": F.col("_deleted") | ~matches}
     else:
         order = ["partition", "offset"]
-        marked = {"value": F.when(matches, F.col("value"))}
+        new_columns = {"value": F.when(matches, F.col("value"))}
         changes = changes.where(F.col("key").isNotNull() | matches)
-    own = changes.withColumns(marked).alias("own")
-    other = matched.alias("other")
+    new_changes = changes.withColumns(new_columns).alias("own")
+    keys = matched_keys.alias("other")
     same_key = [F.col(f"own.{name}").eqNullSafe(F.col(f"other.{name}")) for name in key]
-    rows = own.join(other, same_key, "left_semi").repartition(order[0]).sortWithinPartitions(*order)
+    rows = new_changes.join(keys, same_key, "left_semi").repartition(order[0]).sortWithinPartitions(*order)
     return rows.drop("_partition", "_offset")
 
 
@@ -178,11 +180,11 @@ def main(argv: Sequence[str] | None = None, spark: SparkSession | None = None) -
     source = jobs.find_topic(options.store, options.topic)
     check(options, source)
     with jobs.session("replay", spark) as spark:
-        before = records_written(options)
+        rows_before = records_written(options)
         pipeline(spark, source, options)
-    added = records_written(options) - before
-    noun = "row" if added == 1 else "rows"
-    print(f"replay: {added:,} {noun} more in {options.output}")
+    added_rows = records_written(options) - rows_before
+    noun = "row" if added_rows == 1 else "rows"
+    print(f"replay: {added_rows:,} {noun} more in {options.output}")
 
 
 if __name__ == "__main__":

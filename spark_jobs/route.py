@@ -29,8 +29,10 @@ def pipeline(spark: SparkSession, options: argparse.Namespace) -> DataStreamWrit
     rows = spark.readStream.format("jjq").options(**jobs.source_options(options)).load()
     if options.on is not None:
         table = lookup_from_file(spark, options) if options.dimension else lookup_from_topic(spark, options)
-        if shared := sorted((set(rows.columns) & set(table.columns)) - {options.on}):
-            raise jobs.Refused(f"the topic and the dimension both have {', '.join(shared)}; rename it in one of them")
+        if shared_names := sorted((set(rows.columns) & set(table.columns)) - {options.on}):
+            raise jobs.Refused(
+                f"the topic and the dimension both have {', '.join(shared_names)}; rename it in one of them"
+            )
         rows = rows.join(F.broadcast(table), options.on, "left")
     jobs.require_column("--key", options.key, rows.columns)
 
@@ -53,9 +55,9 @@ def lookup_from_file(spark: SparkSession, options: argparse.Namespace) -> DataFr
     reader = spark.read.format(options.dimension.suffix.lstrip(".") or "parquet")
     table = reader.options(header=True, inferSchema=True).load(str(options.dimension))
     jobs.require_column("--on (in the dimension)", options.on, table.columns)
-    repeated = table.groupBy(options.on).count().where("count > 1").first()
-    if repeated:
-        value, count = repeated
+    duplicate = table.groupBy(options.on).count().where("count > 1").first()
+    if duplicate:
+        value, count = duplicate
         raise jobs.Refused(f"--dimension: {options.on} = {value!r} occurs {count} times; its values must be unique")
     return table
 
@@ -67,12 +69,12 @@ def lookup_from_topic(spark: SparkSession, options: argparse.Namespace) -> DataF
     records = reader.options(metadata=",".join(order), liveRead=True).load()
     jobs.require_column("--on (in the dimension)", options.on, records.columns)
 
-    def newest(rows: DataFrame, by: Sequence[str], order: Sequence[str]) -> DataFrame:
+    def newest_rows(rows: DataFrame, by: Sequence[str], order: Sequence[str]) -> DataFrame:
         return rows.groupBy(*by).agg(F.max_by(F.struct("*"), F.struct(*order)).alias("row")).select("row.*")
 
     if key := jobs.find_topic(options.store, options.dimension_topic).key:
-        records = newest(records, key, ["_offset"]).where("NOT _deleted").drop("_deleted")
-    return newest(records, [options.on], order).drop(*order)
+        records = newest_rows(records, key, ["_offset"]).where("NOT _deleted").drop("_deleted")
+    return newest_rows(records, [options.on], order).drop(*order)
 
 
 def check(options: argparse.Namespace) -> None:

@@ -62,8 +62,8 @@ class Submitted:
             stderr=self._log or subprocess.PIPE,
             start_new_session=True,
         )
-        self._errors = threading.Thread(target=self._show_errors, daemon=True)
-        self._errors.start()
+        self._stderr_thread = threading.Thread(target=self._show_errors, daemon=True)
+        self._stderr_thread.start()
 
     def __enter__(self) -> Self:
         return self
@@ -72,7 +72,7 @@ class Submitted:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.kill()
-        self._errors.join(ENDING_SECONDS)
+        self._stderr_thread.join(ENDING_SECONDS)
         if self._log:
             self._log.close()
 
@@ -102,8 +102,8 @@ class Submitted:
         """Send SIGKILL to the JVM, the driver and the Python workers, and wait until all have ended."""
         if self._process.poll() is not None:
             return
-        while running := _processes_of_session(self._process.pid):
-            for pid in running:
+        while pids := _processes_of_session(self._process.pid):
+            for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -155,15 +155,15 @@ def _processes_of_session(session: int) -> list[int]:
     Spark's Python workers share the JVM's session, but not its process group. Without /proc the list is empty, and the
     workers exit by themselves when the JVM closes their input.
     """
-    running = []
+    pids = []
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
             state, _parent, _group, its_session, *_ = stat.read_text().rpartition(")")[2].split()
         except OSError:  # the process has ended
             continue
         if int(its_session) == session and state not in "ZX":
-            running.append(int(stat.parent.name))
-    return running
+            pids.append(int(stat.parent.name))
+    return pids
 
 
 def spark_submit() -> str:
@@ -192,19 +192,19 @@ def spark_home() -> Path:
     spec = importlib.util.find_spec("pyspark")
     if spec is None or spec.origin is None:
         raise JobError("pyspark is not installed: in a jjq checkout, run pip install '.[spark]' or ./run setup")
-    installed = Path(spec.origin).parent
+    installed_home = Path(spec.origin).parent
     home = Path(sys.prefix) / ".spark"
-    if sys.prefix == sys.base_prefix or not (installed / "python").exists():
-        return installed
+    if sys.prefix == sys.base_prefix or not (installed_home / "python").exists():
+        return installed_home
     try:
         home.mkdir(exist_ok=True)
-        for part in installed.iterdir():
-            link = home / part.name
-            if part.name in ("python", "work") or (link.exists() and link.samefile(part)):
+        for path in installed_home.iterdir():
+            link = home / path.name
+            if path.name in ("python", "work") or (link.exists() and link.samefile(path)):
                 continue
             link.unlink(missing_ok=True)
             with contextlib.suppress(FileExistsError):  # another process created it
-                link.symlink_to(part)
+                link.symlink_to(path)
     except OSError:
-        return installed
+        return installed_home
     return home

@@ -19,12 +19,12 @@ PREVIEW_RECORDS = 5
 def render(handle: object, tables: Callable[[], Iterable[str]]) -> str:
     """The handle's description above its tables. A failure, such as a deleted topic, is shown instead of raised."""
     title = repr(handle).removeprefix("<").removesuffix(">")
-    fragments = [f"<p><strong>{_text(title)}</strong></p>"]
+    fragments = [f"<p><strong>{_escape_text(title)}</strong></p>"]
     try:
         for table in tables():
             fragments.append(table)  # noqa: PERF402 - keeps the tables before a failure
     except JjqError as error:
-        fragments.append(f"<p>{type(error).__name__}: {_text(str(error))}</p>")
+        fragments.append(f"<p>{type(error).__name__}: {_escape_text(str(error))}</p>")
     # The classes stop Jupyter from typesetting text between dollar signs.
     return f'<div class="tex2jax_ignore mathjax_ignore">{"".join(fragments)}</div>'
 
@@ -84,11 +84,13 @@ def _to_datetime(microseconds: int) -> datetime | int:
 def _render_table(caption: str, headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     if len(rows) > _MAX_ROWS:
         caption += f" (showing {_MAX_ROWS} of {len(rows):,} rows)"
-    body = "".join(_row("td", row) for row in rows[:_MAX_ROWS])
-    return f"<table><caption>{caption}</caption><thead>{_row('th', headings)}</thead><tbody>{body}</tbody></table>"
+    body = "".join(_render_row("td", row) for row in rows[:_MAX_ROWS])
+    return (
+        f"<table><caption>{caption}</caption><thead>{_render_row('th', headings)}</thead><tbody>{body}</tbody></table>"
+    )
 
 
-def _row(tag: str, cells: Iterable[object]) -> str:
+def _render_row(tag: str, cells: Iterable[object]) -> str:
     content = "".join(f"<{tag}>{_render_cell(value)}</{tag}>" for value in cells)
     return f"<tr>{content}</tr>"
 
@@ -101,9 +103,9 @@ def _render_cell(value: object) -> str:
     text = str(value)
     if len(text) > _MAX_CHARACTERS:
         text = f"{text[:_MAX_CHARACTERS]}…"
-    return _text(text)
+    return _escape_text(text)
 
 
-def _text(text: str) -> str:
+def _escape_text(text: str) -> str:
     """Escapes markup, and the characters that a browser would hide or that reorder the text around them."""
     return html.escape(safe(text).replace("\n", "\\n").replace("\t", "\\t"))

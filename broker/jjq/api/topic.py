@@ -578,9 +578,8 @@ class Topic(HidesInternals, TableSource):
             else:
                 with contextlib.suppress(TopicDeleted):  # a read that has caught up once finishes despite a swap
                     self.catch_up()
-            if self.partitions != len(
-                read_partitions
-            ):  # a commit may span old and new partitions, and must be read whole
+            # A commit may span old and new partitions, and must be read whole.
+            if self.partitions != len(read_partitions):
                 return self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
         ranges = {
             partition: (start_offsets[partition], max(start_offsets[partition], end_offsets[partition]))

@@ -89,8 +89,8 @@ class Worker:
         self._has_room = threading.Condition(self._mutex)
         self._has_jobs = threading.Condition(self._mutex)
         self._has_results = threading.Condition(self._mutex)
-        self._waiting: deque[Job] = deque()
-        self._running: set[Job] = set()
+        self._waiting_jobs: deque[Job] = deque()
+        self._running_jobs: set[Job] = set()
         self._overdue: set[Job] = set()  # the running jobs whose threads have exceeded `time_limit`
         self._jobs_by_key: dict[bytes, Job] = {}  # the running jobs by key
         self._blocked_jobs: list[Job] = []  # each waits for a running job that has its key but has lost its lease
@@ -103,8 +103,10 @@ class Worker:
         self._is_ending = False
         self.is_stopping = False  # a signal handler may set it, without the mutex
         self.error: BaseException | None = None
-        self._receiver = threading.Thread(target=self._guard, args=(self._receive,), name="jjq-receive", daemon=True)
-        self._settler = threading.Thread(target=self._guard, args=(self._settle,), name="jjq-settle", daemon=True)
+        self._receiver = threading.Thread(
+            target=self._run_guarded, args=(self._receive,), name="jjq-receive", daemon=True
+        )
+        self._settler = threading.Thread(target=self._run_guarded, args=(self._settle,), name="jjq-settle", daemon=True)
 
     def start(self) -> None:
         self._settler.start()
@@ -116,23 +118,27 @@ class Worker:
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._running)
+        return bool(self._running_jobs)
 
     def demand(self) -> int:
         """The number of jobs that are running or can start now."""
         with self._mutex:
-            ready_count = len(self._waiting) if self._can_start_locked() and not self.must_stop else 0
-            return min(self.capacity, len(self._running) + ready_count)
+            ready_count = len(self._waiting_jobs) if self._can_start_locked() and not self.must_stop else 0
+            return min(self.capacity, len(self._running_jobs) + ready_count)
 
     def _can_start_locked(self) -> bool:
-        return bool(self._waiting) and len(self._running) < self.capacity and monotonic() < self._waiting[0].start_by
+        return (
+            bool(self._waiting_jobs)
+            and len(self._running_jobs) < self.capacity
+            and monotonic() < self._waiting_jobs[0].start_by
+        )
 
     def take(self, *, wait: bool) -> Job | None:
         """Starts the next job. Returns None once the worker is stopping or, without `wait`, if none can start."""
         with self._mutex:
             while not self.must_stop:
                 if self._can_start_locked():
-                    job = self._waiting.popleft()
+                    job = self._waiting_jobs.popleft()
                     if self._start_locked(job):
                         return job
                     self._has_room.notify()
@@ -155,7 +161,7 @@ class Worker:
         else:
             job.started_at = monotonic()
             job.delivery._is_started = True
-            self._running.add(job)
+            self._running_jobs.add(job)
             return True
         return False
 
@@ -172,13 +178,13 @@ class Worker:
         unblocked_jobs = [job for job in self._blocked_jobs if job.key == key]
         if unblocked_jobs:
             self._blocked_jobs = [job for job in self._blocked_jobs if job.key != key]
-            self._waiting.extendleft(reversed(unblocked_jobs))
+            self._waiting_jobs.extendleft(reversed(unblocked_jobs))
 
     def replace_overdue(self, limit_s: float) -> None:
         """Raises `capacity` for each job that has exceeded its time limit, because a thread cannot be interrupted."""
         with self._mutex:
             started_by = monotonic() - limit_s
-            late_jobs = [job for job in self._running - self._overdue if job.started_at <= started_by]
+            late_jobs = [job for job in self._running_jobs - self._overdue if job.started_at <= started_by]
             if not late_jobs:
                 return
             self._set_overdue_locked(self._overdue.union(late_jobs))
@@ -207,7 +213,7 @@ class Worker:
         """Queues the settlement of a running job. It does not apply if the handler has settled the delivery."""
         duration_s = monotonic() - job.started_at
         with self._mutex:
-            self._running.discard(job)
+            self._running_jobs.discard(job)
             if job in self._overdue:
                 self._set_overdue_locked(self._overdue - {job})
             if job.key is not None:
@@ -246,7 +252,7 @@ class Worker:
         """Starts no more jobs, and releases those that are waiting."""
         with self._mutex:
             self.is_stopping = True
-            self._waiting.extend(self._blocked_jobs)
+            self._waiting_jobs.extend(self._blocked_jobs)
             self._blocked_jobs.clear()
             self._release_waiting_locked()
             self._has_jobs.notify_all()
@@ -263,10 +269,10 @@ class Worker:
             self._is_ending = True
             self._has_results.notify()
         self._settler.join(max(deadline - monotonic(), _END_S))
-        if self._running or self._settler.is_alive():
+        if self._running_jobs or self._settler.is_alive():
             log.warning("%r stopped with unsettled jobs, which will be delivered again", self._channel)
 
-    def _guard(self, loop: Callable[[], None]) -> None:
+    def _run_guarded(self, loop: Callable[[], None]) -> None:
         """Runs the loop of a background thread, and stops the worker if it fails."""
         try:
             loop()
@@ -285,7 +291,7 @@ class Worker:
     def _doubt_leases(self) -> None:
         """Makes the waiting jobs need a touch before they start, because a failed request may have cost their leases."""
         with self._mutex:
-            for job in (*self._waiting, *self._blocked_jobs):
+            for job in (*self._waiting_jobs, *self._blocked_jobs):
                 job.start_by = -math.inf
 
     def _room_locked(self) -> int:
@@ -300,7 +306,7 @@ class Worker:
             spare_slots = (self._channel.max_in_flight - concurrency) // 2  # the rest is for unsent acknowledgements
             starting_soon = int(concurrency * _AHEAD_S / max(self._job_s, 1e-6))
             prefetch_count = min(spare_slots, starting_soon)
-        room = self.capacity + prefetch_count - len(self._running) - len(self._waiting)
+        room = self.capacity + prefetch_count - len(self._running_jobs) - len(self._waiting_jobs)
         if room <= prefetch_count // 2:
             return 0  # wait until one request can receive more
         return room
@@ -311,7 +317,7 @@ class Worker:
         min_s = self._channel.ack_timeout
         max_s = self._settings.time_limit_s or math.inf
         count = 0
-        for job in self._running:
+        for job in self._running_jobs:
             running_s = now - job.started_at
             if min_s < running_s < max_s and job.delivery._settled is None:
                 count += 1
@@ -358,8 +364,8 @@ class Worker:
             self._is_retrying = any(delivery.attempts > 1 for delivery in deliveries)
             for delivery in deliveries:
                 key = delivery.record.key if is_ordered else None
-                self._waiting.append(Job(delivery, now, asked_at, start_by, key))
-            self._suspect = next((job for job in self._waiting if job.delivery._is_suspect), None)
+                self._waiting_jobs.append(Job(delivery, now, asked_at, start_by, key))
+            self._suspect = next((job for job in self._waiting_jobs if job.delivery._is_suspect), None)
             if self.is_stopping:
                 self._release_waiting_locked()
             self._has_jobs.notify(len(deliveries))
@@ -374,9 +380,9 @@ class Worker:
         self._results.setdefault(settlement, []).extend(jobs)
 
     def _release_waiting_locked(self) -> None:
-        if self._waiting and self._channel._releases:
-            self._queue_locked(RELEASE, self._waiting)
-            self._waiting.clear()
+        if self._waiting_jobs and self._channel._releases:
+            self._queue_locked(RELEASE, self._waiting_jobs)
+            self._waiting_jobs.clear()
 
     def _settle(self) -> None:
         """The settler thread: sends the queued settlements, and touches the jobs that are still held."""
@@ -384,7 +390,7 @@ class Worker:
         while True:
             with self._mutex:
                 if not self._results and not self._is_ending:
-                    self._is_settler_idle = not (self._running or self._waiting)
+                    self._is_settler_idle = not (self._running_jobs or self._waiting_jobs)
                     if self._is_settler_idle:
                         self._has_results.wait()
                     else:
@@ -413,7 +419,7 @@ class Worker:
 
     def _review_locked(self, now: float, touch_s: float) -> list[Job]:
         """Releases jobs that wait behind slow ones. Returns the jobs to touch."""
-        if self._waiting and now - self._waiting[0].received_at > _STALE_S:
+        if self._waiting_jobs and now - self._waiting_jobs[0].received_at > _STALE_S:
             self._job_s = math.inf
             self._release_waiting_locked()
             self._has_room.notify()
@@ -422,10 +428,12 @@ class Worker:
             self._has_room.notify()
         limit_s = math.inf if self._settings.time_limit_s is None else self._settings.time_limit_s
         live_jobs = [
-            job for job in (*self._running, *self._waiting, *self._blocked_jobs) if now - job.started_at < limit_s
+            job
+            for job in (*self._running_jobs, *self._waiting_jobs, *self._blocked_jobs)
+            if now - job.started_at < limit_s
         ]
         is_due = any(now - job.touched_at >= touch_s for job in live_jobs)
-        if is_due or any(now >= job.start_by for job in self._waiting):
+        if is_due or any(now >= job.start_by for job in self._waiting_jobs):
             return live_jobs
         return []
 
@@ -444,7 +452,7 @@ class Worker:
                     job.start_by = math.inf  # so that `take` reaches the job and drops it
                 else:
                     job.start_by = start_by
-            self._has_jobs.notify(len(self._waiting))
+            self._has_jobs.notify(len(self._waiting_jobs))
         if start_by <= now:
             log.warning("%r: a touch took %.3f s, which is longer than its ack_timeout", self._channel, now - asked_at)
         self._on_change()

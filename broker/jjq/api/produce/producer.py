@@ -96,7 +96,7 @@ class Producer:
         self._on_error = on_error
         self._topics: dict[str, Topic] = {}
         self._routings: dict[str, tuple[str, int]] = {}  # the topic ID and partition count last used for each name
-        self._open: dict[tuple[str, int], Batch] = {}
+        self._open_batches: dict[tuple[str, int], Batch] = {}
         self._ready_batches: deque[Batch] = deque()
         self._writing: list[Batch] = []
         self._unreported_batches: list[Batch] = []  # those being written, or their parts, until they have a result
@@ -108,12 +108,12 @@ class Producer:
         self._outage_error: BrokerUnavailable | None = None  # once set, the remaining batches fail with it
         self.acknowledged = 0
         self.failed = 0
-        self._begin()
+        self._init_process_state()
         producers.add(self)
         if store._closing:  # checked after registering, so that a concurrent close cannot miss this producer
             raise StoreClosed("the store is closed or closing; open it again to create a producer")
 
-    def _begin(self) -> None:
+    def _init_process_state(self) -> None:
         """Initialises the state that a fork resets. The thread starts with the first record."""
         self._mutex = threading.Lock()
         self._changed = threading.Condition(self._mutex)
@@ -179,7 +179,7 @@ class Producer:
                 destination = partition
                 partition_count = 0  # the caller chose, so the count does not matter
             with self._mutex:
-                batch = self._open.get((topic, destination))
+                batch = self._open_batches.get((topic, destination))
                 if (
                     batch is not None
                     and batch.plain
@@ -243,7 +243,7 @@ class Producer:
         """Whether to accept a record beyond the window, because waiting for room would block an event loop."""
         if not on_event_loop():
             return False
-        batches = {*self._writing, *self._ready_batches, *self._open.values()}
+        batches = {*self._writing, *self._ready_batches, *self._open_batches.values()}
         return sum(batch.overflow for batch in batches if not batch.finished) < _OVERFLOW_BYTES
 
     def _is_urgent_locked(self) -> bool:
@@ -273,15 +273,15 @@ class Producer:
         if partition_count and self._routings.setdefault(topic, routing) != routing:
             # An earlier record with this key may be in another partition's batch, which must go first.
             self._routings[topic] = routing
-            open_partitions = [partition for name, partition in self._open if name == topic]
+            open_partitions = [partition for name, partition in self._open_batches if name == topic]
             for partition in open_partitions:
-                self._close_batch_locked(self._open[topic, partition])
+                self._close_batch_locked(self._open_batches[topic, partition])
         if self._thread is None:
             close_at_exit()
             thread = threading.Thread(target=self._run, name="jjq-producer", daemon=True)
             thread.start()
             self._thread = thread  # only now, because an interrupt may prevent the start
-        batch = self._open.get((topic, destination))
+        batch = self._open_batches.get((topic, destination))
         if batch is not None and (
             batch.partition_count != partition_count
             or batch.topic is not target
@@ -293,10 +293,10 @@ class Producer:
             batch = None
         if batch is None:
             batch = Batch(target, destination, partition_count, row_format)
-            if not self._open:
+            if not self._open_batches:
                 self._changed.notify_all()
         index = batch.add(data, key, headers, stamp)
-        self._open[topic, destination] = batch  # only now, so that an interrupt cannot leave an empty batch
+        self._open_batches[topic, destination] = batch  # only now, so that an interrupt cannot leave an empty batch
         self._pending += 1
         batch.size += size
         if batch.size >= self._batch_bytes:
@@ -322,7 +322,7 @@ class Producer:
 
     def _close_batch_locked(self, batch: Batch) -> None:
         """Closes a batch to further records and queues it."""
-        del self._open[batch.topic.name, batch.partition]
+        del self._open_batches[batch.topic.name, batch.partition]
         if not batch.ready:
             batch.ready = True
             self._ready_batches.append(batch)
@@ -333,7 +333,7 @@ class Producer:
         deadline = None if seconds is None else time.monotonic() + seconds
         with self._mutex:
             # Track batches rather than a count, because later records of other topics may finish first.
-            earlier_batches = [*self._writing, *self._ready_batches, *self._open.values()]
+            earlier_batches = [*self._writing, *self._ready_batches, *self._open_batches.values()]
             self._flushing += 1
             self._changed.notify_all()
         try:
@@ -381,10 +381,10 @@ class Producer:
             error = BrokerUnavailable(f"the broker did not answer within {seconds:g} s")
             self._outage_error = error
             sent_batches = self._unreported_batches
-            queued_batches = dict.fromkeys([*self._ready_batches, *self._open.values()])
+            queued_batches = dict.fromkeys([*self._ready_batches, *self._open_batches.values()])
             divided_batches = [batch for batch in self._writing if batch not in sent_batches and not batch.finished]
             self._ready_batches.clear()
-            self._open.clear()
+            self._open_batches.clear()
         for batch in sent_batches:
             self._report(batch, outcomes.unknown(error))
         for batch in queued_batches:
@@ -538,20 +538,20 @@ class Producer:
         """Waits for the next due batch. Returns None when the producer is closed and drained."""
         while True:
             linger_left_s = None
-            oldest_batch = next((batch for batch in self._open.values() if not batch.ready), None)
+            oldest_batch = next((batch for batch in self._open_batches.values() if not batch.ready), None)
             if oldest_batch is not None:
                 linger_left_s = oldest_batch.began + self._linger_s - time.monotonic()
                 # Oldest first, so that full batches cannot starve a lingering one. This also keeps partition order.
                 is_due = linger_left_s <= 0 or self._is_urgent_locked()
                 has_older_ready = bool(self._ready_batches) and self._ready_batches[0].began <= oldest_batch.began
                 if is_due and not has_older_ready:
-                    del self._open[oldest_batch.topic.name, oldest_batch.partition]
+                    del self._open_batches[oldest_batch.topic.name, oldest_batch.partition]
                     return oldest_batch
             if self._ready_batches:
                 batch = self._ready_batches.popleft()
                 topic_partition = batch.topic.name, batch.partition
-                if self._open.get(topic_partition) is batch:
-                    del self._open[topic_partition]
+                if self._open_batches.get(topic_partition) is batch:
+                    del self._open_batches[topic_partition]
                 return batch
             if linger_left_s is not None:
                 self._changed.wait(linger_left_s)
@@ -574,7 +574,7 @@ class Producer:
         group = {(first_batch.topic.name, first_batch.partition): first_batch}
         size = first_batch.size
         routings: dict[str, object] = {first_batch.topic.name: (first_batch.topic, first_batch.partition_count)}
-        lingering_batches = [batch for batch in self._open.values() if not batch.ready]
+        lingering_batches = [batch for batch in self._open_batches.values() if not batch.ready]
         for batch in [*self._ready_batches, *lingering_batches]:
             name = batch.topic.name
             routing = (batch.topic, batch.partition_count)
@@ -588,8 +588,8 @@ class Producer:
         companions = list(group.values())[1:]
         for batch in companions:
             topic_partition = batch.topic.name, batch.partition
-            if self._open.get(topic_partition) is batch:
-                del self._open[topic_partition]
+            if self._open_batches.get(topic_partition) is batch:
+                del self._open_batches[topic_partition]
             if batch.ready:
                 self._ready_batches.remove(batch)
         return companions
@@ -645,12 +645,12 @@ class Producer:
 
     def _after_fork(self) -> None:
         """In a forked child, leaves the pending records to the parent."""
-        batches = [*self._writing, *self._ready_batches, *self._open.values()]
-        self._open.clear()
+        batches = [*self._writing, *self._ready_batches, *self._open_batches.values()]
+        self._open_batches.clear()
         self._ready_batches.clear()
         self._writing = []
         self._pending = 0
         self._writing_since = math.inf
-        self._begin()
+        self._init_process_state()
         for batch in batches:
             batch.leave_to_parent()

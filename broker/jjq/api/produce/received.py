@@ -50,7 +50,7 @@ def append(
     `partition_count` is as in `Topic.choose`, and `push_id` is the client's producer ID and sequence. Raises MorePartitions if the
     client must route again, and the errors of `Topic.push_many`.
     """
-    request = _checked(topic, partition, batch, stamps, max_record_bytes)
+    request = _check_and_build_request(topic, partition, batch, stamps, max_record_bytes)
     return _append(topic, partition, partition_count, request, push_id)
 
 
@@ -77,7 +77,7 @@ def append_parts(
     for partition, rows in parts:
         part_stamps = None if stamps is None else stamps[first_row : first_row + rows]
         partition_batch = tight(batch.slice(first_row, rows))
-        request = _checked(topic, partition, partition_batch, part_stamps, max_record_bytes)
+        request = _check_and_build_request(topic, partition, partition_batch, part_stamps, max_record_bytes)
         request.producer, request.sequence = push_id or NO_PRODUCER
         request.offset, request.timestamp = written.get(partition, (-1, 0))
         requests.append((partition, request))
@@ -97,7 +97,7 @@ def append_parts(
     return requests, None
 
 
-def _checked(
+def _check_and_build_request(
     topic: Topic, partition: int, batch: pa.RecordBatch, stamps: Sequence[int] | None, max_record_bytes: int
 ) -> Append:
     """Checks a client's batch, with its partition and timestamps, and builds its request."""
@@ -107,7 +107,7 @@ def _checked(
         raise InvalidArgument(f"the batch has no column {missing_columns[0]}; it may be null in every row")
     if not batch.num_rows:
         raise InvalidArgument("the batch has no rows")
-    request = _request(topic, batch, max_record_bytes)
+    request = _build_batch_request(topic, batch, max_record_bytes)
     if topic.key and request.batch is not None:
         check_route(topic, request.batch.column(0), partition)
     if stamps is not None:
@@ -167,7 +167,8 @@ def rows_request(
         checked_rows = [row_format.check(dict(zip(names, row, strict=True))) for row in values]
         request = checked_request(row_format, checked_rows, keys, headers, stamps=None)
         if request.size > min(topic._record_bytes, max_record_bytes):
-            _request(topic, as_batch(request), max_record_bytes)  # the size is an upper bound; this check is exact
+            # The size is an upper bound; this check is exact.
+            _build_batch_request(topic, as_batch(request), max_record_bytes)
         if topic.key:
             for key in keys_of(request):
                 topic.choose(partition, key)  # raises if the key belongs to another partition
@@ -228,7 +229,7 @@ def _header_pairs(column: pa.Array) -> list[Any]:
     return by_record
 
 
-def _request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: int) -> Append:
+def _build_batch_request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: int) -> Append:
     """Checks a batch against the topic's schema and the size limits, and builds its request."""
     is_small_and_plain = topic.schema is None and batch.num_rows <= _MAX_TEMPLATE_ROWS and batch.schema.equals(PLAIN)
     if is_small_and_plain and len(batch.column("_headers").values) <= _MAX_HEADER_PAIRS:

@@ -51,12 +51,10 @@ def created_for(context: Context, row: TopicRow) -> tuple[str, str] | None:
     if not row.name.endswith(".dead"):
         return None
     # Version 0.2.0 kept no record, so a topic with a default name is recognised by its oldest letter.
-    dead_letter_topic = open_topic(context, row)
+    handle = open_topic(context, row)
     with contextlib.suppress(DamagedSegment):
-        bounds = dead_letter_topic.offsets()[0]
-        for record in dead_letter_topic.records(
-            dead_letter_topic.plan(0, bounds.start, min(bounds.end, bounds.start + 1), skip_lost=True)
-        ):
+        bounds = handle.offsets()[0]
+        for record in handle.records(handle.plan(0, bounds.start, min(bounds.end, bounds.start + 1), skip_lost=True)):
             topic, channel = (
                 origin_of(record).get(header, b"").decode("ascii", "replace") for header in ("topic", "channel")
             )
@@ -118,25 +116,17 @@ def may_alter(context: Context, source: str, target: TopicRow, *, append_only: b
 
 def check_fits(context: Context, topic: Topic, name: str, *, append_only: bool) -> None:
     """Raises SchemaMismatch if a topic with this name exists and cannot hold the records of `topic`."""
-    if (dead_letter_row := context.catalog.topic(name)) is None:
+    if (row := context.catalog.topic(name)) is None:
         return
-    if dead_letter_row.config.get("key"):
+    if row.config.get("key"):
         raise SchemaMismatch(f"topic {name!r} is keyed, so it cannot hold dead letters; choose another name")
-    source, target = (RAW if schema is None else schema for schema in (topic.schema, dead_letter_row.schema))
+    source, target = (RAW if schema is None else schema for schema in (topic.schema, row.schema))
     try:
-        if None not in (topic.schema, dead_letter_row.schema) and may_alter(
-            context, topic.name, dead_letter_row, append_only=append_only
-        ):
+        if None not in (topic.schema, row.schema) and may_alter(context, topic.name, row, append_only=append_only):
             target = merge_schemas(target, source)
         conform(pa.table([pa.nulls(0, field.type) for field in source], schema=source), target)
     except SchemaMismatch as error:
-        reason = (
-            "it has no schema"
-            if dead_letter_row.schema is None
-            else "it has a schema"
-            if topic.schema is None
-            else error
-        )
+        reason = "it has no schema" if row.schema is None else "it has a schema" if topic.schema is None else error
         raise SchemaMismatch(
             f"topic {name!r} cannot hold the dead letters of topic {topic.name!r} ({reason}); choose a topic with the "
             "same columns, or a new name"

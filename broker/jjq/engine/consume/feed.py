@@ -356,10 +356,8 @@ class Feed:
             for other in other_partitions:
                 with contextlib.suppress(JjqError):
                     end_offsets[other] = reader.offsets(other).end
-        self._postponed_errors[partition] = (
-            error.with_traceback(None),
-            end_offsets,
-        )  # a traceback would keep the caller alive
+        # A traceback would keep the caller alive.
+        self._postponed_errors[partition] = (error.with_traceback(None), end_offsets)
         return True
 
     def _raise_postponed_error(self, *, nothing_else: bool = False) -> None:
@@ -467,7 +465,7 @@ class Feed:
     def _load_next_partitions(
         self, candidates: deque[int], max_partitions: int, rows: int, max_bytes: int
     ) -> list[int]:
-        """Loads the next partitions that have records, stopping at `max_partitions` partitions or `max_bytes` in memory."""
+        """Loads the next partitions that have records, up to `max_partitions` or `max_bytes` in memory."""
         partitions: list[int] = []
         buffered_bytes = 0
         while candidates and (not partitions or (len(partitions) < max_partitions and buffered_bytes < max_bytes)):

@@ -53,10 +53,8 @@ class EnginePubSub(PubSub):
 
     def _renew_locks(self) -> None:
         self._mutex = threading.RLock()
-        self._last_listing = (
-            -1,
-            0.0,
-        )  # the listener's `other_wakes` at the last check of the topics, and when that expires
+        # The listener's `other_wakes` at the last check of the topics, and when that check expires.
+        self._last_listing = (-1, 0.0)
         self._listener = self._context.listen(
             lambda: [reading.topic for reading in list(self._readings.values())], topic_list=True
         )

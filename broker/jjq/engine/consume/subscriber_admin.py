@@ -33,8 +33,8 @@ def create(
     if exist_ok and stored_row is not None and topic.row.stands_for(stored_row.topic_id):
         if on_data_loss not in (None, stored_row.on_data_loss):
             raise InvalidArgument(
-                f"on_data_loss: {policy!r} was requested, but subscriber {chosen_name!r} has {stored_row.on_data_loss!r}; omit "
-                "it to use the subscriber as it is, or create another"
+                f"on_data_loss: {policy!r} was requested, but subscriber {chosen_name!r} has "
+                f"{stored_row.on_data_loss!r}; omit it to use the subscriber as it is, or create another"
             )
         return EngineSubscriber(context, topic, stored_row)
     of_topic = f" of topic {stored_row.topic!r}" if stored_row is not None else ""

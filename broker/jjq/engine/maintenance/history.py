@@ -75,7 +75,8 @@ class History:
             floor = floors.get((topic.id, expired_range.partition))
             if floor is not None and floor.offset < expired_range.end:
                 self._report.waiting.append(
-                    f"{topic.name} partition {expired_range.partition}: keeping history for {floor.consumer}, which is at offset {floor.offset}"
+                    f"{topic.name} partition {expired_range.partition}: keeping history for {floor.consumer}, "
+                    f"which is at offset {floor.offset}"
                 )
             ranges.append(
                 OffsetRange(
@@ -98,8 +99,8 @@ class History:
                 parts.append(TablePart(drop_range.partition, start, end, offsets.lineage, ((start, end),)))
             elif end > offsets.start and self._run.stop is None:
                 self._report.waiting.append(
-                    f"{topic.name} partition {drop_range.partition}: keeping a few old records, because the base in object "
-                    "storage was rewritten recently"
+                    f"{topic.name} partition {drop_range.partition}: keeping a few old records, because the base in "
+                    "object storage was rewritten recently"
                 )
         space = self._context.storage.space
         if parts and space is not None and space.is_short():

@@ -25,9 +25,8 @@ def maintain(catalog: Catalog) -> None:
             if thin_before is not None:
                 tx.run("thin_commit_times", topic_id=topic_id, before=thin_before, minute=MINUTE_US)
 
-    orphaned_table_ids = {
-        table_id for (table_id,) in catalog.driver.rows("version_origins")
-    }  # first, so that no new table is missed
+    # Read these first, so that no new table is missed.
+    orphaned_table_ids = {table_id for (table_id,) in catalog.driver.rows("version_origins")}
     topic_rows = catalog.driver.rows("time_travel_work", recent=commit_times.RECENT_COMMITS)
     for topic_id, config, is_unrecorded, last_old_commit in topic_rows:
         settings = json.loads(config)

@@ -129,9 +129,8 @@ class EnginePipes:
         is_empty = not has_records and not target.table_snapshots()
         starts = parse_for(start, source.partitions)
         is_earliest = all(starts.get(partition, Edge.EARLIEST) is Edge.EARLIEST for partition in positions)
-        last_progress = self._catalog.left_at(
-            source.id, row.id
-        )  # the last progress of a deleted pipe between these topics
+        # A deleted pipe between these topics leaves its last progress.
+        last_progress = self._catalog.left_at(source.id, row.id)
         may_revive_rows = is_earliest and not twin_pipes and has_origins(row.schema) and EMPTIED not in row.config
         inherited_progress = None  # the progress of pipes into a topic that the target has replaced
         if may_revive_rows and (is_empty or not last_progress):
@@ -155,9 +154,8 @@ class EnginePipes:
             return {}
         end_offsets = {partition: progress.offset for partition, progress in last_progress.items()}
         if not last_progress and not twin_pipes and is_earliest and source.row.created_at <= row.created_at:
-            end_offsets = source_ends(
-                self._context, target, source.name
-            )  # the pipe was lost, or deleted by version 0.4.0
+            # The pipe was lost, or deleted by version 0.4.0.
+            end_offsets = source_ends(self._context, target, source.name)
             # A replacement by version 0.5.0 inherited no positions, and may have deleted the last rows.
             if end_offsets:
                 for former_id in {row.origin, *row.swap.names}:
@@ -331,7 +329,7 @@ def default_name(pipes: list[PipeRow], settings: PipeSettings) -> str:
 
 
 def _check_starts_after(positions: dict[int, Place], end_offsets: dict[int, int], problem: str) -> None:
-    """Raises InvalidArgument, with a start that would work, if a partition's position is before its offset in `end_offsets`."""
+    """Raises InvalidArgument, with a start that would work, if any position is before `end_offsets`."""
     start_offsets = {partition: offset for partition, (offset, _) in positions.items()}
     if any(start_offsets[partition] < end for partition, end in end_offsets.items() if partition in start_offsets):
         safe_starts = {

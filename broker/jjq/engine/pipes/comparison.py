@@ -171,7 +171,7 @@ class Comparison:
     def _count_lost_rows(
         self, old_table: Topic, new_table: Topic, missing_rows: pa.Table, letter_origins: pa.Array
     ) -> int:
-        """Counts the `missing_rows` rows, except those that a new record or a new `sequence_by` replaced under their key."""
+        """Counts the missing rows, except those that a new record or a new `sequence_by` replaced under their key."""
         if not len(missing_rows) or not new_table.key or old_table.key != new_table.key:
             return len(missing_rows)
         records = stored_rows(self.context, new_table, SOURCE_POSITION, ["_key"])

@@ -189,7 +189,7 @@ class Mirror:
     ) -> dict[str, list[int]]:
         """Finds the events whose stored row has missed a change. Adds such updates to `rejections`, and marks deletes.
 
-        A delete matters because it can be half of a changed key. `skipped_positions` has the source partition and offset of each
+        A delete matters because it can be half of a changed key. `skipped_positions` has the source position of each
         key's last skipped record, and outlasts the dead letters. Returns it with this batch's records added.
         """
 

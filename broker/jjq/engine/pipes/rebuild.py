@@ -232,8 +232,8 @@ def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> N
             foreign_count = updated_rows(context, topic)
         if foreign_count:
             raise InvalidArgument(
-                f"{counted(foreign_count, 'record')} of {row.name!r} did not come from {settings.source!r}, so rebuilding pipe {name!r} "
-                "would undo those writes",
+                f"{counted(foreign_count, 'record')} of {row.name!r} did not come from {settings.source!r}, so "
+                f"rebuilding pipe {name!r} would undo those writes",
                 hint=_ACCEPT_LOSS_HINT,
             )
 

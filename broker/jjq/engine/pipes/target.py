@@ -117,15 +117,15 @@ def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeS
 def check_may_leave_letters(context: Context, settings: PipeSettings) -> None:
     """Raises InvalidArgument if a pipe needs its present dead-letter topic; see `LetterKeys.deletes_to_keep`."""
     target = context.catalog.topic(settings.target)
-    dead_letter_row = context.catalog.topic(str(settings.dead_letter))
+    letter_topic = context.catalog.topic(str(settings.dead_letter))
     skips_deletes = settings.key if target is None else target.config.get("sequence_by")
-    if not skips_deletes or dead_letter_row is None:
+    if not skips_deletes or letter_topic is None:
         return
-    has_letters = any(offsets.end > offsets.start for offsets in find_topic(context, dead_letter_row.name).offsets())
+    has_letters = any(offsets.end > offsets.start for offsets in find_topic(context, letter_topic.name).offsets())
     if has_letters:
         raise InvalidArgument(
-            f"later deletes must be able to follow the dead letters in {dead_letter_row.name!r}; retry those first, and then empty "
-            "that topic, which discards them"
+            f"later deletes must be able to follow the dead letters in {letter_topic.name!r}; retry those first, and "
+            "then empty that topic, which discards them"
         )
 
 
@@ -187,9 +187,9 @@ def check_settings(context: Context, settings: PipeSettings, *, replacing: bool 
     Placeholder(settings.placeholder)  # raises if it is invalid
     if settings.partitions is not None:
         check_partitions(settings.partitions)
-    dead_letter_row = context.catalog.topic(str(settings.dead_letter))
-    if dead_letter_row is not None:
-        _check_dead_letter_topic(dead_letter_row)
+    letter_topic = context.catalog.topic(str(settings.dead_letter))
+    if letter_topic is not None:
+        _check_dead_letter_topic(letter_topic)
     _check_rescued(settings, declared_columns(settings))
     target = None if replacing else context.catalog.topic(settings.target)
     if target is not None:

@@ -276,9 +276,8 @@ class Handover:
         """Describes how the positions of `old_topic`, and of the topics before it, map to those of the draft."""
         last_correction = old_topic.swap.continuation
         floors = [copy.floor for copy in self._copies]
-        last_kept = (
-            last_correction if last_correction and last_correction.kept else None
-        )  # the previous correction, if it kept the offsets
+        # The previous correction, if it kept the offsets.
+        last_kept = last_correction if last_correction and last_correction.kept else None
         highest_floors = dict(enumerate(last_kept.highest_floors)) if last_kept else {}
         keeping = last_kept if self._keeps_offsets else None  # the same, if this correction keeps them too
         first_id = first_of_series(last_correction, old_topic.id, self.draft.id)

@@ -24,9 +24,8 @@ def take_over(tx: Statements, original: TopicRow, copy: TopicRow, offsets: Seque
         old_bounds = original_offsets[partition]
         new_bounds = offsets[partition]
         offset = min(progress.offset, old_bounds.end) - old_bounds.end + new_bounds.end
-        if (
-            progress.offset < old_bounds.start
-        ):  # a position in a base has no known offset in the copy, so the pipe must stop
+        # A position in a base has no known offset in the copy, so the pipe must stop.
+        if progress.offset < old_bounds.start:
             offset = max(0, min(offset, new_bounds.start - 1))
         return progress._replace(offset=offset, lineage=new_bounds.lineage)
 

@@ -121,9 +121,8 @@ def draft(
                 state = state._replace(keeps_offsets=True, is_only_marked=True)
         else:
             check_unused(context, name, pipes=pipes)
-        context.metadata(
-            old_topic.id
-        ).drafted_version = old_topic.schema_version  # older handles must copy every column too
+        # Older handles must copy every column too.
+        context.metadata(old_topic.id).drafted_version = old_topic.schema_version
         offsets = context.reader(old_topic.id, name).source.offsets(range(old_topic.partitions))
         state = SwapState.of(old_topic, offsets).added_to(state)
         if mode == "overwrite" or (mode == CORRECT and schema is None):

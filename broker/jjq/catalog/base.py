@@ -106,17 +106,21 @@ class Catalog:
 
     def topic(self, name: str) -> TopicRow | None:
         row = self.driver.row("topic_by_name", name=name)
-        return None if row is None else self._seen(topic_row(row))
+        return None if row is None else self._remember_name(topic_row(row))
 
     def topic_by_id(self, topic_id: str) -> TopicRow | None:
         row = self.driver.row("topic_by_id", id=topic_id)
-        return None if row is None else self._seen(topic_row(row))
+        return None if row is None else self._remember_name(topic_row(row))
 
     def topics(self, names: Container[str] | None = None) -> list[TopicRow]:
         """All topics, including hidden ones, or the named ones that exist."""
-        return [self._seen(topic_row(row)) for row in self.driver.rows("topics") if names is None or row[1] in names]
+        return [
+            self._remember_name(topic_row(row))
+            for row in self.driver.rows("topics")
+            if names is None or row[1] in names
+        ]
 
-    def _seen(self, row: TopicRow) -> TopicRow:
+    def _remember_name(self, row: TopicRow) -> TopicRow:
         self.remember(row.id, row.name)
         return row
 
@@ -154,20 +158,20 @@ class Catalog:
 
     def topic_lineages(self, names: Sequence[str] | None) -> dict[str, TopicLineages]:
         """The named topics that exist, or all topics, by name. One query."""
-        one = names is not None and len(names) == 1
+        is_single = names is not None and len(names) == 1
         rows = (
             self.driver.rows("lineages_of_topic", name=names[0])
-            if names and one
+            if names and is_single
             else self.driver.rows("lineages_of_topics")
         )
-        wanted = None if names is None else set(names)
-        found: dict[str, TopicLineages] = {}
+        name_filter = None if names is None else set(names)
+        topics: dict[str, TopicLineages] = {}
         for name, topic_id, created_at, lineage, config in rows:
-            if (wanted is None or name in wanted) and not is_hidden(name):
-                if name not in found:
-                    found[name] = TopicLineages(topic_id, created_at, [], numbered_by(topic_id, config))
-                found[name].lineages.append(lineage)
-        return found
+            if (name_filter is None or name in name_filter) and not is_hidden(name):
+                if name not in topics:
+                    topics[name] = TopicLineages(topic_id, created_at, [], numbered_by(topic_id, config))
+                topics[name].lineages.append(lineage)
+        return topics
 
     def topic_ids(self) -> dict[str, str]:
         """Returns the names of the visible topics by ID."""
@@ -210,8 +214,8 @@ class Catalog:
             return True
 
     @staticmethod
-    def _add_partitions(tx: Statements, topic: TopicRow, added: range, boot_id: str, prefix_max_ts: int) -> None:
-        rows = (PartitionRow(topic.id, n, 0, 0, None, topic.schema_version, 0, boot_id, prefix_max_ts) for n in added)
+    def _add_partitions(tx: Statements, topic: TopicRow, numbers: range, boot_id: str, prefix_max_ts: int) -> None:
+        rows = (PartitionRow(topic.id, n, 0, 0, None, topic.schema_version, 0, boot_id, prefix_max_ts) for n in numbers)
         tx.run_many("add_partition", map(dataclasses.asdict, rows))
 
     # Partitions
@@ -240,10 +244,10 @@ class Catalog:
         else:
             with self.driver.snapshot() as tx:
                 rows = [row for name in names for row in tx.rows("partitions_by_name", name=name)]
-        found = [(str(row[0]), PartitionRow(*row[1:])) for row in rows]
-        for topic, row in found:
+        partitions = [(str(row[0]), PartitionRow(*row[1:])) for row in rows]
+        for topic, row in partitions:
             self.remember(row.topic_id, topic)
-        return found
+        return partitions
 
     @transaction
     def segments(
@@ -252,8 +256,8 @@ class Catalog:
         """Returns the partition and its segments that overlap `[start, end)`, from one snapshot."""
         with self.driver.snapshot() as tx:
             row = self.read_partition(tx, topic_id, partition)
-            found = tx.rows("segments_in", topic_id=topic_id, partition=partition, start_offset=start, end_offset=end)
-        return row, [segment for segment in itertools.starmap(Segment, found) if segment.end > start]
+            rows = tx.rows("segments_in", topic_id=topic_id, partition=partition, start_offset=start, end_offset=end)
+        return row, [segment for segment in itertools.starmap(Segment, rows) if segment.end > start]
 
     def segment(self, uuid: str) -> tuple[str, int, Segment] | None:
         """Returns (topic ID, partition, segment), or None if the segment is not live."""
@@ -312,8 +316,8 @@ class Catalog:
         """Returns the names of the topics that a writer's remembered batches were written to."""
         rows = self.driver.rows("writer_batches", writer_id=writer_id)
         table = writer_id.partition(PER_TABLE)[2]  # its batches are stored under another name
-        named = {table} if table and self.topic(table) else set()
-        return named | {name for _, positions in rows for name in unpack_positions(positions)}
+        target_names = {table} if table and self.topic(table) else set()
+        return target_names | {name for _, positions in rows for name in unpack_positions(positions)}
 
     def claim_batch(self, writer_id: str, batch_id: int, run_id: str) -> bool:
         """Assigns a committed batch to a query run. Returns False if that run has already submitted it."""
@@ -340,23 +344,25 @@ class Catalog:
 
     @transaction
     def alter_topic(
-        self, after: TopicRow, boot_id: str, prefix_max_ts: int, also: Callable[[Statements], None] | None = None
+        self, new_topic: TopicRow, boot_id: str, prefix_max_ts: int, also: Callable[[Statements], None] | None = None
     ) -> None:
         """Saves new settings, a new schema or more partitions. Consumers start new partitions at offset 0."""
         with self.driver.write(durable=True) as tx:
-            if not (rows := tx.rows("topic_with_each_schema", id=after.id)):
-                raise self.deleted(after.id)
+            if not (rows := tx.rows("topic_with_each_schema", id=new_topic.id)):
+                raise self.deleted(new_topic.id)
             if also is not None:
                 also(tx)
             row = rows[0]
-            schemas = [after.schema, *(schema_of_bytes(each[6]) for each in rows)]
-            if after.schema_version != row[4]:
-                insert_schema(tx, after.id, after.schema_version, after.schema)
-            if after.partitions > row[2]:
-                self._add_partitions(tx, after, range(row[2], after.partitions), boot_id, prefix_max_ts)
-                tx.run("fill_cursors", topic_id=after.id)
-                tx.run("fill_channel_partitions", topic_id=after.id)
-            versions.save_alteration(tx, topic_row(row), after, topic_update(after, schemas), self.driver.now_us())
+            schemas = [new_topic.schema, *(schema_of_bytes(schema_row[6]) for schema_row in rows)]
+            if new_topic.schema_version != row[4]:
+                insert_schema(tx, new_topic.id, new_topic.schema_version, new_topic.schema)
+            if new_topic.partitions > row[2]:
+                self._add_partitions(tx, new_topic, range(row[2], new_topic.partitions), boot_id, prefix_max_ts)
+                tx.run("fill_cursors", topic_id=new_topic.id)
+                tx.run("fill_channel_partitions", topic_id=new_topic.id)
+            versions.save_alteration(
+                tx, topic_row(row), new_topic, topic_update(new_topic, schemas), self.driver.now_us()
+            )
 
     @transaction
     def drop_topic(self, topic_id: str, garbage: Sequence[str], due_at: int) -> None:
@@ -442,7 +448,7 @@ class Catalog:
 
     def move_cursor(self, subscriber_id: str, partition: int, expected: int, offset: int, lineage: int) -> bool:
         """Compare-and-set. Returns False if the cursor has left `expected` or the partition has left `lineage`."""
-        changed = self.driver.scoped(f"subscriber {subscriber_id}").run(
+        changed_rows = self.driver.scoped(f"subscriber {subscriber_id}").run(
             "move_cursor",
             durable=False,
             subscriber_id=subscriber_id,
@@ -451,17 +457,17 @@ class Catalog:
             next_offset=offset,
             lineage=lineage,
         )
-        return changed > 0
+        return changed_rows > 0
 
     def seeks(self, subscriber_id: str) -> int:
         """Counts a subscriber's seeks. The count fences commits of records that were polled before the last one."""
-        return _seeks(self.driver, subscriber_id) or 0
+        return _read_seek_count(self.driver, subscriber_id) or 0
 
     @transaction
     def set_cursors(
         self, subscriber_id: str, cursors: Mapping[int, Place], *, only_forward: bool, seeks: int | None = None
     ) -> bool:
-        """Commits or, without `only_forward`, seeks. A later lineage counts as forward.
+        """Moves the cursors. With `only_forward`, it never moves them back. A later lineage counts as forward.
 
         Nothing changes if the subscriber was deleted, which returns False, or if its count of seeks differs from
         `seeks`, which raises SubscriberBusy.
@@ -470,7 +476,7 @@ class Catalog:
         with self.driver.scoped(scope).write(durable=False) as tx:
             if self._has_lost_lock is not None and self._has_lost_lock(tx, scope):
                 raise fenced()
-            if (count := _seeks(tx, subscriber_id)) is None:
+            if (count := _read_seek_count(tx, subscriber_id)) is None:
                 return False
             if seeks not in (None, count):
                 raise fenced()
@@ -503,16 +509,16 @@ class Catalog:
             check_current(tx, row.topic_id, row.topic)
             if not tx.run("add_channel", **dataclasses.asdict(row) | {"ordered": int(row.ordered)}):
                 return None
-            number = inserted_id(tx)
+            channel_id = inserted_id(tx)
             if append_only:
-                set_append_only(tx, number, True)
+                set_append_only(tx, channel_id, True)
             starts = [
-                {"channel_id": number, "partition": partition, "fetch_offset": offset, "lineage": lineage}
+                {"channel_id": channel_id, "partition": partition, "fetch_offset": offset, "lineage": lineage}
                 for partition, (offset, lineage) in positions.items()
             ]
             tx.run_many("add_channel_place", starts)
             tx.run("fill_channel_partitions", topic_id=row.topic_id)
-            return number
+            return channel_id
 
     def close(self) -> None:
         self.driver.close()
@@ -532,7 +538,7 @@ def fenced() -> SubscriberBusy:
     )
 
 
-def _seeks(reads: Statements | Driver, subscriber_id: str) -> int | None:
+def _read_seek_count(reads: Statements | Driver, subscriber_id: str) -> int | None:
     """None if the subscriber was deleted."""
     row = reads.row("subscriber_seeks", id=subscriber_id, key=Meta.SEEKS.key(subscriber_id))
     return None if row is None else int(row[0] or 0)

@@ -69,7 +69,7 @@ class LeaseRequest(Request):
 Kind = TypeVar("Kind", bound=Request)
 
 
-class _Group:
+class _RequestGroup:
     def __init__(self) -> None:
         self.lock = threading.RLock()  # held by the thread that opened the group, until it is done
         self.requests: list[Request] = []
@@ -81,15 +81,15 @@ class ChannelRequests:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._mutex = threading.RLock()
-        self._open: _Group | None = None
-        self._running: _Group | None = None
+        self._open: _RequestGroup | None = None
+        self._running: _RequestGroup | None = None
 
     def serve(self, *requests: Request) -> None:
         """Serves requests of one channel, and waits for its lock if necessary."""
         if not in_main_thread():  # there, a signal handler's exception would fail the requests of other threads
-            self._join(requests, may_wait=True)
-        if unserved := [request for request in requests if not request.is_served]:
-            self._commit(unserved, may_wait=True)
+            self._join_group(requests, may_wait=True)
+        if unserved_requests := [request for request in requests if not request.is_served]:
+            self._commit(unserved_requests, may_wait=True)
 
     def lose(self, channel: ChannelState, marks: Sequence[Mark], now: int) -> None:
         """Finishes records that can no longer be read."""
@@ -98,28 +98,28 @@ class ChannelRequests:
 
     def try_serve(self, requests: Sequence[Request]) -> None:
         """Leaves a request unserved if its channel is locked, or if another request made the transaction fail."""
-        self._join(requests, may_wait=False)
+        self._join_group(requests, may_wait=False)
 
-    def _join(self, requests: Sequence[Request], may_wait: bool) -> None:
-        own = _Group()
-        with own.lock:
+    def _join_group(self, requests: Sequence[Request], may_wait: bool) -> None:
+        new_group = _RequestGroup()
+        with new_group.lock:
             with self._mutex:
-                group = self._open = self._open or own
+                group = self._open = self._open or new_group
                 group.requests += requests
-            if group is own:
-                if (previous := self._running) is not None:
-                    _wait_for(previous)
-                self._running = own
-                self._close(own)
-                taken = [each for each in own.requests if not each.is_served]
-                own.requests = []
-                self._commit(taken, may_wait and len(taken) == len(requests))
-                self._running = None if self._running is own else self._running
+            if group is new_group:
+                if (previous_group := self._running) is not None:
+                    _wait_for(previous_group)
+                self._running = new_group
+                self._close_group(new_group)
+                batch = [request for request in new_group.requests if not request.is_served]
+                new_group.requests = []
+                self._commit(batch, may_wait and len(batch) == len(requests))
+                self._running = None if self._running is new_group else self._running
                 return
         with group.lock:
-            self._close(group)  # its thread may have been interrupted
+            self._close_group(group)  # its thread may have been interrupted
 
-    def _close(self, group: _Group) -> None:
+    def _close_group(self, group: _RequestGroup) -> None:
         with self._mutex:
             if self._open is group:
                 self._open = None
@@ -127,33 +127,33 @@ class ChannelRequests:
     def _commit(self, requests: Sequence[Request], may_wait: bool) -> None:
         # A scope of its own excludes only administration, and the channels are then locked without waiting.
         driver = self._driver.scoped(requests[0].channel.scope if may_wait else secrets.token_hex(8))
-        affected = requests  # those that share the transaction's outcome
+        participants = requests  # those that share the transaction's outcome
 
         def transaction() -> None:
-            nonlocal affected
-            affected = requests
+            nonlocal participants
+            participants = requests
             with driver.write(durable=False) as tx:
-                locked = requests
+                locked_requests = requests
                 if not may_wait:
-                    affected = ()  # any request may be the cause of a failure, so each is then repeated alone
-                    scopes = tx.try_lock({each.channel.scope for each in requests})
-                    locked = [each for each in requests if each.channel.scope in scopes]
-                _apply(tx, locked)
-                affected = locked
+                    participants = ()  # any request may be the cause of a failure, so each is then repeated alone
+                    scopes = tx.try_lock({request.channel.scope for request in requests})
+                    locked_requests = [request for request in requests if request.channel.scope in scopes]
+                _apply(tx, locked_requests)
+                participants = locked_requests
 
         try:
             driver.retry(transaction)
         except BaseException as error:
-            for request in affected:
-                request.error = copy.copy(error) if isinstance(error, JjqError) else _interrupted(error)
-            if may_wait or not isinstance(error, JjqError if affected else Exception):
+            for request in participants:
+                request.error = copy.copy(error) if isinstance(error, JjqError) else _interruption_error(error)
+            if may_wait or not isinstance(error, JjqError if participants else Exception):
                 raise
         finally:
-            for request in affected:
+            for request in participants:
                 request.is_served = True
 
 
-def _wait_for(group: _Group) -> None:
+def _wait_for(group: _RequestGroup) -> None:
     try:
         group.lock.acquire(timeout=_PATIENCE_S)
     finally:
@@ -163,7 +163,7 @@ def _wait_for(group: _Group) -> None:
             pass
 
 
-def _interrupted(cause: BaseException) -> StoreError:
+def _interruption_error(cause: BaseException) -> StoreError:
     error = StoreError("the thread that served this call was interrupted; it may have taken effect", outcome="unknown")
     error.__cause__ = cause
     return error
@@ -172,13 +172,13 @@ def _interrupted(cause: BaseException) -> StoreError:
 def _apply(tx: Statements, requests: Sequence[Request]) -> None:
     for request in requests:
         request.error = None
-    for finishing in _batches([each for each in requests if isinstance(each, FinishRequest)]):
-        _finish(tx, finishing)
-    for leasing in _batches([each for each in requests if isinstance(each, LeaseRequest)]):
-        _lease(tx, leasing)
+    for finish_batch in _split_batches([request for request in requests if isinstance(request, FinishRequest)]):
+        _finish_records(tx, finish_batch)
+    for lease_batch in _split_batches([request for request in requests if isinstance(request, LeaseRequest)]):
+        _lease_records(tx, lease_batch)
 
 
-def _batches(requests: list[Kind]) -> list[list[Kind]]:
+def _split_batches(requests: list[Kind]) -> list[list[Kind]]:
     """A batch has one request for each channel, because its requests do not see each other's changes."""
     if len(requests) < 2:
         return [requests] if requests else []
@@ -188,46 +188,51 @@ def _batches(requests: list[Kind]) -> list[list[Kind]]:
     return [list(filter(None, members)) for members in itertools.zip_longest(*by_channel.values())]
 
 
-def _finish(tx: Statements, requests: Sequence[FinishRequest]) -> None:
+def _finish_records(tx: Statements, requests: Sequence[FinishRequest]) -> None:
     changes = {request: LeaseChanges(tx, request.channel.id) for request in requests}
-    entire: list[tuple[FinishRequest, Mark]] = []  # the common case: an unchanged batch that holds no ordering key
-    others: list[tuple[FinishRequest, Mark]] = []
+    # The common case is an unchanged batch that holds no ordering key.
+    whole_leases: list[tuple[FinishRequest, Mark]] = []
+    subsets: list[tuple[FinishRequest, Mark]] = []
     for request in requests:
         request.late = []
-        for mark in request.marks:
-            (others if mark.bits & (mark.bits + 1) else entire).append((request, mark))
+        for bitmap in request.marks:
+            (subsets if bitmap.bits & (bitmap.bits + 1) else whole_leases).append((request, bitmap))
     values = [
         {
-            "id": mark.lease,
+            "id": bitmap.lease,
             "channel_id": request.channel.id,
-            "attempts": mark.attempts,
-            "start_offset": mark.base,
-            "end_offset": mark.base + mark.bits.bit_length(),
-            "pending": mark.bits.bit_length(),
+            "attempts": bitmap.attempts,
+            "start_offset": bitmap.base,
+            "end_offset": bitmap.base + bitmap.bits.bit_length(),
+            "pending": bitmap.bits.bit_length(),
         }
-        for request, mark in entire
+        for request, bitmap in whole_leases
     ]
-    for (request, mark), dropped in zip(entire, tx.run_each("finish_lease", values), strict=True):
-        if dropped:
-            changes[request].count(mark.partition, request.counter, mark.bits.bit_length())
+    for (request, bitmap), was_dropped in zip(whole_leases, tx.run_each("finish_lease", values), strict=True):
+        if was_dropped:
+            changes[request].count(bitmap.partition, request.counter, bitmap.bits.bit_length())
         else:
-            others.append((request, mark))
-    leases = find_leases(tx, [(request.channel.id, mark) for request, mark in others]) if others else []
-    for (request, mark), lease in zip(others, leases, strict=True):
-        finished = 0 if lease is None else changes[request].finish(lease, mark, request.now)
-        changes[request].count(mark.partition, request.counter, finished.bit_count())
-        if finished != mark.bits:
-            request.late.append(Mark(mark.lease, mark.attempts, mark.partition, mark.base, mark.bits & ~finished))
+            subsets.append((request, bitmap))
+    leases = find_leases(tx, [(request.channel.id, bitmap) for request, bitmap in subsets]) if subsets else []
+    for (request, bitmap), lease in zip(subsets, leases, strict=True):
+        done_bits = 0 if lease is None else changes[request].finish(lease, bitmap, request.now)
+        changes[request].count(bitmap.partition, request.counter, done_bits.bit_count())
+        if done_bits != bitmap.bits:
+            request.late.append(
+                Mark(bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base, bitmap.bits & ~done_bits)
+            )
     flush_all(tx, changes.values())
     for request in requests:
         if request.late and not request.channel.exists(tx):
             request.error = request.channel.gone(tx)
 
 
-def _lease(tx: Statements, requests: Sequence[LeaseRequest]) -> None:
-    asked = [{"channel_id": each.channel.id, "consumer_id": each.consumer, "now": each.now} for each in requests]
+def _lease_records(tx: Statements, requests: Sequence[LeaseRequest]) -> None:
+    parameters = [
+        {"channel_id": request.channel.id, "consumer_id": request.consumer, "now": request.now} for request in requests
+    ]
     changes = []
-    for request, row in zip(requests, tx.row_each("channel_state", asked), strict=True):
+    for request, row in zip(requests, tx.row_each("channel_state", parameters), strict=True):
         if row is None:
             request.error = request.channel.gone(tx)
             continue
@@ -236,7 +241,7 @@ def _lease(tx: Statements, requests: Sequence[LeaseRequest]) -> None:
         room = min(request.want, request.max_in_flight - state.in_flight)
         if state.is_registered and not state.paused and room > 0 and not (state.ready and request.only_fresh):
             budget = None if request.sizes is None else ByteBudget(request.max_bytes, request.sizes)
-            work = Leasing(
+            leasing = Leasing(
                 tx,
                 request.channel.id,
                 request.consumer,
@@ -248,7 +253,7 @@ def _lease(tx: Statements, requests: Sequence[LeaseRequest]) -> None:
                 request.suspect_beside,
             )
             try:
-                changes.append(work.take(request.offers))
-            except SizesNeeded as needed:
-                request.error = needed
+                changes.append(leasing.take(request.offers))
+            except SizesNeeded as error:
+                request.error = error
     flush_all(tx, changes)

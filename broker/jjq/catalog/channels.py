@@ -109,18 +109,18 @@ class ChannelState:
         return True
 
     @transaction
-    def empty(self, ends: Mapping[int, Place]) -> None:
-        """Drops all leases and advances each partition to its position in `ends`, unless it is already past it."""
+    def empty(self, end_positions: Mapping[int, Place]) -> None:
+        """Drops all leases and advances each partition to its position in `end_positions`, unless it is already past it."""
         with self._driver.write(durable=True) as tx:
-            places = self._positions(tx)
-            if not places:
+            positions = self._read_positions(tx)
+            if not positions:
                 raise self.gone(tx)
             tx.run("drop_channel_leases", channel_id=self.id)
             moves = []
-            for partition, (end, lineage) in ends.items():
-                offset, old = places[partition]
-                target = end if lineage > old else max(end, offset), max(lineage, old)
-                moves.append(self._move_values(partition, (offset, old), target, 0))
+            for partition, (end, lineage) in end_positions.items():
+                offset, old_lineage = positions[partition]
+                target = end if lineage > old_lineage else max(end, offset), max(lineage, old_lineage)
+                moves.append(self._move_values(partition, (offset, old_lineage), target, 0))
             tx.run_many("place_channel", moves)
 
     @transaction
@@ -143,10 +143,10 @@ class ChannelState:
 
     def places(self) -> dict[int, Place]:
         """Returns the fetch positions by partition."""
-        found = self._positions(self._driver)
-        if not found:
+        positions = self._read_positions(self._driver)
+        if not positions:
             raise self.gone(self._driver)
-        return found
+        return positions
 
     def first_unfinished(self) -> dict[int, Place]:
         """Returns each partition's first position that is leased or not yet fetched."""
@@ -159,7 +159,7 @@ class ChannelState:
         if not self.exists(tx):
             raise self.gone(tx)
 
-    def _positions(self, tx: Statements | Driver) -> dict[int, Place]:
+    def _read_positions(self, tx: Statements | Driver) -> dict[int, Place]:
         return {row[0]: (row[1], row[2]) for row in tx.rows("channel_places", channel_id=self.id)}
 
     # Consumers
@@ -182,60 +182,60 @@ class ChannelState:
     def release(self, consumer: str, now: int, reason: str) -> int:
         """Removes a consumer and makes its in-flight records available. Returns their number."""
         with self._driver.write(durable=False) as tx:
-            held = tx.rows("held_by_consumer", channel_id=self.id, consumer_id=consumer)
+            lease_counts = tx.rows("held_by_consumer", channel_id=self.id, consumer_id=consumer)
             # A due time of 0 keeps them available even if the clock is set back.
             due_at = now + _HANDOVER_US if needs_handover(consumer) else 0
             tx.run("free_leases", channel_id=self.id, consumer_id=consumer, now=due_at, reason=reason)
             tx.run("drop_channel_consumer", consumer_id=consumer)
             changes = LeaseChanges(tx, self.id)
-            for partition, count in held:
+            for partition, count in lease_counts:
                 changes.count(partition, "returned", count)
             changes.flush()
-        return sum(count for _, count in held)
+        return sum(count for _, count in lease_counts)
 
     # Delivering
 
     @transaction
-    def place(self, partition: int, expected: Place, place: Place, lost: int) -> bool:
+    def place(self, partition: int, expected: Place, target: Place, lost: int) -> bool:
         """Advances a fetch position past `lost` missing records. Returns False if it was not at `expected`."""
         with self._driver.write(durable=False) as tx:
-            return self._set_position(tx, partition, expected, place, lost)
+            return self._set_position(tx, partition, expected, target, lost)
 
     @transaction
-    def rewind_position(self, partition: int, expected: Place, place: Place) -> int | None:
+    def rewind_position(self, partition: int, expected: Place, target: Place) -> int | None:
         """Rewinds a fetch position to the end of a truncated partition and drops the leased records beyond it.
 
         Returns how many of them were unfinished, or None, without changes, if the position was not at `expected`.
         """
         with self._driver.write(durable=False) as tx:
-            lost, changes = 0, LeaseChanges(tx, self.id)
-            if not self._set_position(tx, partition, expected, place, 0):
+            lost_records, changes = 0, LeaseChanges(tx, self.id)
+            if not self._set_position(tx, partition, expected, target, 0):
                 return None
-            for row in tx.rows("leases_beyond", channel_id=self.id, partition=partition, cut=place[0]):
+            for row in tx.rows("leases_beyond", channel_id=self.id, partition=partition, cut=target[0]):
                 lease = lease_of(row)
-                before = lease.pending
-                lease.end = max(lease.start, place[0])
+                old_pending = lease.pending
+                lease.end = max(lease.start, target[0])
                 lease.done &= (1 << (lease.end - lease.start)) - 1
                 lease.pending = lease.undone.bit_count()
-                lost += before - lease.pending
+                lost_records += old_pending - lease.pending
                 changes.save(lease)
-            changes.count(partition, "lost", lost)
+            changes.count(partition, "lost", lost_records)
             changes.flush()
             tx.run("wake_all_keys", channel_id=self.id, now=0, never=NEVER)
-            return lost
+            return lost_records
 
-    def _set_position(self, tx: Statements, partition: int, expected: Place, place: Place, lost: int) -> bool:
-        if tx.run("place_channel", **self._move_values(partition, expected, place, lost)):
+    def _set_position(self, tx: Statements, partition: int, expected: Place, target: Place, lost: int) -> bool:
+        if tx.run("place_channel", **self._move_values(partition, expected, target, lost)):
             return True
         self._check_exists(tx)
         return False
 
-    def _move_values(self, partition: int, expected: Place, place: Place, lost: int) -> dict[str, int]:
+    def _move_values(self, partition: int, expected: Place, target: Place, lost: int) -> dict[str, int]:
         return {
             "channel_id": self.id,
             "partition": partition,
-            "fetch_offset": place[0],
-            "lineage": place[1],
+            "fetch_offset": target[0],
+            "lineage": target[1],
             "expected": expected[0],
             "expected_lineage": expected[1],
             "lost": lost,
@@ -243,82 +243,91 @@ class ChannelState:
 
     # Settling
 
-    def requeue(self, marks: Sequence[Mark], due: int, reason: str, now: int) -> tuple[list[Lease], list[Mark]]:
+    def requeue(self, bitmaps: Sequence[Mark], due: int, reason: str, now: int) -> tuple[list[Lease], list[Mark]]:
         """Requeues records for `due`. Returns their leases, and the records that the consumer no longer held."""
-        moved, late = self._move_all(marks, due, reason, now, count="requeued")
-        return [lease for _, lease in moved], late
+        moves, late_bitmaps = self._reschedule_all(bitmaps, due, reason, now, count="requeued")
+        return [lease for _, lease in moves], late_bitmaps
 
-    def touch(self, marks: Sequence[Mark], deadline: int, now: int) -> tuple[list[tuple[Mark, Lease]], list[Mark]]:
+    def touch(self, bitmaps: Sequence[Mark], deadline: int, now: int) -> tuple[list[tuple[Mark, Lease]], list[Mark]]:
         """Extends leases to `deadline`. Returns the new leases, and the records that the consumer no longer held."""
-        return self._move_all(marks, deadline, None, now)
+        return self._reschedule_all(bitmaps, deadline, None, now)
 
-    def give_back(self, marks: Sequence[Mark], reason: str, now: int) -> list[Mark]:
+    def give_back(self, bitmaps: Sequence[Mark], reason: str, now: int) -> list[Mark]:
         """Makes records available and restores their attempt. Returns those that the consumer no longer held."""
         # A due time of 0 puts a record before newer ones of its key, whatever a consumer's clock says.
-        return self._move_all(marks, 0, reason, now, count="returned")[1]
+        return self._reschedule_all(bitmaps, 0, reason, now, count="returned")[1]
 
     @transaction
-    def _move_all(
-        self, marks: Sequence[Mark], due: int, reason: str | None, now: int, count: str | None = None
+    def _reschedule_all(
+        self, bitmaps: Sequence[Mark], due: int, reason: str | None, now: int, count: str | None = None
     ) -> tuple[list[tuple[Mark, Lease]], list[Mark]]:
-        moved: list[tuple[Mark, Lease]] = []
-        late: list[Mark] = []
+        moves: list[tuple[Mark, Lease]] = []
+        late_bitmaps: list[Mark] = []
         with self._driver.write(durable=False) as tx:
             changes = LeaseChanges(tx, self.id)
-            for mark, held in zip(marks, find_leases(tx, [(self.id, each) for each in marks]), strict=True):
-                done = 0
-                for part, lease in self._move(changes, mark, held, due, reason, count):
-                    moved.append((part, lease))
-                    done |= part.bits
+            old_leases = find_leases(tx, [(self.id, bitmap) for bitmap in bitmaps])
+            for bitmap, old_lease in zip(bitmaps, old_leases, strict=True):
+                moved_bits = 0
+                for subset, lease in self._reschedule_records(changes, bitmap, old_lease, due, reason, count):
+                    moves.append((subset, lease))
+                    moved_bits |= subset.bits
                 if count is not None:
-                    changes.count(mark.partition, count, done.bit_count())
-                if done != mark.bits:
-                    late.append(Mark(mark.lease, mark.attempts, mark.partition, mark.base, mark.bits & ~done))
+                    changes.count(bitmap.partition, count, moved_bits.bit_count())
+                if moved_bits != bitmap.bits:
+                    late_bitmaps.append(
+                        Mark(bitmap.lease, bitmap.attempts, bitmap.partition, bitmap.base, bitmap.bits & ~moved_bits)
+                    )
             changes.flush()
-            if late:
+            if late_bitmaps:
                 self._check_exists(tx)
-        return moved, late
+        return moves, late_bitmaps
 
-    def _move(
-        self, changes: LeaseChanges, mark: Mark, lease: Lease | None, due: int, reason: str | None, count: str | None
+    def _reschedule_records(
+        self,
+        changes: LeaseChanges,
+        bitmap: Mark,
+        lease: Lease | None,
+        due: int,
+        reason: str | None,
+        counter: str | None,
     ) -> Iterator[tuple[Mark, Lease]]:
-        """Changes the due time of records, splitting their lease if necessary. `count` is None for a touch.
+        """Changes the due time of records, splitting their lease if necessary. `counter` is None for a touch.
 
         Returned records always get a new lease, because the old ID with one attempt less may name an earlier delivery.
         """
-        keep = count is None
-        is_returned = count == "returned"
-        if lease is None or (keep and lease.consumer is None):
+        is_touch = counter is None
+        is_returned = counter == "returned"
+        if lease is None or (is_touch and lease.consumer is None):
             return
-        bits = mark.within(lease)
-        shift = lease.start - mark.base
-        consumer = lease.consumer if keep else None
+        bits = bitmap.within(lease)
+        shift = lease.start - bitmap.base
+        consumer = lease.consumer if is_touch else None
         if bits and bits == lease.undone and not is_returned:
             lease.consumer = consumer
             lease.due = due
             lease.reason = reason
             changes.save(lease)
-            yield part_of(mark, bits, shift), lease
+            yield part_of(bitmap, bits, shift), lease
             return
-        for first, last in runs(bits):
-            run = ((1 << (last - first)) - 1) << first
-            own = Lease(
+        for run_start, run_end in runs(bits):
+            run = ((1 << (run_end - run_start)) - 1) << run_start
+            new_lease = Lease(
                 0,
                 lease.partition,
-                lease.start + first,
-                lease.start + last,
+                lease.start + run_start,
+                lease.start + run_end,
                 0,
-                last - first,
+                run_end - run_start,
                 lease.attempts - is_returned,
                 consumer,
                 due,
                 lease.key,
                 reason,
             )
-            changes.add(own)
+            changes.add(new_lease)
             lease.done |= run
-            lease.pending -= last - first
-            yield part_of(mark, run, shift), own
+            lease.pending -= run_end - run_start
+            yield part_of(bitmap, run, shift), new_lease
         if bits:
             changes.save(lease)
 
@@ -326,7 +335,7 @@ class ChannelState:
 
     def bury(self, tx: Statements, leases: Sequence[Lease], now: int) -> bool:
         """Finishes leases as dead letters in the caller's transaction. Returns False if one of them has changed."""
-        if not all(tx.run_each("bury_lease", [self._lease_values(each, pending=each.pending) for each in leases])):
+        if not all(tx.run_each("bury_lease", [self._lease_values(lease, pending=lease.pending) for lease in leases])):
             return False
         changes = LeaseChanges(tx, self.id)
         for lease in leases:
@@ -338,10 +347,10 @@ class ChannelState:
     @transaction
     def postpone(self, leases: Sequence[Lease], due: int) -> None:
         with self._driver.write(durable=False) as tx:
-            tx.run_many("postpone_lease", [self._lease_values(each, due_at=due) for each in leases])
+            tx.run_many("postpone_lease", [self._lease_values(lease, due_at=due) for lease in leases])
 
-    def _lease_values(self, lease: Lease, **more: int) -> dict[str, int]:
-        return {"id": lease.id, "channel_id": self.id, "attempts": lease.attempts, **more}
+    def _lease_values(self, lease: Lease, **extra_values: int) -> dict[str, int]:
+        return {"id": lease.id, "channel_id": self.id, "attempts": lease.attempts, **extra_values}
 
     def dead_position(self) -> tuple[str | None, int]:
         """Returns the ID of the dead-letter topic and its first offset that has not been revived; see `REVIVAL_GUARD`."""
@@ -375,9 +384,9 @@ class ChannelState:
 def state_of(row: tuple[Any, ...]) -> State:
     paused, max_attempts, ordered, registered, in_flight, ready, due, positions = row
     numbers = map(int, (positions or "").split())
-    places = {partition: (next(numbers), next(numbers)) for partition in numbers}
+    by_partition = {partition: (next(numbers), next(numbers)) for partition in numbers}
     due = NEVER if due is None else due
-    return State(bool(paused), max_attempts, bool(ordered), bool(registered), in_flight, bool(ready), due, places)
+    return State(bool(paused), max_attempts, bool(ordered), bool(registered), in_flight, bool(ready), due, by_partition)
 
 
 def find_leases(tx: Statements, marks: Sequence[tuple[int, Mark]]) -> list[Lease | None]:

@@ -36,22 +36,26 @@ def add_commit(tx: Statements, segments: Mapping[tuple[str, int], Sequence[Segme
 
     A topic's first commit in each hour also forgets those from before its remaining records.
     """
-    staged: dict[str, dict[int, list[Segment]]] = {}
-    for (topic_id, partition), own in segments.items():
-        if sealed := [each for each in own if each.kind == "arrow"]:
-            staged.setdefault(topic_id, {})[partition] = sealed
+    staged_segments: dict[str, dict[int, list[Segment]]] = {}
+    for (topic_id, partition), new_segments in segments.items():
+        if sealed_segments := [segment for segment in new_segments if segment.kind == "arrow"]:
+            staged_segments.setdefault(topic_id, {})[partition] = sealed_segments
     rows = []
-    at = now
-    for topic_id, partitions in staged.items():
-        [(config, last)] = tx.rows("commit_time_basis", topic_id=topic_id)
+    commit_time = now
+    for topic_id, partitions in staged_segments.items():
+        [(config, last_time)] = tx.rows("commit_time_basis", topic_id=topic_id)
         if has_commit_times(json.loads(config)):
-            at = max(at, last or at, *(own[-1].prefix_max_ts for own in partitions.values()))
-            if last is not None and last // _HOUR_US < now // _HOUR_US:
+            commit_time = max(
+                commit_time, last_time or commit_time, *(files[-1].prefix_max_ts for files in partitions.values())
+            )
+            if last_time is not None and last_time // _HOUR_US < now // _HOUR_US:
                 tx.run("drop_expired_commit_times", topic_id=topic_id)
-            offsets = json.dumps({partition: own[0].base for partition, own in partitions.items()})
-            rows.append((topic_id, min(each.min_ts for own in partitions.values() for each in own), offsets))
-    for topic_id, earliest, offsets in rows:
-        tx.run("add_commit_time", topic_id=topic_id, committed_at=at, delay=at - earliest, offsets=offsets)
+            offsets = json.dumps({partition: files[0].base for partition, files in partitions.items()})
+            rows.append((topic_id, min(file.min_ts for files in partitions.values() for file in files), offsets))
+    for topic_id, min_ts, offsets in rows:
+        tx.run(
+            "add_commit_time", topic_id=topic_id, committed_at=commit_time, delay=commit_time - min_ts, offsets=offsets
+        )
 
 
 def pending_at(reads: Driver, topic_id: str, ts: int, *, as_of: bool = False) -> dict[int, int]:
@@ -59,13 +63,13 @@ def pending_at(reads: Driver, topic_id: str, ts: int, *, as_of: bool = False) ->
 
     Without `as_of`, only a topic that `seeks_by_commit` has any.
     """
-    found: dict[int, int] = {}
+    first_offsets: dict[int, int] = {}
     for offsets, config in reads.rows("commits_staged_before", topic_id=topic_id, ts=min(max(ts, 0), _LATEST_US)):
         if not as_of and not seeks_by_commit(json.loads(config or "{}")):
             break
         for partition, offset in json.loads(offsets).items():
-            found[int(partition)] = min(offset, found.get(int(partition), offset))
-    return found
+            first_offsets[int(partition)] = min(offset, first_offsets.get(int(partition), offset))
+    return first_offsets
 
 
 def thinned_until(reads: Driver, topic_id: str) -> int | None:

@@ -24,15 +24,15 @@ REVIVAL_GUARD = 1 << 62
 
 def successor(reads: Statements | Driver, topic_id: str, name: str | None = None) -> TopicRow | None:
     """The current topic that continues the one with this ID. Without its name, that topic must still be kept."""
-    if name is None and (old := reads.row("topic_by_id", id=topic_id)):
-        _, name, *_ = old
+    if name is None and (old_row := reads.row("topic_by_id", id=topic_id)):
+        _, name, *_ = old_row
     if not name or name.startswith(DRAFT):
         return None
-    found = reads.row("topic_by_name", name=visible_name(name))
-    if not found:
+    row = reads.row("topic_by_name", name=visible_name(name))
+    if not row:
         return None
-    current = topic_row(found)
-    return current if current.continues(topic_id) else None
+    topic = topic_row(row)
+    return topic if topic.continues(topic_id) else None
 
 
 def mark_key(topic: TopicRow) -> Key:
@@ -46,14 +46,14 @@ def is_marked(reads: Statements | Driver, topic: TopicRow) -> bool:
 
 def pushed_totals(tx: Statements, topic: TopicRow) -> tuple[int, int]:
     """The records and bytes that a topic without active segments counts as pushed, without `pushed_before`."""
-    records, counted, closed = tx.rows("pushed_totals", topic_id=topic.id)[0]
-    return int(records), int(max(counted, closed))
+    records, counted_bytes, closed_bytes = tx.rows("pushed_totals", topic_id=topic.id)[0]
+    return int(records), int(max(counted_bytes, closed_bytes))
 
 
 def numbered_by(topic_id: str, config: str) -> str:
     """`TopicRow.numbered_by` from stored settings, which are parsed only for a corrected topic."""
-    found = SwapRecord.load(json.loads(config).get(SWAP, {})).continuation if "numbered_by" in config else None
-    return found.numbered_by if found else topic_id
+    continuation = SwapRecord.load(json.loads(config).get(SWAP, {})).continuation if "numbered_by" in config else None
+    return continuation.numbered_by if continuation else topic_id
 
 
 def new_consumer_id(*, needs_handover: bool = False) -> str:
@@ -61,8 +61,8 @@ def new_consumer_id(*, needs_handover: bool = False) -> str:
 
     The digit is 8, or 9 if the consumer needs a handover. Releases that cannot switch to a successor use 4.
     """
-    random = uuid.uuid4().hex
-    return f"{random[:12]}{9 if needs_handover else 8}{random[13:]}"
+    digits = uuid.uuid4().hex
+    return f"{digits[:12]}{9 if needs_handover else 8}{digits[13:]}"
 
 
 def needs_handover(consumer_id: str) -> bool:
@@ -83,63 +83,68 @@ class ConsumerPosition(NamedTuple):
 def consumer_positions(reads: Statements | Driver, topic: TopicRow) -> list[ConsumerPosition]:
     """Leaves out the subscribers of streams, which never block a swap."""
     users = reads.rows("topic_users", topic_id=topic.id, name=topic.name)
-    switching = {("subscriber", name) for kind, name in users if kind == "switching"}
+    stream_subscribers = {("subscriber", name) for kind, name in users if kind == "switching"}
     return [
-        ConsumerPosition(f"{kind} {name!r}", partition, offset if leased is None else min(offset, leased))
+        ConsumerPosition(f"{kind} {name!r}", partition, offset if lease_start is None else min(offset, lease_start))
         for statement in ("first_unread", "first_unpiped", "offsets_in_topic", "held_offsets_in_topic")
-        for _, partition, kind, name, offset, leased in reads.rows(statement, topic_id=topic.id)
-        if (kind, name) not in switching
+        for _, partition, kind, name, offset, lease_start in reads.rows(statement, topic_id=topic.id)
+        if (kind, name) not in stream_subscribers
     ]
 
 
 def unfinished_jobs(reads: Statements | Driver, topic: TopicRow, floors: Sequence[int], now: int) -> dict[str, str]:
     """For each channel with a lease below its floor, whether that is `delayed` or `in_flight`. A delay takes precedence."""
-    found: dict[str, str] = {}
+    job_states: dict[str, str] = {}
     for name, partition, offset, is_in_flight in reads.rows("first_held_jobs", topic_id=topic.id, now=now):
-        if offset < floors[partition] and found.get(channel := f"channel {name!r}") != "delayed":
-            found[channel] = "in_flight" if is_in_flight else "delayed"
-    return found
+        if offset < floors[partition] and job_states.get(channel := f"channel {name!r}") != "delayed":
+            job_states[channel] = "in_flight" if is_in_flight else "delayed"
+    return job_states
 
 
-def move_writers(tx: Statements, old: TopicRow, new: TopicRow, ends: Sequence[PartitionOffsets]) -> None:
-    continuation = new.swap.continuation
+def move_writers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> None:
+    continuation = new_topic.swap.continuation
     assert continuation is not None
-    ids = {"old": old.id, "new": new.id}
+    ids = {"old": old_topic.id, "new": new_topic.id}
     for statement in _MOVES:
         tx.run(statement, **ids)
-    places = [
-        ids | {"partition": partition, "shift": continuation.shifts[partition], "end_offset": ends[partition].end}
-        for (partition,) in tx.rows("sequenced_in_topic", topic_id=old.id)
+    parameters = [
+        ids | {"partition": partition, "shift": continuation.shifts[partition], "end_offset": offsets[partition].end}
+        for (partition,) in tx.rows("sequenced_in_topic", topic_id=old_topic.id)
     ]
-    tx.run_many("copy_producer_batches", places)
+    tx.run_many("copy_producer_batches", parameters)
 
 
-def move_consumers(tx: Statements, old: TopicRow, new: TopicRow, copied: Sequence[Copied]) -> None:
+def move_consumers(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, copied: Sequence[Copied]) -> None:
     """For a successor that keeps the offsets. It also moves the marks of revived and retried dead letters."""
     for statement in _CONSUMER_MOVES:
-        tx.run(statement, old=old.id, new=new.id)
-    for channel_id, dead_id, stored in tx.rows("dead_letter_topics", topic_id=new.id):
-        tx.run("set_channel_dead", channel_id=channel_id, dead_topic_id=dead_id, dead_next=stored | REVIVAL_GUARD)
-    for channel_id, name, stored in tx.rows("revival_positions", topic_id=old.id):
-        if (moved := _moved(copied[0], offset := stored & ~REVIVAL_GUARD)) is None:
-            raise _straddles(old, f"channel {name!r}", offset)
-        tx.run("set_channel_dead", channel_id=channel_id, dead_topic_id=new.id, dead_next=stored - offset + moved)
-    for route, partition, offset, *rest in tx.rows("routes_from_source", topic_id=old.id):
-        if (moved := _moved(copied[partition], offset)) is None:
+        tx.run(statement, old=old_topic.id, new=new_topic.id)
+    for channel_id, dead_id, dead_next in tx.rows("dead_letter_topics", topic_id=new_topic.id):
+        tx.run("set_channel_dead", channel_id=channel_id, dead_topic_id=dead_id, dead_next=dead_next | REVIVAL_GUARD)
+    for channel_id, name, dead_next in tx.rows("revival_positions", topic_id=old_topic.id):
+        if (new_offset := _translate_offset(copied[0], offset := dead_next & ~REVIVAL_GUARD)) is None:
+            raise _straddled_position_error(old_topic, f"channel {name!r}", offset)
+        tx.run(
+            "set_channel_dead",
+            channel_id=channel_id,
+            dead_topic_id=new_topic.id,
+            dead_next=dead_next - offset + new_offset,
+        )
+    for route, partition, offset, *other_fields in tx.rows("routes_from_source", topic_id=old_topic.id):
+        if (new_offset := _translate_offset(copied[partition], offset)) is None:
             pipes = (PipeRow(*row) for row in tx.rows("pipes"))
-            names = (f"pipe {pipe.name!r}" for pipe in pipes if pipe.settings.dead_letter == old.name)
-            raise _straddles(old, next(names, "a deleted pipe"), offset, partition)
-        position = Progress(moved, *rest)._asdict()
-        tx.run("set_pipe_position", id=route.replace(old.id, new.id), partition=partition, **position)
+            names = (f"pipe {pipe.name!r}" for pipe in pipes if pipe.settings.dead_letter == old_topic.name)
+            raise _straddled_position_error(old_topic, next(names, "a deleted pipe"), offset, partition)
+        position = Progress(new_offset, *other_fields)._asdict()
+        tx.run("set_pipe_position", id=route.replace(old_topic.id, new_topic.id), partition=partition, **position)
 
 
-def _moved(copied: Copied, offset: int) -> int | None:
-    if offset >= copied.floor:
+def _translate_offset(mapping: Copied, offset: int) -> int | None:
+    if offset >= mapping.floor:
         return offset
-    return offset + copied.removed if offset <= copied.first_removed else None
+    return offset + mapping.removed if offset <= mapping.first_removed else None
 
 
-def _straddles(topic: TopicRow, user: str, offset: int, partition: int = 0) -> TopicInUse:
+def _straddled_position_error(topic: TopicRow, user: str, offset: int, partition: int = 0) -> TopicInUse:
     return TopicInUse(
         f"{user} has taken the records of topic {topic.name!r} up to offset {offset} of partition {partition}, and the "
         f"correction removes some on both sides; first delete those with _partition = {partition} AND _offset < {offset}",

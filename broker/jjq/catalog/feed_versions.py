@@ -14,7 +14,7 @@ from jjq.catalog import commit_times
 from jjq.catalog.rows import MAX_OFFSET, Driver, Statements, topic_row
 from jjq.model import TopicRow
 
-_NEWEST = 4  # most searches end among this many versions
+_RECENT_VERSIONS = 4  # most searches end among this many versions
 _THINNED_AT_ONCE = 100_000
 
 
@@ -27,64 +27,67 @@ class Row(NamedTuple):
     current_until: int
 
 
-def _rows(reads: Statements | Driver, statement: str, topic: TopicRow, number: int, count: int) -> list[Row]:
+def _read_versions(reads: Statements | Driver, statement: str, topic: TopicRow, number: int, count: int) -> list[Row]:
     """Oldest first. Of a version that is in both tables, it takes the row with `current_until`."""
-    found = reads.rows(statement, topic_id=topic.id, origin=topic.origin, number=number, count=count)
-    distinct = {row[0]: row for row in sorted(found, key=lambda row: (row[0], row[5]))}
-    return [Row(*row[:3], json.loads(row[3]), json.loads(row[4]), row[5]) for row in distinct.values()]  # type: ignore[call-arg]
+    rows = reads.rows(statement, topic_id=topic.id, origin=topic.origin, number=number, count=count)
+    by_number = {row[0]: row for row in sorted(rows, key=lambda row: (row[0], row[5]))}
+    return [Row(*row[:3], json.loads(row[3]), json.loads(row[4]), row[5]) for row in by_number.values()]  # type: ignore[call-arg]
 
 
 def up_to(reads: Driver, topic: TopicRow, number: int, count: int = 1) -> list[Row]:
-    return _rows(reads, "feed_versions_up_to", topic, number, count)[-count:]
+    return _read_versions(reads, "feed_versions_up_to", topic, number, count)[-count:]
 
 
 def after(reads: Statements | Driver, topic: TopicRow, number: int, count: int) -> list[Row]:
-    return _rows(reads, "feed_versions_after", topic, number, count)[:count]
+    return _read_versions(reads, "feed_versions_after", topic, number, count)[:count]
 
 
-def last_where(reads: Driver, topic: TopicRow, holds: Callable[[Row], bool]) -> Row | None:
+def last_where(reads: Driver, topic: TopicRow, matches: Callable[[Row], bool]) -> Row | None:
     """The last version that passes a test, which all earlier ones must pass too. It searches back from the newest."""
-    newest = up_to(reads, topic, MAX_OFFSET, _NEWEST)
-    found = next(filter(holds, reversed(newest)), None)
-    if found is not None or len(newest) < _NEWEST:
-        return found
-    # the answer is `found`, or lies between `low` and `high`
+    recent_versions = up_to(reads, topic, MAX_OFFSET, _RECENT_VERSIONS)
+    best_match = next(filter(matches, reversed(recent_versions)), None)
+    if best_match is not None or len(recent_versions) < _RECENT_VERSIONS:
+        return best_match
+    # The answer is `best_match`, or lies between `low` and `high`.
     low = -1
-    high = newest[0].number
-    step = _NEWEST
+    high = recent_versions[0].number
+    step = _RECENT_VERSIONS
     while high - low > 1:
         step *= 4
         middle = max((low + high) // 2, high - step)
-        if (rows := up_to(reads, topic, middle)) and not holds(rows[0]):
+        if (rows := up_to(reads, topic, middle)) and not matches(rows[0]):
             high = rows[0].number
         else:
             low = middle
-            found = rows[0] if rows else None
-    return found
+            best_match = rows[0] if rows else None
+    return best_match
 
 
-def is_within(ends: Sequence[int], offsets: Mapping[int, int]) -> bool:
+def is_within(end_offsets: Sequence[int], offsets: Mapping[int, int]) -> bool:
     """Whether a version has no record from these offsets on."""
-    return all(ends[partition] <= offset for partition, offset in offsets.items() if partition < len(ends))
+    return all(
+        end_offsets[partition] <= offset for partition, offset in offsets.items() if partition < len(end_offsets)
+    )
 
 
 def maintain(driver: Driver) -> None:
     """Drops the versions before the last one whose records are all gone, and thins out those of topics without a key."""
-    for topic_id, removed, second, last_old in driver.rows("feed_version_work", recent=commit_times.RECENT_COMMITS):
-        may_have_expired = second is not None and removed > 0 and sum(json.loads(second)) <= removed
+    work_rows = driver.rows("feed_version_work", recent=commit_times.RECENT_COMMITS)
+    for topic_id, start_sum, second_ends, last_old in work_rows:
+        may_have_expired = second_ends is not None and start_sum > 0 and sum(json.loads(second_ends)) <= start_sum
         if not may_have_expired and not last_old:
             continue
         row = driver.row("topic_by_id", id=topic_id)
         if row is None:
             continue
         topic = topic_row((*row[:6], None))  # the schema is not needed, so it is not parsed
-        if may_have_expired and (last := _last_expired(driver, topic)) is not None:
-            driver.run("drop_feed_versions_before", durable=False, topic_id=topic_id, number=last.number)
+        if may_have_expired and (expired_version := _last_expired(driver, topic)) is not None:
+            driver.run("drop_feed_versions_before", durable=False, topic_id=topic_id, number=expired_version.number)
         if last_old and not topic.config.get("key"):
             after = last_old - _THINNED_AT_ONCE
             driver.run("thin_feed_versions", durable=False, topic_id=topic_id, after=after, number=last_old)
 
 
 def _last_expired(reads: Driver, topic: TopicRow) -> Row | None:
-    starts = {row[1]: row[2] for row in reads.rows("partitions", topic_id=topic.id)}
-    return last_where(reads, topic, lambda row: is_within(row.ends, starts))
+    start_offsets = {row[1]: row[2] for row in reads.rows("partitions", topic_id=topic.id)}
+    return last_where(reads, topic, lambda row: is_within(row.ends, start_offsets))

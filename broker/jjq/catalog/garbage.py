@@ -26,4 +26,4 @@ def names_of(uuid: str, kind: str) -> list[str]:
 def segment_keys(topic_id: str, partition: int, segments: Iterable[Segment]) -> list[str]:
     """Returns the keys to mark as garbage when these segments are dropped."""
     prefix = partition_key(topic_id, partition)
-    return [f"{prefix}/{name}" for each in segments for name in names_of(each.uuid, each.kind)]
+    return [f"{prefix}/{name}" for segment in segments for name in names_of(segment.uuid, segment.kind)]

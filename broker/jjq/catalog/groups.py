@@ -67,7 +67,7 @@ class GroupState(NamedTuple):
     @property
     def topics(self) -> set[str]:
         """Those that the members subscribe to."""
-        return {topic for each in self.members for topic in each.topics}
+        return {topic for member in self.members for topic in member.topics}
 
 
 class GroupCatalog:
@@ -77,10 +77,10 @@ class GroupCatalog:
         self._driver = driver
 
     def state(self, name: str) -> GroupState:
-        return _state(self._driver.row("group_state", name=name, now=self._driver.now_us()))
+        return _parse_state(self._driver.row("group_state", name=name, now=self._driver.now_us()))
 
     def states(self) -> dict[str, GroupState]:
-        return {row[0]: _state(row[1:]) for row in self._driver.rows("group_states", now=self._driver.now_us())}
+        return {row[0]: _parse_state(row[1:]) for row in self._driver.rows("group_states", now=self._driver.now_us())}
 
     @transaction
     def save(
@@ -91,26 +91,26 @@ class GroupCatalog:
         Without a `generation` it starts one, creating the group if needed. Earlier ones can then no longer commit.
         """
         now = self._driver.now_us()
-        new = uuid.uuid4().hex
-        with self._writer(name).write(durable=True) as tx:
+        new_revision = uuid.uuid4().hex
+        with self._scoped_driver(name).write(durable=True) as tx:
             if (tx.row("group_state", name=name, now=now) or [""])[0] != revision:
                 return None
             if generation is None:
                 tx.run("next_group_generation", name=name, protocol_type=membership.protocol_type)
                 generation = int(tx.rows("group", name=name)[0][0])
-            text = json.dumps(membership._asdict() | {"members": [each._asdict() for each in membership.members]})
-            values = _renewal(name, new, lifetime_s, now) | {"membership": text}
+            text = json.dumps(membership._asdict() | {"members": [member._asdict() for member in membership.members]})
+            values = _renewal_values(name, new_revision, lifetime_s, now) | {"membership": text}
             if not membership.members:  # only its kind counts, and older versions must not load it
                 values |= {"until": 0, "membership": "" if membership.kind == "classic" else text}
             tx.run("set_group_membership", generation=generation, **values)
-        return new, generation
+        return new_revision, generation
 
     @transaction
     def renew(self, groups: Sequence[tuple[str, str, float]]) -> None:
         """Keeps saved members valid. `groups` has names, revisions and lifetimes in seconds."""
         now = self._driver.now_us()
         with self._driver.scoped("groups").write(durable=False) as tx:
-            tx.run_many("renew_group", [_renewal(*each, now) for each in groups])
+            tx.run_many("renew_group", [_renewal_values(*group, now) for group in groups])
 
     @transaction
     def commit(
@@ -118,15 +118,15 @@ class GroupCatalog:
     ) -> bool:
         """Returns False, without changes, unless `generation` is current or None. Ignores deleted topics."""
         now = self._driver.now_us()
-        latest = {(each.topic_id, each.partition): each for each in offsets}
-        with self._writer(name).write(durable=True) as tx:
+        by_partition = {(offset.topic_id, offset.partition): offset for offset in offsets}
+        with self._scoped_driver(name).write(durable=True) as tx:
             # Kafka's tools reset a group with a commit that has no generation.
-            held = tx.row("group_has_held_offsets", name=name) if generation is None else None
-            if held is None and not begin_commit(tx, name, generation):
+            pending_row = tx.row("group_has_held_offsets", name=name) if generation is None else None
+            if pending_row is None and not begin_commit(tx, name, generation):
                 return False
-            if held and held[0]:
-                _override_held(tx, name, [(offset.topic, offset.partition) for offset in offsets])
-            tx.run_many("set_group_offset", [{"name": name, **each._asdict()} for each in latest.values()])
+            if pending_row and pending_row[0]:
+                _override_pending_offsets(tx, name, [(offset.topic, offset.partition) for offset in offsets])
+            tx.run_many("set_group_offset", [{"name": name, **offset._asdict()} for offset in by_partition.values()])
             tx.run("note_group_commit", name=name, now=now, has_epochs=int(has_epochs))
         return True
 
@@ -135,10 +135,10 @@ class GroupCatalog:
 
     def all_offsets(self) -> dict[str, list[GroupOffset]]:
         """By group, and sorted by topic and partition."""
-        found: dict[str, list[GroupOffset]] = {}
+        offsets_by_group: dict[str, list[GroupOffset]] = {}
         for name, *row in self._driver.rows("offsets_of_groups"):
-            found.setdefault(name, []).append(GroupOffset(*row))
-        return found
+            offsets_by_group.setdefault(name, []).append(GroupOffset(*row))
+        return offsets_by_group
 
     def protocol_type(self, name: str) -> str | None:
         """None if the group does not exist, and empty if nobody has ever joined it."""
@@ -156,44 +156,44 @@ class GroupCatalog:
     @transaction
     def drop_offsets(self, name: str, partitions: Sequence[tuple[str, int]]) -> None:
         """`partitions` has topic names and numbers."""
-        with self._writer(name).write(durable=True) as tx:
-            _override_held(tx, name, partitions)
+        with self._scoped_driver(name).write(durable=True) as tx:
+            _override_pending_offsets(tx, name, partitions)
             tx.run_many("drop_group_offset", [{"name": name, "topic": t, "partition": p} for t, p in partitions])
 
     @transaction
     def reset(self, name: str, offsets: Sequence[GroupOffset], *, create: bool) -> None:
         """Raises GroupNotFound or GroupBusy."""
         now = self._driver.now_us()
-        with self._writer(name).write(durable=True) as tx:
-            check_unused(name, _state(tx.row("group_state", name=name, now=now)))
+        with self._scoped_driver(name).write(durable=True) as tx:
+            check_unused(name, _parse_state(tx.row("group_state", name=name, now=now)))
             if not create and tx.row("group", name=name) is None:
                 raise not_found(name)
             for topic_id, topic in {(offset.topic_id, offset.topic) for offset in offsets}:
                 check_current(tx, topic_id, topic)
             tx.run("add_group", name=name)
-            _override_held(tx, name, [(offset.topic, offset.partition) for offset in offsets])
-            tx.run_many("set_group_offset", [{"name": name, **each._asdict()} for each in offsets])
+            _override_pending_offsets(tx, name, [(offset.topic, offset.partition) for offset in offsets])
+            tx.run_many("set_group_offset", [{"name": name, **offset._asdict()} for offset in offsets])
             tx.run("note_group_commit", name=name, now=now, has_epochs=0)
 
     @transaction
     def drop_topic(self, name: str, topic: str, topic_id: str) -> None:
         """Deletes a group's offsets in one topic. Raises GroupNotFound, GroupBusy or InvalidArgument."""
         now = self._driver.now_us()
-        with self._writer(name).write(durable=True) as tx:
+        with self._scoped_driver(name).write(durable=True) as tx:
             if tx.row("group", name=name) is None:
                 raise not_found(name)
-            if topic in (state := _state(tx.row("group_state", name=name, now=now))).topics:
+            if topic in (state := _parse_state(tx.row("group_state", name=name, now=now))).topics:
                 check_unused(name, state)
-            held = tx.run("override_held_offsets", name=name, topic=topic, partition=-1)
-            if not tx.run("drop_group_offsets_in_topic", name=name, topic_id=topic_id) and not held:
+            pending_count = tx.run("override_held_offsets", name=name, topic=topic, partition=-1)
+            if not tx.run("drop_group_offsets_in_topic", name=name, topic_id=topic_id) and not pending_count:
                 raise InvalidArgument(f"group {short_repr(name)} has no offsets in topic {topic!r}")
 
     @transaction
     def drop(self, name: str, unused_since: int | None = None) -> bool:
         """Returns False if the group is missing, or was used after `unused_since`. Raises GroupBusy."""
         now = self._driver.now_us()
-        with self._writer(name).write(durable=True) as tx:
-            state = _state(tx.row("group_state", name=name, now=now))
+        with self._scoped_driver(name).write(durable=True) as tx:
+            state = _parse_state(tx.row("group_state", name=name, now=now))
             if unused_since is not None and (state.members or (state.used_at or now) >= unused_since):
                 return False
             check_unused(name, state)
@@ -208,16 +208,16 @@ class GroupCatalog:
         Each deletion is a transaction of its own.
         """
         now = self._driver.now_us()
-        if not (unused := self._driver.rows("unused_groups", before=now - age_us)):
+        if not (unused_groups := self._driver.rows("unused_groups", before=now - age_us)):
             return []
-        if any(used_at is None for _, used_at in unused):
+        if any(used_at is None for _, used_at in unused_groups):
             self._driver.run("date_groups", durable=False, now=now)
         topics = map(topic_row, self._driver.rows("topics"))
-        waits = {each.id: TopicConfig.from_dict(each.config).retention_waits for each in topics}
-        awaited = {row.name for row in awaited_groups(self._driver, waits)}
-        return [name for name, _ in unused if name not in awaited and self.drop(name, now - age_us)]
+        waits = {topic.id: TopicConfig.from_dict(topic.config).retention_waits for topic in topics}
+        awaited_names = {row.name for row in awaited_groups(self._driver, waits)}
+        return [name for name, _ in unused_groups if name not in awaited_names and self.drop(name, now - age_us)]
 
-    def _writer(self, name: str) -> Driver:
+    def _scoped_driver(self, name: str) -> Driver:
         return self._driver.scoped(f"group {name}")
 
 
@@ -233,24 +233,24 @@ def check_unused(name: str, state: GroupState) -> None:
         )
 
 
-def _state(row: Sequence[Any] | None) -> GroupState:
+def _parse_state(row: Sequence[Any] | None) -> GroupState:
     if row is None:
         return GroupState()
     revision, generation, used_at, has_epochs, text, is_renewed = row
     state = GroupState(revision, generation, used_at, bool(has_epochs))
     if not text:
         return state
-    found = json.loads(text)
-    found["members"] = [SavedMember(*map(each.get, SavedMember._fields)) for each in found["members"]]
-    membership = Membership(*map(found.get, Membership._fields))
+    document = json.loads(text)
+    document["members"] = [SavedMember(*map(member.get, SavedMember._fields)) for member in document["members"]]
+    membership = Membership(*map(document.get, Membership._fields))
     return state._replace(membership=membership if is_renewed and membership.members else None, kind=membership.kind)
 
 
-def _renewal(name: str, revision: str, lifetime_s: float, now: int) -> dict[str, Any]:
+def _renewal_values(name: str, revision: str, lifetime_s: float, now: int) -> dict[str, Any]:
     return {"name": name, "revision": revision, "until": now + int(lifetime_s * 1e6), "now": now}
 
 
-def _override_held(tx: Statements, name: str, partitions: Sequence[tuple[str, int]]) -> None:
+def _override_pending_offsets(tx: Statements, name: str, partitions: Sequence[tuple[str, int]]) -> None:
     """As in Kafka, a transaction that commits afterwards does not undo a reset or a deletion."""
     tx.run_many("override_held_offsets", [{"name": name, "topic": t, "partition": p} for t, p in partitions])
 

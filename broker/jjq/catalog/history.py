@@ -42,7 +42,7 @@ class HistoryCatalog:
     ) -> bool:
         """Replaces adjacent segments with their rewrites. Returns False, without changes, if an input is gone."""
         with contextlib.suppress(_InputGone), self._write(topic_id) as tx:
-            if not self._swap(tx, topic_id, partition, inputs, outputs, garbage, due_at):
+            if not self._swap_segments(tx, topic_id, partition, inputs, outputs, garbage, due_at):
                 raise _InputGone
             if also is not None:
                 also(tx)
@@ -55,9 +55,9 @@ class HistoryCatalog:
     ) -> list[bool]:
         """`swap` for partitions of any topics in a directory, whose transactions all exclude each other."""
         with self._driver.write(durable=True) as tx:
-            return [self._swap(tx, *each, segment_keys(*each[:3]), due_at) for each in rewrites]
+            return [self._swap_segments(tx, *rewrite, segment_keys(*rewrite[:3]), due_at) for rewrite in rewrites]
 
-    def _swap(
+    def _swap_segments(
         self,
         tx: Statements,
         topic_id: str,
@@ -67,20 +67,20 @@ class HistoryCatalog:
         garbage: Sequence[str],
         due_at: int,
     ) -> bool:
-        place = {"topic_id": topic_id, "partition": partition}
-        span = place | {"start_offset": inputs[0].base, "end_offset": inputs[-1].end}
-        if [uuid for uuid, _ in tx.rows("segments_between", **span)] != [each.uuid for each in inputs]:
+        partition_key = {"topic_id": topic_id, "partition": partition}
+        offset_range = partition_key | {"start_offset": inputs[0].base, "end_offset": inputs[-1].end}
+        if [uuid for uuid, _ in tx.rows("segments_between", **offset_range)] != [segment.uuid for segment in inputs]:
             return False
-        self._drop(tx, [span])
-        tx.run_many("add_segment", [place | segment_values(each) for each in outputs])
-        if keys := {each.key for each in outputs if each.key is not None}:
+        self._drop_segments(tx, [offset_range])
+        tx.run_many("add_segment", [partition_key | segment_values(output) for output in outputs])
+        if keys := {output.key for output in outputs if output.key is not None}:
             tx.run_many("finish_upload", [{"key": key} for key in keys])
-            _check_uploads(keys, {key for _, key in tx.rows("segments_between", **span)})
+            _check_uploads(keys, {key for _, key in tx.rows("segments_between", **offset_range)})
         add_garbage(tx, garbage, due_at)
         return True
 
-    def _drop(self, tx: Statements, spans: Sequence[Mapping[str, object]]) -> None:
-        _drop(tx, spans, self._driver.now_us())
+    def _drop_segments(self, tx: Statements, ranges: Sequence[Mapping[str, object]]) -> None:
+        _drop_segments(tx, ranges, self._driver.now_us())
 
     @transaction
     def advance_starts(self, topic_id: str, starts: Mapping[int, int], garbage: Sequence[str], due_at: int) -> None:
@@ -89,28 +89,34 @@ class HistoryCatalog:
             self._advance_starts(tx, topic_id, starts, self._driver.now_us())
             add_garbage(tx, garbage, due_at)
 
-    def _advance_starts(self, tx: Statements, topic_id: str, starts: Mapping[int, int], now: int) -> None:
-        spans = _prefixes(topic_id, starts)
-        tx.run_many("advance_start", spans)
+    def _advance_starts(self, tx: Statements, topic_id: str, start_offsets: Mapping[int, int], now: int) -> None:
+        ranges = _prefix_ranges(topic_id, start_offsets)
+        tx.run_many("advance_start", ranges)
         record_removal(tx, topic_id, now)
-        self._drop(tx, spans)
+        self._drop_segments(tx, ranges)
 
     def empty_in(
-        self, tx: Statements, topic_id: str, ends: Mapping[int, int], garbage: Sequence[str], due_at: int, now: int
+        self,
+        tx: Statements,
+        topic_id: str,
+        end_offsets: Mapping[int, int],
+        garbage: Sequence[str],
+        due_at: int,
+        now: int,
     ) -> None:
         """Drops the records and snapshots of a locked topic, in the caller's transaction.
 
-        Subscribers and channels move to `ends`, so that a deliberate deletion is not reported to them as data loss.
+        Subscribers and channels move to `end_offsets`, so that a deliberate deletion is not reported to them as data loss.
         """
-        self._advance_starts(tx, topic_id, ends, now)
+        self._advance_starts(tx, topic_id, end_offsets, now)
         drop_snapshots(tx, topic_id, due_at, now)
         lineages = {row[1]: row[6] for row in tx.rows("partitions", topic_id=topic_id)}
-        places = [
+        positions = [
             {"topic_id": topic_id, "partition": number, "next_offset": end, "lineage": lineages[number]}
-            for number, end in ends.items()
+            for number, end in end_offsets.items()
         ]
         for name in ("move_topic_cursors", "move_topic_channels", "drop_topic_leases_below"):
-            tx.run_many(name, places)
+            tx.run_many(name, positions)
         add_garbage(tx, garbage, due_at)
 
     @transaction
@@ -127,22 +133,28 @@ class HistoryCatalog:
         Returns False, without changes, if those are not the segments that do.
         """
         with contextlib.suppress(_InputGone), self._write(topic_id) as tx:
-            tx.run_many("advance_start", _prefixes(topic_id, starts))
+            tx.run_many("advance_start", _prefix_ranges(topic_id, starts))
             tx.run_many("note_trim", [{"topic_id": topic_id}])  # a correction tells it from retention by this
             record_removal(tx, topic_id, self._driver.now_us())
-            dropped = [(p, Segment(*row)) for p, *row in tx.rows("segments_before_start", topic_id=topic_id)]
-            cut = {p: each.uuid for p, each in dropped if each.end > starts.get(p, 0)}
-            if cut != {p: original.uuid for p, (original, _) in copies.items()}:
+            old_segments = [(p, Segment(*row)) for p, *row in tx.rows("segments_before_start", topic_id=topic_id)]
+            cut_uuids = {p: segment.uuid for p, segment in old_segments if segment.end > starts.get(p, 0)}
+            if cut_uuids != {p: original.uuid for p, (original, _) in copies.items()}:
                 raise _InputGone
-            self._drop(tx, _prefixes(topic_id, {**starts, **{p: original.end for p, (original, _) in copies.items()}}))
-            added = [(p, each) for p, (_, outputs) in copies.items() for each in outputs]
-            tx.run_many("add_segment", [{"topic_id": topic_id, "partition": p} | segment_values(s) for p, s in added])
-            if keys := {each.key for _, each in added if each.key is not None}:
+            self._drop_segments(
+                tx, _prefix_ranges(topic_id, {**starts, **{p: original.end for p, (original, _) in copies.items()}})
+            )
+            remainders = [(p, output) for p, (_, outputs) in copies.items() for output in outputs]
+            tx.run_many(
+                "add_segment", [{"topic_id": topic_id, "partition": p} | segment_values(s) for p, s in remainders]
+            )
+            if keys := {segment.key for _, segment in remainders if segment.key is not None}:
                 tx.run_many("finish_upload", [{"key": key} for key in keys])
-                ends = max(original.end for original, _ in copies.values())
-                live = tx.rows("live_keys_before", topic_id=topic_id, end_offset=ends)
-                _check_uploads(keys, {key for (key,) in live})
-            add_garbage(tx, [key for p, each in dropped for key in segment_keys(topic_id, p, [each])], due_at)
+                end_offset = max(original.end for original, _ in copies.values())
+                live_rows = tx.rows("live_keys_before", topic_id=topic_id, end_offset=end_offset)
+                _check_uploads(keys, {key for (key,) in live_rows})
+            add_garbage(
+                tx, [key for p, segment in old_segments for key in segment_keys(topic_id, p, [segment])], due_at
+            )
             return True
         return False
 
@@ -152,16 +164,21 @@ class HistoryCatalog:
 
     @transaction
     def expire(
-        self, topic_id: str, ends: Mapping[int, int], waits: Waits, due_at: int, is_due: Callable[[Statements], bool]
+        self,
+        topic_id: str,
+        end_offsets: Mapping[int, int],
+        waits: Waits,
+        due_at: int,
+        is_due: Callable[[Statements], bool],
     ) -> list[tuple[int, Segment]]:
-        """Drops the segments that end at or before `ends`, and that pipes and the consumers in `waits` have read.
+        """Drops the segments that end at or before `end_offsets`, and that pipes and the consumers in `waits` have read.
 
         Returns them with their partitions. It drops nothing unless `is_due` confirms the limits within the transaction.
         """
         with self._write(topic_id) as tx:
             if not is_due(tx):
                 return []
-            return expire_in(tx, topic_id, ends, waits, due_at, self._driver.now_us())
+            return expire_in(tx, topic_id, end_offsets, waits, due_at, self._driver.now_us())
 
     @transaction
     def drop_garbage(self, paths: Sequence[str]) -> None:
@@ -170,36 +187,39 @@ class HistoryCatalog:
 
 
 def expire_in(
-    tx: Statements, topic_id: str, ends: Mapping[int, int], waits: Waits, due_at: int, now: int
+    tx: Statements, topic_id: str, end_offsets: Mapping[int, int], waits: Waits, due_at: int, now: int
 ) -> list[tuple[int, Segment]]:
     """`HistoryCatalog.expire` within a transaction."""
-    slowest = floors(tx, {topic_id: waits})
-    allowed = {p: min(end, slowest[topic_id, p].offset) if (topic_id, p) in slowest else end for p, end in ends.items()}
-    since = {"drafts_since": now - RETENTION_WAITS_US}
-    tx.run_many("advance_start_to_segment", [{**span, **since} for span in _prefixes(topic_id, allowed)])
+    unread_from = floors(tx, {topic_id: waits})
+    limits = {
+        p: min(end, unread_from[topic_id, p].offset) if (topic_id, p) in unread_from else end
+        for p, end in end_offsets.items()
+    }
+    draft_cutoff = {"drafts_since": now - RETENTION_WAITS_US}
+    tx.run_many("advance_start_to_segment", [{**prefix, **draft_cutoff} for prefix in _prefix_ranges(topic_id, limits)])
     record_removal(tx, topic_id, now)
     rows = tx.rows("segments_before_start", topic_id=topic_id)
-    dropped = [(partition, Segment(*row)) for partition, *row in rows if row[3] <= allowed.get(partition, -1)]
-    _drop(tx, _prefixes(topic_id, dict(sorted((p, each.end) for p, each in dropped))), now)
-    add_garbage(tx, [key for p, each in dropped for key in segment_keys(topic_id, p, [each])], due_at)
-    return dropped
+    old_segments = [(partition, Segment(*row)) for partition, *row in rows if row[3] <= limits.get(partition, -1)]
+    _drop_segments(tx, _prefix_ranges(topic_id, dict(sorted((p, segment.end) for p, segment in old_segments))), now)
+    add_garbage(tx, [key for p, segment in old_segments for key in segment_keys(topic_id, p, [segment])], due_at)
+    return old_segments
 
 
-def _drop(tx: Statements, spans: Sequence[Mapping[str, object]], now: int) -> None:
-    tx.run_both("retire_uploads_between", "drop_segments_between", [{**each, "now": now} for each in spans])
+def _drop_segments(tx: Statements, ranges: Sequence[Mapping[str, object]], now: int) -> None:
+    tx.run_both("retire_uploads_between", "drop_segments_between", [{**offsets, "now": now} for offsets in ranges])
 
 
 class _InputGone(Exception):
     """Rolls back a transaction because a segment that it replaces is no longer live."""
 
 
-def _check_uploads(keys: set[str], live: set[str]) -> None:
-    for key in keys - live:
+def _check_uploads(keys: set[str], live_keys: set[str]) -> None:
+    for key in keys - live_keys:
         raise StagedFileMissing(f"the upload {key} was aborted or has expired; write it again", path=key)
 
 
-def _prefixes(topic_id: str, ends: Mapping[int, int]) -> list[dict[str, object]]:
+def _prefix_ranges(topic_id: str, end_offsets: Mapping[int, int]) -> list[dict[str, object]]:
     return [
         {"topic_id": topic_id, "partition": partition, "start_offset": 0, "end_offset": end}
-        for partition, end in sorted(ends.items())
+        for partition, end in sorted(end_offsets.items())
     ]

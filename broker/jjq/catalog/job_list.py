@@ -50,15 +50,15 @@ class JobListCatalog:
 
     def entries(self) -> JobEntries:
         entries = JobEntries([], {}, {})
-        unlisted = Meta.UNLISTED.key("")
-        progress = Meta.PROGRESS.key("")
+        retired_prefix = Meta.UNLISTED.key("")
+        progress_prefix = Meta.PROGRESS.key("")
         for key, value in self._driver.rows("job_entries"):
-            if key.startswith(unlisted):
-                entries.retired_writers[key.removeprefix(unlisted)] = int(value)
-            elif key.startswith(progress):
-                entries.progress[key.removeprefix(progress)] = _load_progress(value)
+            if key.startswith(retired_prefix):
+                entries.retired_writers[key.removeprefix(retired_prefix)] = int(value)
+            elif key.startswith(progress_prefix):
+                entries.progress[key.removeprefix(progress_prefix)] = _load_progress(value)
             else:
-                entries.exports.extend(_load(value))
+                entries.exports.extend(_load_exports(value))
         return entries
 
     def progress(self, writer: str) -> QueryProgress | None:
@@ -75,36 +75,36 @@ class JobListCatalog:
         """Replaces the run for the same location, and forgets the table's oldest exports beyond KEPT_EXPORTS."""
 
         def add(exports: list[ExportRecord]) -> list[ExportRecord]:
-            others = [export for export in exports if export.location != record.location]
-            return [record, *others][:KEPT_EXPORTS]
+            other_exports = [export for export in exports if export.location != record.location]
+            return [record, *other_exports][:KEPT_EXPORTS]
 
         self._change_exports(record.origin, add)
 
     def retire_export(self, record: ExportRecord) -> None:
         """Marks an export as retired. It stays stored, so that a redaction still names its copy."""
 
-        def mark(exports: list[ExportRecord]) -> list[ExportRecord]:
+        def retire(exports: list[ExportRecord]) -> list[ExportRecord]:
             return [export._replace(is_retired=True) if export.id == record.id else export for export in exports]
 
-        self._change_exports(record.origin, mark)
+        self._change_exports(record.origin, retire)
 
     @transaction
     def _change_exports(self, origin: str, change: Callable[[list[ExportRecord]], list[ExportRecord]]) -> None:
         key = Meta.EXPORTS.key(origin)
         with self._driver.scoped(f"meta {key}").write(durable=True) as tx:
-            (stored,) = tx.row("meta", key=key) or ("[]",)
-            changed = change(_load(stored))
-            tx.run("set_meta", key=key, value=json.dumps([export._asdict() for export in changed]))
+            (text,) = tx.row("meta", key=key) or ("[]",)
+            exports = change(_load_exports(text))
+            tx.run("set_meta", key=key, value=json.dumps([export._asdict() for export in exports]))
 
 
 def _load_progress(text: str) -> QueryProgress:
-    stored = json.loads(text)
-    return QueryProgress(stored["finished_at"], tuple(stored["source_offsets"]))
+    document = json.loads(text)
+    return QueryProgress(document["finished_at"], tuple(document["source_offsets"]))
 
 
-def _load(text: str) -> list[ExportRecord]:
+def _load_exports(text: str) -> list[ExportRecord]:
     exports = []
-    for stored in json.loads(text):
-        known = {name: value for name, value in stored.items() if name in ExportRecord._fields}
-        exports.append(ExportRecord(**known))
+    for document in json.loads(text):
+        fields = {name: value for name, value in document.items() if name in ExportRecord._fields}
+        exports.append(ExportRecord(**fields))
     return exports

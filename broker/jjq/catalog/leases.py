@@ -18,8 +18,8 @@ MAX_PARKED = 100_000  # a channel stops fetching when this many records are park
 COUNTERS = ("delivered", "acked", "requeued", "timed_out", "returned", "dead", "lost")
 # The reasons that a lease can have after its consumer crashed. "released" is among them because releasing an unstarted
 # job overwrites the earlier reason, which may have been a crash.
-_LOST = ("its consumer died", "its consumer closed", "timed out", "released")
-_UNCHANGED = {"fetch_offset": None, **dict.fromkeys(COUNTERS, 0)}
+_CRASH_REASONS = ("its consumer died", "its consumer closed", "timed out", "released")
+_EMPTY_UPDATE = {"fetch_offset": None, **dict.fromkeys(COUNTERS, 0)}
 
 Place = tuple[int, int]  # (next offset, lineage)
 Address = tuple[int, int]  # (partition, offset)
@@ -42,21 +42,21 @@ class ByteBudget:
     def __init__(self, max_bytes: int, sizes: Mapping[Address, int]) -> None:
         self.left = max_bytes
         self._sizes = sizes
-        self.full = self._used = False
+        self.full = self._has_admitted = False
         self.unmeasured: list[Address] = []
 
     def admit(self, size: int) -> bool:
-        self.full = self.full or (self._used and size > self.left)
+        self.full = self.full or (self._has_admitted and size > self.left)
         if not self.full:
             self.left -= size
-            self._used = True
+            self._has_admitted = True
         return not self.full
 
     def admit_due(self, address: Address) -> bool:
         """If the first size is unknown, the transaction becomes a dry run that collects addresses in `unmeasured`."""
         if address in self._sizes and not self.unmeasured:
             return self.admit(self._sizes[address])
-        if self._used:
+        if self._has_admitted:
             self.full = True
         else:
             self.unmeasured.append(address)
@@ -107,8 +107,8 @@ class Mark:
 
     def within(self, lease: Lease) -> int:
         """Returns the unfinished bits relative to the lease, whose start may have advanced since delivery."""
-        moved = lease.start - self.base
-        return (self.bits >> moved if moved >= 0 else self.bits << -moved) & lease.undone
+        shift = lease.start - self.base
+        return (self.bits >> shift if shift >= 0 else self.bits << -shift) & lease.undone
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +126,8 @@ class Offer:
 
     def covers(self, places: Mapping[int, Place]) -> bool:
         """Whether it contains its partition's fetch position."""
-        fetch, lineage = places[self.partition]
-        return lineage == self.lineage and self.start <= fetch < self.end
+        fetch_offset, lineage = places[self.partition]
+        return lineage == self.lineage and self.start <= fetch_offset < self.end
 
 
 @dataclass(slots=True)
@@ -188,29 +188,31 @@ class Leasing:
         self._grant = grant
         self._budget = budget
         self._suspect_beside = suspect_beside
-        self._keys: set[int] = set()  # keys leased by this request
-        self._busy: dict[int, bool] = {}  # by key: whether an earlier record has it, as far as looked up
+        self._leased_keys: set[int] = set()  # keys leased by this request
+        self._is_key_busy: dict[int, bool] = {}  # by key: whether an earlier record has it, as far as looked up
         self._first_of_key: dict[int, Lease | None] = {}  # by key: the next waiting record, or None if it is held
         self._lookup_rows = min(MAX_SCAN, room)
-        self._may_park: int | None = None
+        self._parking_room: int | None = None
 
     def take(self, offers: Sequence[Offer]) -> LeaseChanges:
         """Leases due records, then offered ones, and returns the changes to flush. Raises SizesNeeded before any write."""
         if self._grant.state.ready:
-            self._take_due()
-        self._take_offered(offers)
+            self._lease_due_records()
+        self._lease_offers(offers)
         return self._changes
 
     # Due records
 
-    def _take_due(self) -> None:
-        taken: set[int] = set()
+    def _lease_due_records(self) -> None:
+        leased_ids: set[int] = set()
         rows = self._tx.rows("leases_due", channel_id=self._channel_id, now=self._now, most=self.room)
-        due = list(map(lease_of, rows))
+        due_leases = list(map(lease_of, rows))
         if self._ordered:
-            self._find_first_of_keys({each.key for each in due if each.key is not None and not each.attempts})
-        for lease in due:
-            if lease.id in taken:
+            self._find_first_of_keys(
+                {lease.key for lease in due_leases if lease.key is not None and not lease.attempts}
+            )
+        for lease in due_leases:
+            if lease.id in leased_ids:
                 continue
             if lease.consumer is not None:
                 self._changes.count(lease.partition, "timed_out", lease.pending)
@@ -227,19 +229,19 @@ class Leasing:
                 self.room = 0
                 break
             elif lease.key is None:
-                if count := self._admit(lease):
-                    self._take(lease, count)
+                if count := self._admit_records(lease):
+                    self._redeliver_lease(lease, count)
             else:
-                following = self._next_of_key(lease)
-                if following is not None and not self._admit(following):
+                next_lease = self._next_of_key(lease)
+                if next_lease is not None and not self._admit_records(next_lease):
                     break  # `lease` stays due, or nothing would wake its key
-                if following is None or following.id != lease.id:
+                if next_lease is None or next_lease.id != lease.id:
                     lease.due = NEVER
                     self._changes.save(lease)
                     self._grant.again = True
-                if following is not None:
-                    taken.add(following.id)
-                    self._take(following, following.pending)
+                if next_lease is not None:
+                    leased_ids.add(next_lease.id)
+                    self._redeliver_lease(next_lease, next_lease.pending)
         if self._budget is not None and self._budget.unmeasured:
             raise SizesNeeded(self._budget.unmeasured)
 
@@ -248,9 +250,9 @@ class Leasing:
 
     def _is_suspect(self, lease: Lease) -> bool:
         is_last = lease.attempts > 0 and lease.attempts + 1 == self._max_attempts
-        return self._suspect_beside is not None and is_last and lease.reason in _LOST
+        return self._suspect_beside is not None and is_last and lease.reason in _CRASH_REASONS
 
-    def _admit(self, lease: Lease) -> int:
+    def _admit_records(self, lease: Lease) -> int:
         """Returns how many leading records of a due lease fit, and charges them to the budget."""
         if self._budget is None:
             return min(lease.pending, self.room)
@@ -263,7 +265,7 @@ class Leasing:
         long each has been due.
         """
         assert lease.key is not None
-        if lease.key in self._keys:
+        if lease.key in self._leased_keys:
             return None
         if lease.attempts > 0:
             return lease
@@ -271,21 +273,21 @@ class Leasing:
 
     def _find_first_of_keys(self, keys: Iterable[int]) -> None:
         """A request changes these answers only by taking a key, so they can all be read first."""
-        asked = self._about(keys)
-        holders = self._tx.row_each("key_is_held", asked)
-        firsts = self._tx.row_each("first_of_key", asked)
-        for values, holder, first in zip(asked, holders, firsts, strict=True):
-            if holder or first:
-                self._first_of_key[values["key_hash"]] = lease_of(first) if first and not holder else None
+        parameters = self._key_parameters(keys)
+        holders = self._tx.row_each("key_is_held", parameters)
+        first_rows = self._tx.row_each("first_of_key", parameters)
+        for values, holder, row in zip(parameters, holders, first_rows, strict=True):
+            if holder or row:
+                self._first_of_key[values["key_hash"]] = lease_of(row) if row and not holder else None
 
-    def _about(self, keys: Iterable[int]) -> list[dict[str, int]]:
+    def _key_parameters(self, keys: Iterable[int]) -> list[dict[str, int]]:
         return [{"channel_id": self._channel_id, "key_hash": key, "now": self._now, "never": NEVER} for key in keys]
 
-    def _take(self, lease: Lease, count: int) -> None:
+    def _redeliver_lease(self, lease: Lease, count: int) -> None:
         if is_suspect := self._is_suspect(lease):
             self.room = count = 1  # it ends the request
         if lease.pending > count:
-            lease = self._split(lease, count)
+            lease = self._split_lease(lease, count)
         lease.is_suspect = is_suspect
         lease.attempts += 1
         lease.consumer = self._consumer
@@ -296,11 +298,11 @@ class Leasing:
         else:
             self._changes.add(lease)
         if lease.key is not None:
-            self._keys.add(lease.key)
+            self._leased_keys.add(lease.key)
         self._count_delivery(lease)
         self._grant.redelivered.append(lease)
 
-    def _split(self, lease: Lease, count: int) -> Lease:
+    def _split_lease(self, lease: Lease, count: int) -> Lease:
         """Splits the first `count` records off into a new lease."""
         cut = lease.offsets()[count - 1] + 1 - lease.start
         head = Lease(
@@ -326,30 +328,30 @@ class Leasing:
 
     # New records
 
-    def _take_offered(self, offers: Sequence[Offer]) -> None:
+    def _lease_offers(self, offers: Sequence[Offer]) -> None:
         if self._is_full():
             return
         if self._budget is not None and sum(offer.max_bytes for offer in offers) <= self._budget.left:
             self._budget = None  # the common case: everything fits, so no record needs measuring
         for index, offer in enumerate(offers):
             if not self._is_full():
-                self._take_offer(offer, offers, index + 1)
+                self._lease_offer(offer, offers, index + 1)
 
     def _fits(self, offer: Offer, offset: int) -> bool:
         return self._budget is None or self._budget.admit(offer.size(offset))
 
-    def _take_offer(self, offer: Offer, offers: Sequence[Offer], following: int) -> None:
-        fetch, lineage = self._grant.state.places[offer.partition]
+    def _lease_offer(self, offer: Offer, offers: Sequence[Offer], next_index: int) -> None:
+        fetch_offset, lineage = self._grant.state.places[offer.partition]
         if not offer.covers(self._grant.state.places):
             self._grant.again = True
             return
-        limit = min(offer.end, fetch + MAX_SCAN)
+        limit = min(offer.end, fetch_offset + MAX_SCAN)
         if not self._ordered and not offer.deferred and self._budget is None:
-            end = min(limit, fetch + self.room)
-            self._lease_range(offer.partition, fetch, end, 0, end - fetch)
+            end = min(limit, fetch_offset + self.room)
+            self._lease_range(offer.partition, fetch_offset, end, 0, end - fetch_offset)
         else:
-            end = self._walk(offer, fetch, limit, offers[following:])
-        if end > fetch:
+            end = self._lease_one_by_one(offer, fetch_offset, limit, offers[next_index:])
+        if end > fetch_offset:
             self._grant.again = True
             self._grant.state.places[offer.partition] = (end, lineage)
             self._changes.fetch_to(offer.partition, end)
@@ -360,73 +362,82 @@ class Leasing:
         self._count_delivery(lease)
         self._grant.fresh.append(lease)
 
-    def _walk(self, offer: Offer, fetch: int, limit: int, later: Sequence[Offer]) -> int:
+    def _lease_one_by_one(self, offer: Offer, fetch_offset: int, limit: int, later_offers: Sequence[Offer]) -> int:
         """Leases, defers or parks records one at a time. Returns the new fetch offset."""
-        waiting: list[tuple[int, int, int, int | None]] = []  # (start, end, due, key)
-        singles: list[tuple[int, int]] = []
-        busy: set[int] = set()
-        done = pending = 0
-        at = fetch
-        while at < limit and pending + len(singles) < self.room:
-            due = offer.deferred.get(at, 0)
-            key = offer.key(at) if self._ordered else None
+        waiting_ranges: list[tuple[int, int, int, int | None]] = []  # (start, end, due, key)
+        keyed_records: list[tuple[int, int]] = []
+        busy_keys: set[int] = set()
+        skip_bits = unkeyed_count = 0
+        cursor = fetch_offset
+        while cursor < limit and unkeyed_count + len(keyed_records) < self.room:
+            due = offer.deferred.get(cursor, 0)
+            key = offer.key(cursor) if self._ordered else None
             if due > self._now:
-                if waiting and waiting[-1][1:] == (at, due, None) and key is None:
-                    waiting[-1] = (waiting[-1][0], at + 1, due, None)
+                if waiting_ranges and waiting_ranges[-1][1:] == (cursor, due, None) and key is None:
+                    waiting_ranges[-1] = (waiting_ranges[-1][0], cursor + 1, due, None)
                 else:
-                    waiting.append((at, at + 1, due, key))
+                    waiting_ranges.append((cursor, cursor + 1, due, key))
             elif key is None:
-                if not self._fits(offer, at):
+                if not self._fits(offer, cursor):
                     break
-                pending += 1
-                at += 1
+                unkeyed_count += 1
+                cursor += 1
                 continue
-            elif key in busy or self._is_busy(key, offer, at, later):
-                if not self._park():
+            elif key in busy_keys or self._is_busy(key, offer, cursor, later_offers):
+                if not self._try_park():
                     break
-                busy.add(key)
-                waiting.append((at, at + 1, NEVER, key))
-            elif not self._fits(offer, at):
+                busy_keys.add(key)
+                waiting_ranges.append((cursor, cursor + 1, NEVER, key))
+            elif not self._fits(offer, cursor):
                 break
             else:
-                busy.add(key)
-                singles.append((at, key))
-            done |= 1 << (at - fetch)
-            at += 1
-        for offset, key in singles:
+                busy_keys.add(key)
+                keyed_records.append((cursor, key))
+            skip_bits |= 1 << (cursor - fetch_offset)
+            cursor += 1
+        for offset, key in keyed_records:
             lease = Lease(0, offer.partition, offset, offset + 1, 0, 1, 1, self._consumer, self._deadline, key)
             self._changes.add(lease)
-            self._keys.add(key)
+            self._leased_keys.add(key)
             self._count_delivery(lease)
             self._grant.fresh.append(lease)
-        if pending:
-            self._lease_range(offer.partition, fetch, at, done, pending)
-        for start, end, due, key in waiting:
+        if unkeyed_count:
+            self._lease_range(offer.partition, fetch_offset, cursor, skip_bits, unkeyed_count)
+        for start, end, due, key in waiting_ranges:
             self._grant.state.next_due = min(self._grant.state.next_due, due)
             self._changes.add(waiting_lease(offer.partition, start, end, due, key, "deferred" if due < NEVER else None))
-        return at
+        return cursor
 
-    def _park(self) -> bool:
+    def _try_park(self) -> bool:
         """Counts one more parked record, unless the channel has too many."""
-        if self._may_park is None:
+        if self._parking_room is None:
             self._changes.flush(counters=False)
             row = self._tx.row("count_parked", channel_id=self._channel_id, never=NEVER, most=MAX_PARKED)
-            self._may_park = MAX_PARKED - (row[0] if row else 0)
-        self._may_park -= 1
-        return self._may_park >= 0
+            self._parking_room = MAX_PARKED - (row[0] if row else 0)
+        self._parking_room -= 1
+        return self._parking_room >= 0
 
-    def _is_busy(self, key: int, offer: Offer, offset: int, later: Sequence[Offer]) -> bool:
+    def _is_busy(self, key: int, offer: Offer, offset: int, later_offers: Sequence[Offer]) -> bool:
         """Looks up the keys that follow in the offers with this one, and twice as many each time."""
-        if key in self._keys:
+        if key in self._leased_keys:
             return True
-        if key not in self._busy:
-            starts = [(offer, offset), *((each, self._grant.state.places[each.partition][0]) for each in later)]
-            upcoming = (each.key(at) for each, start in starts for at in range(max(start, each.start), each.end))
+        if key not in self._is_key_busy:
+            starts = [
+                (offer, offset),
+                *((later_offer, self._grant.state.places[later_offer.partition][0]) for later_offer in later_offers),
+            ]
+            upcoming_keys = (
+                candidate.key(position)
+                for candidate, start in starts
+                for position in range(max(start, candidate.start), candidate.end)
+            )
             count = self._lookup_rows
             self._lookup_rows = min(MAX_SCAN, 2 * count)
-            keys = {each for each in itertools.islice(upcoming, count) if each is not None} - self._busy.keys()
-            self._busy.update(zip(keys, map(bool, self._tx.row_each("key_is_busy", self._about(keys))), strict=True))
-        return self._busy[key]
+            keys = {key for key in itertools.islice(upcoming_keys, count) if key is not None} - self._is_key_busy.keys()
+            self._is_key_busy.update(
+                zip(keys, map(bool, self._tx.row_each("key_is_busy", self._key_parameters(keys))), strict=True)
+            )
+        return self._is_key_busy[key]
 
 
 class LeaseChanges:
@@ -435,44 +446,44 @@ class LeaseChanges:
     def __init__(self, tx: Statements, channel_id: int) -> None:
         self._tx = tx
         self._channel_id = channel_id
-        self._added: list[Lease] = []
-        self._changed: dict[int, Lease] = {}
-        self._woken: list[dict[str, int]] = []
+        self._added_leases: list[Lease] = []
+        self._changed_leases: dict[int, Lease] = {}
+        self._woken_keys: list[dict[str, int]] = []
         self._partitions: dict[int, dict[str, Any]] = {}
 
     def count(self, partition: int, counter: str, records: int) -> None:
         if records:
-            self._partition(partition)[counter] += records
+            self._partition_update(partition)[counter] += records
 
     def fetch_to(self, partition: int, offset: int) -> None:
-        self._partition(partition)["fetch_offset"] = offset
+        self._partition_update(partition)["fetch_offset"] = offset
 
-    def _partition(self, partition: int) -> dict[str, Any]:
+    def _partition_update(self, partition: int) -> dict[str, Any]:
         if partition not in self._partitions:
-            self._partitions[partition] = {**_UNCHANGED, "channel_id": self._channel_id, "partition": partition}
+            self._partitions[partition] = {**_EMPTY_UPDATE, "channel_id": self._channel_id, "partition": partition}
         return self._partitions[partition]
 
     def finish(self, lease: Lease, mark: Mark, now: int) -> int:
         """Finishes records of a lease. Returns the bits of the mark that were unfinished."""
         bits = mark.within(lease)
-        finished = part_of(mark, bits, lease.start - mark.base).bits
+        finished_bits = part_of(mark, bits, lease.start - mark.base).bits
         lease.done |= bits
         lease.pending -= bits.bit_count()
         self.save(lease)
         if not lease.pending:
             self.wake(lease.key, now)
-        return finished
+        return finished_bits
 
     def add(self, lease: Lease) -> None:
         """`flush` sets the ID of the new lease."""
-        self._added.append(lease)
+        self._added_leases.append(lease)
 
     def save(self, lease: Lease) -> None:
         """Trims a lease to its first unfinished record. It is deleted if all records are finished."""
         if lease.pending and lease.done & 1:
-            finished = (lease.undone & -lease.undone).bit_length() - 1
-            lease.start, lease.done = lease.start + finished, lease.done >> finished
-        self._changed[lease.id] = lease
+            shift = (lease.undone & -lease.undone).bit_length() - 1
+            lease.start, lease.done = lease.start + shift, lease.done >> shift
+        self._changed_leases[lease.id] = lease
 
     def wake(self, key: int | None, now: int) -> None:
         """Makes the next parked record of a key available.
@@ -481,12 +492,12 @@ class LeaseChanges:
         reason is therefore cleared: a waiting record without a reason keeps its turn, whatever its due time.
         """
         if key is not None:
-            self._woken.append({"channel_id": self._channel_id, "key_hash": key, "now": now, "never": NEVER})
+            self._woken_keys.append({"channel_id": self._channel_id, "key_hash": key, "now": now, "never": NEVER})
 
     def flush(self, *, counters: bool = True) -> None:
         flush_all(self._tx, [self], counters=counters)
 
-    def _values(self, lease: Lease) -> dict[str, Any]:
+    def _lease_values(self, lease: Lease) -> dict[str, Any]:
         return {
             "id": lease.id,
             "channel_id": self._channel_id,
@@ -506,23 +517,23 @@ class LeaseChanges:
 def flush_all(tx: Statements, channels: Iterable[LeaseChanges], *, counters: bool = True) -> None:
     """Writes the changes of several channels. Without `counters`, those and the fetch positions stay pending."""
     writes: dict[str, list[dict[str, Any]]] = {"drop_lease": [], "set_lease": [], "wake_key": [], "count_channel": []}
-    added: list[tuple[Lease, dict[str, Any]]] = []
+    inserts: list[tuple[Lease, dict[str, Any]]] = []
     for changes in channels:
-        added += [(lease, changes._values(lease)) for lease in changes._added]
-        for lease in changes._changed.values():
+        inserts += [(lease, changes._lease_values(lease)) for lease in changes._added_leases]
+        for lease in changes._changed_leases.values():
             if lease.pending:
-                writes["set_lease"].append(changes._values(lease))
+                writes["set_lease"].append(changes._lease_values(lease))
             else:
                 writes["drop_lease"].append({"id": lease.id})
-        writes["wake_key"] += changes._woken
-        changes._added = []
-        changes._changed = {}
-        changes._woken = []
+        writes["wake_key"] += changes._woken_keys
+        changes._added_leases = []
+        changes._changed_leases = {}
+        changes._woken_keys = []
         if counters:
             writes["count_channel"] += changes._partitions.values()
             changes._partitions = {}
-    if added:
-        for (lease, _), number in zip(added, tx.insert_each("add_lease", [row for _, row in added]), strict=True):
+    if inserts:
+        for (lease, _), number in zip(inserts, tx.insert_each("add_lease", [row for _, row in inserts]), strict=True):
             lease.id = number
     for name, values in writes.items():
         if values:
@@ -531,20 +542,20 @@ def flush_all(tx: Statements, channels: Iterable[LeaseChanges], *, counters: boo
 
 def runs(bits: int) -> Iterator[tuple[int, int]]:
     """Yields (start, end) for each run of set bits."""
-    at = 0
-    while bits >> at:
-        at += ((bits >> at) & -(bits >> at)).bit_length() - 1
-        end = at
+    start = 0
+    while bits >> start:
+        start += ((bits >> start) & -(bits >> start)).bit_length() - 1
+        end = start
         while bits >> end & 1:
             end += 1
-        yield at, end
-        at = end
+        yield start, end
+        start = end
 
 
 def part_of(mark: Mark, bits: int, shift: int) -> Mark:
     """Returns the subset of `mark` selected by `bits`, which are relative to its lease."""
-    own = bits << shift if shift >= 0 else bits >> -shift
-    return Mark(mark.lease, mark.attempts, mark.partition, mark.base, own)
+    shifted_bits = bits << shift if shift >= 0 else bits >> -shift
+    return Mark(mark.lease, mark.attempts, mark.partition, mark.base, shifted_bits)
 
 
 def lease_of(row: tuple[Any, ...]) -> Lease:

@@ -88,7 +88,7 @@ class Meta(enum.Enum):
         return Key(self.form.format(*ids))
 
 
-def _owned(kind: Meta, ids: str) -> str:
+def _is_owned_sql(kind: Meta, ids: str) -> str:
     """The SQL condition for the entries whose owners are the column `id` of a query."""
     if "%" in (prefix := kind.form.removesuffix("{}").format("%")):
         return f"(key LIKE '{prefix}%' AND EXISTS (SELECT 1 FROM ({ids}) o WHERE key LIKE '{prefix}' || o.id))"  # noqa: S608
@@ -101,21 +101,23 @@ def statements() -> dict[str, str]:
     ids = {owner: f"SELECT id FROM {owner.value}s" for owner in (TOPIC, SUBSCRIBER, CHANNEL, WRITER)}  # noqa: S608
     in_topic = {owner: f"{ids[owner]} WHERE topic_id = :topic_id" for owner in (SUBSCRIBER, CHANNEL)}
     in_topic[TOPIC] = "SELECT CAST(:topic_id AS TEXT) AS id"
-    migrated = " OR ".join(is_kind[kind] for kind in Meta if kind.migration is KEEP)
-    repaired = " OR ".join(is_kind[kind] for kind in Meta if kind.repair is KEEP)
-    copied = " OR ".join(is_kind[kind] for kind in Meta if kind.correction is KEEP and kind.owner is TOPIC)
-    of_topic = " OR ".join(_owned(kind, in_topic[kind.owner]) for kind in Meta if kind.owner in in_topic)
-    lost = " OR ".join(f"{is_kind[kind]} AND NOT {_owned(kind, ids[kind.owner])}" for kind in Meta if kind.owner in ids)
+    is_migrated = " OR ".join(is_kind[kind] for kind in Meta if kind.migration is KEEP)
+    is_repaired = " OR ".join(is_kind[kind] for kind in Meta if kind.repair is KEEP)
+    is_copied = " OR ".join(is_kind[kind] for kind in Meta if kind.correction is KEEP and kind.owner is TOPIC)
+    of_topic = " OR ".join(_is_owned_sql(kind, in_topic[kind.owner]) for kind in Meta if kind.owner in in_topic)
+    is_orphan = " OR ".join(
+        f"{is_kind[kind]} AND NOT {_is_owned_sql(kind, ids[kind.owner])}" for kind in Meta if kind.owner in ids
+    )
     select = "SELECT key, value FROM meta WHERE "
     delete = "DELETE FROM meta WHERE "
     copy = "INSERT INTO meta (key, value) SELECT replace(key, :old, :new), value FROM meta WHERE "
     return {
-        "migrated_meta": select + migrated,
-        "drop_migrated_meta": delete + migrated,
-        "repaired_meta": select + repaired,
-        "drop_lost_meta": delete + lost,
+        "migrated_meta": select + is_migrated,
+        "drop_migrated_meta": delete + is_migrated,
+        "repaired_meta": select + is_repaired,
+        "drop_lost_meta": delete + is_orphan,
         "drop_topic_meta": delete + of_topic,
-        "copy_topic_meta": f"{copy}({copied}) AND key LIKE '%' || :old || '%' ON CONFLICT DO NOTHING",
+        "copy_topic_meta": f"{copy}({is_copied}) AND key LIKE '%' || :old || '%' ON CONFLICT DO NOTHING",
     }
 
 

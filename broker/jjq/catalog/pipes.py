@@ -15,7 +15,7 @@ MAY_SKIP = 2
 REBUILD = "#rebuild:"  # the hidden pipe that rebuilds NAME is called `#rebuild:NAME`
 # Stored instead of `running`, so that version 0.4.0 runs no hidden pipe, 0.5.0 no Debezium pipe, and 0.11.0 no
 # Protobuf pipe.
-_RUNNING = _REBUILDING, _MIRRORING, _PROTOBUF = "rebuilding", "mirroring", "protobuf"
+_RUNNING_STATES = _REBUILDING, _MIRRORING, _PROTOBUF = "rebuilding", "mirroring", "protobuf"
 
 
 class Rebuild(NamedTuple):
@@ -58,7 +58,9 @@ class PipeRow(NamedTuple):
         return dict(json.loads(self.stored_settings).get("notes", {}))
 
     def with_notes(self, notes: Mapping[str, Any]) -> PipeRow:
-        return self._replace(stored_settings=_stored(self.settings, notes, self.rebuild), revision=self.revision + 1)
+        return self._replace(
+            stored_settings=_encode_settings(self.settings, notes, self.rebuild), revision=self.revision + 1
+        )
 
     @property
     def visible_name(self) -> str:
@@ -100,12 +102,12 @@ class Move:
     def apply(self, tx: Statements) -> None:
         """Runs in a transaction of the pipe's scope. Raises Overtaken."""
         pipe = self.pipe
-        current = _progress(tx, pipe.id)
-        moved = any(current.get(each, Progress()) != self.before[each] for each in self.after)
-        if moved:
+        progress = _read_progress(tx, pipe.id)
+        has_moved = any(progress.get(partition, Progress()) != self.before[partition] for partition in self.after)
+        if has_moved:
             raise Overtaken
         _check_revision(tx, pipe)
-        _save(tx, pipe.id, self.after)
+        _save_progress(tx, pipe.id, self.after)
         if self.notes is not None:
             tx.run("set_pipe_settings", id=pipe.id, settings=pipe.with_notes(self.notes).stored_settings)
         if self.rescued:
@@ -125,7 +127,7 @@ class PipeCatalog:
     def all(self) -> list[PipeRow]:
         """Sorted by name, including the hidden pipes of rebuilds."""
         pipes = (PipeRow(*row) for row in self._driver.rows("pipes"))
-        return [each._replace(state="running") if each.state in _RUNNING else each for each in pipes]
+        return [pipe._replace(state="running") if pipe.state in _RUNNING_STATES else pipe for pipe in pipes]
 
     def rescued(self) -> dict[str, int]:
         """By pipe ID."""
@@ -133,19 +135,19 @@ class PipeCatalog:
 
     def left_at(self, source_id: str, target_id: str) -> dict[int, Progress]:
         """The positions of the last deleted pipe between two topics."""
-        return _progress(self._driver, f"{source_id} {target_id}")
+        return _read_progress(self._driver, f"{source_id} {target_id}")
 
     def inherited(self, source_id: str, target_id: str) -> dict[int, Progress]:
         """The same for the topics that the target has replaced."""
-        return _progress(self._driver, f"{source_id}>{target_id}")
+        return _read_progress(self._driver, f"{source_id}>{target_id}")
 
     def progress(self) -> dict[str, dict[int, Progress]]:
         """By pipe ID and partition."""
-        return _by_pipe(self._driver.rows("all_pipe_positions"))
+        return _group_by_pipe(self._driver.rows("all_pipe_positions"))
 
     def earliest(self, source_id: str) -> dict[int, int]:
         """The first offset that each partition of a source still has."""
-        return _earliest(self._driver, source_id)
+        return _read_start_offsets(self._driver, source_id)
 
     @transaction
     def add(
@@ -162,12 +164,12 @@ class PipeCatalog:
             check_current(tx, row["source_id"], settings.source)
             if row["target_id"]:
                 check_current(tx, row["target_id"], settings.target)
-            if _earliest(tx, row["source_id"]) != earliest:
+            if _read_start_offsets(tx, row["source_id"]) != earliest:
                 raise Overtaken
-            stored = _stored(settings, notes or {}, rebuild)
-            if added := bool(tx.run("add_pipe", **row, settings=stored, state=_running(settings, rebuild))):
-                _save(tx, row["id"], starts)
-            return added
+            text = _encode_settings(settings, notes or {}, rebuild)
+            if was_added := bool(tx.run("add_pipe", **row, settings=text, state=_running_state(settings, rebuild))):
+                _save_progress(tx, row["id"], starts)
+            return was_added
 
     @transaction
     def set_paused(self, pipe: PipeRow, paused: bool, skip: bool) -> None:
@@ -175,7 +177,7 @@ class PipeCatalog:
             tx.run(
                 "set_pipe_state",
                 id=pipe.id,
-                state="paused" if paused else _running(pipe.settings, pipe.rebuild),
+                state="paused" if paused else _running_state(pipe.settings, pipe.rebuild),
                 problem=None,
             )
             tx.run("unblock_pipe", id=pipe.id, blocked=MAY_SKIP if skip else BLOCKED if paused else 0)
@@ -187,8 +189,8 @@ class PipeCatalog:
             notes = pipe.notes
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
             _check_revision(tx, pipe)
-            tx.run("set_pipe_settings", id=pipe.id, settings=_stored(settings, notes, pipe.rebuild))
-            tx.run("set_running_state", id=pipe.id, state=_running(settings, pipe.rebuild))
+            tx.run("set_pipe_settings", id=pipe.id, settings=_encode_settings(settings, notes, pipe.rebuild))
+            tx.run("set_running_state", id=pipe.id, state=_running_state(settings, pipe.rebuild))
 
     @transaction
     def set_target(self, pipe: PipeRow, target_id: str) -> bool:
@@ -217,67 +219,82 @@ class PipeCatalog:
             tx.run("drop_lost_routes")
 
 
-def _running(settings: PipeSettings, rebuild: Rebuild | None) -> str:
+def _running_state(settings: PipeSettings, rebuild: Rebuild | None) -> str:
     if settings.format == PROTOBUF:
         return _PROTOBUF
     return _MIRRORING if settings.mirrors else _REBUILDING if rebuild else "running"
 
 
-def _stored(settings: PipeSettings, notes: Mapping[str, Any], rebuild: Rebuild | None) -> str:
+def _encode_settings(settings: PipeSettings, notes: Mapping[str, Any], rebuild: Rebuild | None) -> str:
     return json.dumps(settings.to_dict() | {"notes": notes} | ({"rebuild": rebuild} if rebuild else {}))
 
 
-def check_reached(reads: Statements | Driver, hidden: PipeRow, ignored: Collection[int]) -> None:
+def check_reached(reads: Statements | Driver, hidden_pipe: PipeRow, ignored: Collection[int]) -> None:
     """Raises Overtaken if a pipe is ahead of its rebuild in a partition that is not `ignored`."""
-    assert hidden.rebuild is not None
-    live, own = (_progress(reads, each) for each in (hidden.rebuild.pipe_id, hidden.id))
-    if any(at.offset > own.get(p, Progress()).offset for p, at in live.items() if p not in ignored):
+    assert hidden_pipe.rebuild is not None
+    live_progress, rebuild_progress = (
+        _read_progress(reads, pipe_id) for pipe_id in (hidden_pipe.rebuild.pipe_id, hidden_pipe.id)
+    )
+    if any(
+        position.offset > rebuild_progress.get(p, Progress()).offset
+        for p, position in live_progress.items()
+        if p not in ignored
+    ):
         raise Overtaken
 
 
-def _progress(reads: Statements | Driver, pipe_id: str) -> dict[int, Progress]:
-    return _by_pipe(reads.rows("pipe_positions", id=pipe_id)).get(pipe_id, {})
+def _read_progress(reads: Statements | Driver, pipe_id: str) -> dict[int, Progress]:
+    return _group_by_pipe(reads.rows("pipe_positions", id=pipe_id)).get(pipe_id, {})
 
 
 def take_over(
-    tx: Statements, hidden: PipeRow, seen: Mapping[int, Progress], target_id: str | None, report: Mapping[str, Any]
+    tx: Statements,
+    hidden_pipe: PipeRow,
+    expected_progress: Mapping[int, Progress],
+    target_id: str | None,
+    report: Mapping[str, Any],
 ) -> None:
     """Gives a pipe the settings and progress of its rebuild, and removes that. Raises Overtaken if it has moved."""
-    assert hidden.rebuild is not None
-    if tx.row("pipe_revision", id=hidden.id) != (hidden.revision, hidden.target_id) or _progress(tx, hidden.id) != seen:
+    assert hidden_pipe.rebuild is not None
+    if (
+        tx.row("pipe_revision", id=hidden_pipe.id) != (hidden_pipe.revision, hidden_pipe.target_id)
+        or _read_progress(tx, hidden_pipe.id) != expected_progress
+    ):
         raise Overtaken
-    pipe_id = hidden.rebuild.pipe_id
-    settings = _stored(hidden.settings, hidden.notes | {"rebuilt": report}, None)
-    ids = {"id": pipe_id, "source_id": hidden.source_id, "target_id": target_id}
+    pipe_id = hidden_pipe.rebuild.pipe_id
+    settings = _encode_settings(hidden_pipe.settings, hidden_pipe.notes | {"rebuilt": report}, None)
+    ids = {"id": pipe_id, "source_id": hidden_pipe.source_id, "target_id": target_id}
     _leave_positions(tx, pipe_id)  # in case the replaced table is brought back
-    if not tx.run("take_over_pipe", **ids, settings=settings, created_at=hidden.created_at):
+    if not tx.run("take_over_pipe", **ids, settings=settings, created_at=hidden_pipe.created_at):
         raise Overtaken
-    tx.run("set_running_state", id=pipe_id, state=_running(hidden.settings, None))
+    tx.run("set_running_state", id=pipe_id, state=_running_state(hidden_pipe.settings, None))
     for table in ("positions", "rescues"):
-        _hand_over(tx, table, hidden.id, pipe_id)
-    tx.run("drop_pipe", id=hidden.id)
+        _reassign_rows(tx, table, hidden_pipe.id, pipe_id)
+    tx.run("drop_pipe", id=hidden_pipe.id)
 
 
 def _leave_positions(tx: Statements, pipe_id: str) -> None:
     """See `PipeCatalog.left_at`."""
     if route := tx.row("pipe_route", id=pipe_id):
-        _hand_over(tx, "positions", pipe_id, route[0])
+        _reassign_rows(tx, "positions", pipe_id, route[0])
 
 
 def inherit_positions(tx: Statements, old_id: str, new_id: str) -> None:
     """See `PipeCatalog.inherited`. A topic's own positions take precedence over those that it has inherited."""
-    tx.run_many("inherit_pipe_positions", [{"old": mark + old_id, "new": f">{new_id}"} for mark in " >"])
+    tx.run_many("inherit_pipe_positions", [{"old": separator + old_id, "new": f">{new_id}"} for separator in " >"])
 
 
-def copy_positions(tx: Statements, old_id: str, new_id: str, moved: Callable[[int, Progress], Progress]) -> None:
-    """Lets deleted pipes continue from or into a copy of a topic. `moved` translates a partition's position in it."""
-    for route, progress in _by_pipe(tx.rows("all_pipe_positions")).items():
+def copy_positions(tx: Statements, old_id: str, new_id: str, translate: Callable[[int, Progress], Progress]) -> None:
+    """Lets deleted pipes continue from or into a copy of a topic. `translate` translates a partition's position in it."""
+    for route, progress in _group_by_pipe(tx.rows("all_pipe_positions")).items():
         if old_id in route:
-            copied = {p: moved(p, at) if route.startswith(old_id) else at for p, at in progress.items()}
-            _save(tx, route.replace(old_id, new_id), copied)
+            positions = {
+                p: translate(p, position) if route.startswith(old_id) else position for p, position in progress.items()
+            }
+            _save_progress(tx, route.replace(old_id, new_id), positions)
 
 
-def _hand_over(tx: Statements, table: str, old_id: str, new_id: str) -> None:
+def _reassign_rows(tx: Statements, table: str, old_id: str, new_id: str) -> None:
     tx.run(f"drop_pipe_{table}", id=new_id)
     tx.run(f"move_pipe_{table}", id=old_id, new_id=new_id)
 
@@ -287,18 +304,18 @@ def _check_revision(tx: Statements, pipe: PipeRow) -> None:
         raise Overtaken
 
 
-def _earliest(reads: Statements | Driver, topic_id: str) -> dict[int, int]:
+def _read_start_offsets(reads: Statements | Driver, topic_id: str) -> dict[int, int]:
     return {row[1]: row[2] for row in reads.rows("partitions", topic_id=topic_id)}
 
 
-def _save(tx: Statements, pipe_id: str, progress: Mapping[int, Progress]) -> None:
+def _save_progress(tx: Statements, pipe_id: str, progress: Mapping[int, Progress]) -> None:
     tx.run_many(
-        "set_pipe_position", [{"id": pipe_id, "partition": p, **each._asdict()} for p, each in progress.items()]
+        "set_pipe_position", [{"id": pipe_id, "partition": p, **position._asdict()} for p, position in progress.items()]
     )
 
 
-def _by_pipe(rows: list[tuple[Any, ...]]) -> dict[str, dict[int, Progress]]:
-    found: dict[str, dict[int, Progress]] = {}
+def _group_by_pipe(rows: list[tuple[Any, ...]]) -> dict[str, dict[int, Progress]]:
+    progress_by_pipe: dict[str, dict[int, Progress]] = {}
     for pipe_id, partition, *values in rows:
-        found.setdefault(pipe_id, {})[partition] = Progress(*values)
-    return found
+        progress_by_pipe.setdefault(pipe_id, {})[partition] = Progress(*values)
+    return progress_by_pipe

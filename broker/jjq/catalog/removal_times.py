@@ -12,8 +12,8 @@ def record_removal(tx: Statements, topic_id: str, now: int) -> None:
 
 def last_removal(reads: Driver, topic_id: str) -> int | None:
     """None if the topic has all its records. A removal by an older version counts as happening now until it is recorded."""
-    removed = sum(row[2] for row in reads.rows("partitions", topic_id=topic_id))
-    if not removed:
+    removed_records = sum(row[2] for row in reads.rows("partitions", topic_id=topic_id))
+    if not removed_records:
         return None
     row = reads.row("removal_time", topic_id=topic_id)
-    return row[1] if row is not None and row[0] == removed else reads.now_us()
+    return row[1] if row is not None and row[0] == removed_records else reads.now_us()

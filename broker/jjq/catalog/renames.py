@@ -40,40 +40,40 @@ def _former_names(topic: TopicRow) -> list[_FormerName]:
 
 def _uses_of(reads: Statements | Driver, name: str, except_origin: str | None = None) -> list[_FormerName]:
     """Returns the renames and deletions that have freed a name."""
-    quoted = json.dumps(name)
+    quoted_name = json.dumps(name)
     entries = []
     for topic_id, text in reads.rows("freed_names", key=Meta.DELETED_NAMES.key()):
         if topic_id is None:
             complete_lines = text.split("\n")[:-1]
-            entries += [json.loads(line) for line in complete_lines if quoted in line]
+            entries += [json.loads(line) for line in complete_lines if quoted_name in line]
             continue
         config = json.loads(text)
         origin = SwapRecord.load(config.get(SWAP, {})).origin or topic_id
         if origin != except_origin:
             entries += config.get(FORMER_NAMES, ())
-    freed = [_FormerName(*fields) for fields in entries]
-    return [former for former in freed if former.name == name]
+    freed_names = [_FormerName(*fields) for fields in entries]
+    return [use for use in freed_names if use.name == name]
 
 
 def earlier_use(reads: Statements | Driver, name: str) -> EarlierUse:
     """Returns the highest version and epoch of the topics that are known to have had a free name."""
     uses = _uses_of(reads, name)
-    next_version = max((former.version for former in uses), default=0)
-    issued_s = max((former.epoch_s for former in uses), default=0)
+    next_version = max((use.version for use in uses), default=0)
+    issued_s = max((use.epoch_s for use in uses), default=0)
     return EarlierUse(name, next_version, issued_s)
 
 
-def with_earlier_use(new: TopicRow, earlier: EarlierUse) -> TopicRow:
+def with_earlier_use(topic: TopicRow, use: EarlierUse) -> TopicRow:
     """Notes in a new topic that its name has been used, if it has."""
-    if not (earlier.next_version or earlier.epoch_s):
-        return new
-    return replace(new, config=new.config | {EARLIER_USE: list(earlier)})
+    if not (use.next_version or use.epoch_s):
+        return topic
+    return replace(topic, config=topic.config | {EARLIER_USE: list(use)})
 
 
-def first_lineage(new: TopicRow) -> int:
+def first_lineage(topic: TopicRow) -> int:
     """Returns the lineage of a new topic. It is 0, unless that would repeat an epoch of the name's earlier topic."""
-    issued_s = EarlierUse.load(new.config).epoch_s
-    if issued_s < epoch_s(new.created_at, 0):
+    issued_s = EarlierUse.load(topic.config).epoch_s
+    if issued_s < epoch_s(topic.created_at, 0):
         return 0
     return issued_s
 
@@ -82,8 +82,8 @@ def record_deletion(tx: Statements, topic: TopicRow, now: int) -> None:
     """Keeps the present and former names of a topic that is being deleted."""
     if is_hidden(topic.name) or topic.config.get("ephemeral"):
         return
-    last = versions.latest(tx, topic.origin)
-    next_version = last.number + 1 if last else 0
+    last_version = versions.latest(tx, topic.origin)
+    next_version = last_version.number + 1 if last_version else 0
     lineages = [bounds.lineage for bounds in versions.closed_offsets(tx, topic.id)]
     issued_s = last_epoch_s(topic.created_at, lineages)
     names = [_FormerName(now, next_version, topic.name, epoch_s=issued_s), *_former_names(topic)]
@@ -91,25 +91,29 @@ def record_deletion(tx: Statements, topic: TopicRow, now: int) -> None:
     tx.run("add_deleted_names", key=Meta.DELETED_NAMES.key(), lines=lines, characters=_DELETED_CHARACTERS)
 
 
-def inherit_names(old: TopicRow, new: TopicRow) -> TopicRow:
+def inherit_names(old_topic: TopicRow, new_topic: TopicRow) -> TopicRow:
     """Gives a topic's former names, and the earlier use of its own, to its replacement."""
-    inherited = {entry: old.config[entry] for entry in (FORMER_NAMES, EARLIER_USE) if entry in old.config}
-    return replace(new, config=new.config | inherited)
+    settings = {key: old_topic.config[key] for key in (FORMER_NAMES, EARLIER_USE) if key in old_topic.config}
+    return replace(new_topic, config=new_topic.config | settings)
 
 
-def record(tx: Statements, old: TopicRow, new: TopicRow, before: versions.State, after: versions.State) -> TopicRow:
+def record(
+    tx: Statements, old_topic: TopicRow, new_topic: TopicRow, before: versions.State, after: versions.State
+) -> TopicRow:
     """Records the version of a rename, and returns the topic to save."""
-    own_names = _former_names(old)
-    never_used = _FormerName(0, 0, new.name)
-    last_use = max((former for former in own_names if former.name == new.name), default=never_used)
-    others = [former for former in _uses_of(tx, new.name, new.origin) if former.until > last_use.until]
-    lowest = max((former.version for former in others), default=0)
-    number = versions.record_rename(tx, new, before, after, lowest)
-    issued_s = last_epoch_s(old.created_at, before.lineages)
-    own_names.append(_FormerName(new.named_at, number, old.name, old.config.get(TOOK_NAME_AT, 0), issued_s))
-    config = new.config | {FORMER_NAMES: [list(former) for former in own_names[-_KEPT_NAMES:]]}
-    if others:
-        config[TOOK_NAME_AT] = new.named_at
+    own_names = _former_names(old_topic)
+    never_used = _FormerName(0, 0, new_topic.name)
+    last_use = max((use for use in own_names if use.name == new_topic.name), default=never_used)
+    other_uses = [use for use in _uses_of(tx, new_topic.name, new_topic.origin) if use.until > last_use.until]
+    min_version = max((use.version for use in other_uses), default=0)
+    number = versions.record_rename(tx, new_topic, before, after, min_version)
+    issued_s = last_epoch_s(old_topic.created_at, before.lineages)
+    own_names.append(
+        _FormerName(new_topic.named_at, number, old_topic.name, old_topic.config.get(TOOK_NAME_AT, 0), issued_s)
+    )
+    config = new_topic.config | {FORMER_NAMES: [list(use) for use in own_names[-_KEPT_NAMES:]]}
+    if other_uses:
+        config[TOOK_NAME_AT] = new_topic.named_at
     elif TOOK_NAME_AT in config:
         config[TOOK_NAME_AT] = last_use.taken_at
-    return replace(new, config=config)
+    return replace(new_topic, config=config)

@@ -31,10 +31,12 @@ def awaited_groups(reads: Statements | Driver, waits: Mapping[str, Waits]) -> li
 
     Tools leave many groups behind, so `True` does not include them.
     """
-    named = {topic_id: names for topic_id, names in waits.items() if names and not isinstance(names, bool)}
-    rows = reads.rows("group_positions", topic_id=next(iter(named)) if len(named) == 1 else "") if named else []
+    by_topic = {topic_id: names for topic_id, names in waits.items() if names and not isinstance(names, bool)}
+    rows = (
+        reads.rows("group_positions", topic_id=next(iter(by_topic)) if len(by_topic) == 1 else "") if by_topic else []
+    )
     return [
-        GroupPosition(row[0], row[1], row[2], max(row[3] or 0, 0)) for row in rows if row[2] in named.get(row[0], ())
+        GroupPosition(row[0], row[1], row[2], max(row[3] or 0, 0)) for row in rows if row[2] in by_topic.get(row[0], ())
     ]
 
 
@@ -43,23 +45,23 @@ def floors(reads: Statements | Driver, waits: Mapping[str, Waits], pipes: bool =
 
     With `pipes`, those count too, whatever a topic's `waits`. Names of consumers that do not exist are ignored.
     """
-    waiting = [topic_id for topic_id, names in waits.items() if names]
+    waiting_ids = [topic_id for topic_id, names in waits.items() if names]
     rows = []
-    if waiting:
-        only_topic = waiting[0] if len(waiting) == 1 else ""  # an empty ID selects all topics
+    if waiting_ids:
+        only_topic = waiting_ids[0] if len(waiting_ids) == 1 else ""  # an empty ID selects all topics
         rows = reads.rows("first_unread", topic_id=only_topic)
     for group in awaited_groups(reads, waits):
         rows.append((group.topic_id, group.partition, "group", group.name, group.offset, None))
     if pipes and waits:
         only_topic = next(iter(waits)) if len(waits) == 1 else ""
         rows += reads.rows("first_unpiped", topic_id=only_topic)
-    found: dict[tuple[str, int], Floor] = {}
-    for topic_id, partition, kind, name, position, leased in rows:
+    floors_by_partition: dict[tuple[str, int], Floor] = {}
+    for topic_id, partition, kind, name, position, lease_start in rows:
         names = waits.get(topic_id)
-        offset = position if leased is None else min(position, leased)
+        offset = position if lease_start is None else min(position, lease_start)
         is_awaited = names is True or (names and name in names)
         if is_awaited or (kind == "pipe" and topic_id in waits):
-            slowest = found.get((topic_id, partition))
-            if slowest is None or offset < slowest.offset:
-                found[topic_id, partition] = Floor(offset, f"{kind} {name}")
-    return found
+            floor = floors_by_partition.get((topic_id, partition))
+            if floor is None or offset < floor.offset:
+                floors_by_partition[topic_id, partition] = Floor(offset, f"{kind} {name}")
+    return floors_by_partition

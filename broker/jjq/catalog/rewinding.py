@@ -18,17 +18,17 @@ def rewound_writers(catalog: Catalog, query_id: str, batch: int) -> Iterator[Non
 
     That includes writers without a query, because a batch write in `foreachBatch` may not name its query.
     """
-    ahead = [
+    later_writers = [
         writer for writer in catalog.writers() if writer.query_id in (None, query_id) and writer.last_batch > batch
     ]
-    _save(catalog, [dataclasses.replace(writer, last_batch=batch) for writer in ahead])
+    _save_writers(catalog, [dataclasses.replace(writer, last_batch=batch) for writer in later_writers])
     try:
         yield
     finally:
-        _save(catalog, ahead)
+        _save_writers(catalog, later_writers)
 
 
-def _save(catalog: Catalog, writers: Sequence[WriterInfo]) -> None:
+def _save_writers(catalog: Catalog, writers: Sequence[WriterInfo]) -> None:
     with catalog.driver.write(durable=True) as tx:
         for writer in writers:
             tx.run(

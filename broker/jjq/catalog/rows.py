@@ -88,10 +88,10 @@ def transaction(
     """Marks a method that opens one transaction, and applies `Driver.retry` to it."""
 
     @functools.wraps(method)
-    def retried(owner: Owner, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
+    def run_with_retry(owner: Owner, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         return owner._driver.retry(lambda: method(owner, *args, **kwargs))
 
-    return retried
+    return run_with_retry
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ def topic_row(row: tuple[Any, ...]) -> TopicRow:
         if not (isinstance(row[2], int) and 1 <= row[2] <= MAX_PARTITIONS):
             raise ValueError(f"invalid partition count {row[2]}")
     except (TypeError, ValueError, RecursionError) as error:
-        raise _unreadable("settings", error) from error
+        raise _unreadable_error("settings", error) from error
     return TopicRow(row[0], row[1], row[2], config, row[4], row[5], schema_of_bytes(row[6]))
 
 
@@ -126,13 +126,13 @@ def schema_of_bytes(data: bytes | None) -> pa.Schema | None:
     try:
         return None if data is None else pa.ipc.read_schema(pa.py_buffer(data))
     except (pa.ArrowException, TypeError, OSError) as error:
-        raise _unreadable("schema", error) from error
+        raise _unreadable_error("schema", error) from error
 
 
-def _unreadable(what: str, error: Exception) -> StoreFormat:
+def _unreadable_error(subject: str, error: Exception) -> StoreFormat:
     """SQLite pages have no checksums, so corruption may only appear as an invalid value."""
     return StoreFormat(
-        f"cannot read a topic's {what} from the catalog ({error}); run `jjq repair` to rebuild it", path="catalog.db"
+        f"cannot read a topic's {subject} from the catalog ({error}); run `jjq repair` to rebuild it", path="catalog.db"
     )
 
 
@@ -164,8 +164,10 @@ def topic_update(topic: TopicRow, schemas: Iterable[pa.Schema | None]) -> dict[s
 
 def _stored_config(topic: TopicRow, schemas: Iterable[pa.Schema | None]) -> str:
     types: dict[str, pa.DataType] = {}
-    same = all(types.setdefault(field.name, field.type) == field.type for each in schemas for field in each or ())
-    return json.dumps(stored_settings(topic.config, types_changed=not same))
+    has_same_types = all(
+        types.setdefault(field.name, field.type) == field.type for schema in schemas for field in schema or ()
+    )
+    return json.dumps(stored_settings(topic.config, types_changed=not has_same_types))
 
 
 def insert_schema(tx: Statements, topic_id: str, version: int, schema: pa.Schema | None) -> None:
@@ -244,11 +246,13 @@ def committed_before(uuid: str, path: str) -> InvalidArgument:
 
 
 def pack_positions(positions: Positions) -> str:
-    return json.dumps({t: {str(p): span for p, span in each.items()} for t, each in positions.items()}, sort_keys=True)
+    return json.dumps(
+        {t: {str(p): pair for p, pair in ranges.items()} for t, ranges in positions.items()}, sort_keys=True
+    )
 
 
 def unpack_positions(text: str) -> Positions:
-    return {t: {int(p): (s[0], s[1]) for p, s in each.items()} for t, each in json.loads(text).items()}
+    return {t: {int(p): (s[0], s[1]) for p, s in ranges.items()} for t, ranges in json.loads(text).items()}
 
 
 def staged_segment(file: StagedFile, base: int, prefix_max_ts: int, appended_at: int) -> Segment:

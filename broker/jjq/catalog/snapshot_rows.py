@@ -17,23 +17,25 @@ KEPT = 1 << 62  # added to the offset of a reference from a base's row to a larg
 
 def add_snapshots(tx: Statements, snapshots: Sequence[TableSnapshot]) -> None:
     """Inserts rows, and makes their pending uploads live."""
-    tx.run_many("add_snapshot", [asdict(each) | {"is_base": int(each.is_base)} for each in snapshots])
-    if keys := {each.key for each in snapshots if each.key}:
+    tx.run_many("add_snapshot", [asdict(snapshot) | {"is_base": int(snapshot.is_base)} for snapshot in snapshots])
+    if keys := {snapshot.key for snapshot in snapshots if snapshot.key}:
         tx.run_many("finish_upload", [{"key": key} for key in keys])
-        for key in keys - {each.key for each, _ in snapshot_rows(tx, snapshots[0].topic_id)}:
+        for key in keys - {snapshot.key for snapshot, _ in snapshot_rows(tx, snapshots[0].topic_id)}:
             raise StagedFileMissing(f"the upload {key} was aborted or has expired; write it again", path=key)
 
 
 def drop_snapshots(tx: Statements, topic_id: str, due_at: int | None, now: int) -> None:
     """Drops the snapshots of a topic that is being emptied or, without `due_at`, deleted with its files."""
-    drop_for_good(tx, [each for each, _ in snapshot_rows(tx, topic_id)], due_at, now)
+    drop_for_good(tx, [snapshot for snapshot, _ in snapshot_rows(tx, topic_id)], due_at, now)
 
 
 def drop_for_good(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int | None, now: int) -> None:
     """Drops snapshots that nothing replaces, and releases the large objects of the bases among them."""
     drop_some(tx, snapshots, due_at, now)
     bases = [
-        {"topic_id": each.topic_id, "partition": each.partition, "kept": KEPT} for each in snapshots if each.is_base
+        {"topic_id": snapshot.topic_id, "partition": snapshot.partition, "kept": KEPT}
+        for snapshot in snapshots
+        if snapshot.is_base
     ]
     if bases:
         tx.run_many("drop_kept_references", bases)
@@ -41,12 +43,15 @@ def drop_for_good(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: in
 
 def drop_some(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int | None, now: int) -> None:
     if snapshots:
-        tx.run_many("retire_upload", [{"subject": each.uuid, "now": now} for each in snapshots])
-        tx.run_many("drop_snapshot", [{"uuid": each.uuid} for each in snapshots])
+        tx.run_many("retire_upload", [{"subject": snapshot.uuid, "now": now} for snapshot in snapshots])
+        tx.run_many("drop_snapshot", [{"uuid": snapshot.uuid} for snapshot in snapshots])
     if snapshots and due_at is not None:
-        add_garbage(
-            tx, [key for each in snapshots for key in segment_keys(each.topic_id, each.partition, [each.file])], due_at
-        )
+        keys = [
+            key
+            for snapshot in snapshots
+            for key in segment_keys(snapshot.topic_id, snapshot.partition, [snapshot.file])
+        ]
+        add_garbage(tx, keys, due_at)
 
 
 def snapshot_rows(
@@ -59,8 +64,8 @@ def snapshot_rows(
         first_partition=min(partitions, default=0),
         last_partition=max(partitions, default=MAX_PARTITIONS),
     )
-    return [(_snapshot(*row[:-1]), bool(row[-1])) for row in rows]
+    return [(_snapshot_from_row(*row[:-1]), bool(row[-1])) for row in rows]
 
 
-def _snapshot(uuid: str, topic_id: str, partition: int, is_base: int, *rest: Any) -> TableSnapshot:
-    return TableSnapshot(uuid, topic_id, partition, bool(is_base), *rest)
+def _snapshot_from_row(uuid: str, topic_id: str, partition: int, is_base: int, *other_fields: Any) -> TableSnapshot:
+    return TableSnapshot(uuid, topic_id, partition, bool(is_base), *other_fields)

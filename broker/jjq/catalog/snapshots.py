@@ -23,15 +23,18 @@ class SnapshotCatalog:
 
     def current(self, topic_id: str | None, partitions: Sequence[int] = ()) -> list[TableSnapshot]:
         """The bases and newest caches of all topics or one, and of at least `partitions`. A base comes first."""
-        newest = {(each.topic_id, each.partition, each.is_base): each for each in self.usable(topic_id, partitions)}
-        return list(newest.values())
+        newest_snapshots = {
+            (snapshot.topic_id, snapshot.partition, snapshot.is_base): snapshot
+            for snapshot in self.usable(topic_id, partitions)
+        }
+        return list(newest_snapshots.values())
 
     def usable(self, topic_id: str | None, partitions: Sequence[int] = ()) -> list[TableSnapshot]:
         """Like `current`, with the earlier caches too. A partition's snapshots are in order of their ends."""
-        return [each for each, is_current in snapshot_rows(self._driver, topic_id, partitions) if is_current]
+        return [snapshot for snapshot, is_current in snapshot_rows(self._driver, topic_id, partitions) if is_current]
 
     def bases(self, topic_id: str | None = None) -> list[TableSnapshot]:
-        return [each for each in self.current(topic_id) if each.is_base]
+        return [snapshot for snapshot in self.current(topic_id) if snapshot.is_base]
 
     def all(self) -> list[tuple[TableSnapshot, bool]]:
         """Every snapshot, and whether it is usable."""
@@ -42,7 +45,9 @@ class SnapshotCatalog:
 
     def references(self, topic_id: str) -> dict[str, tuple[int, int]]:
         """The partition and offset of each record that refers to a large object, by reference ID."""
-        return {name: (p, at % KEPT) for name, p, at in self._driver.rows("placed_references", topic_id=topic_id)}
+        return {
+            name: (p, offset % KEPT) for name, p, offset in self._driver.rows("placed_references", topic_id=topic_id)
+        }
 
     def _write(self, topic_id: str) -> contextlib.AbstractContextManager[Statements]:
         return self._driver.scoped(f"history {topic_id}").write(durable=True)
@@ -53,7 +58,7 @@ class SnapshotCatalog:
         with self._write(snapshots[0].topic_id) as tx:
             if instead_of is not None and tx.row("snapshot_by_uuid", uuid=instead_of.uuid) is None:
                 return False
-            self._replace(tx, snapshots, due_at)
+            self._replace_snapshots(tx, snapshots, due_at)
             return True
 
     @transaction
@@ -73,44 +78,50 @@ class SnapshotCatalog:
         The files of the segments and of the replaced snapshots stay until `due_at`.
         """
         topic_id = bases[0].topic_id
-        ends = {each.partition: each.end for each in bases}
-        with contextlib.suppress(_Overtaken), self._write(topic_id) as tx:
+        end_offsets = {snapshot.partition: snapshot.end for snapshot in bases}
+        with contextlib.suppress(_LogChanged), self._write(topic_id) as tx:
             if not is_due(tx):
                 return None
-            _check_starts(tx, topic_id, {partition: starts[partition] for partition in ends})
-            dropped = expire_in(tx, topic_id, ends, waits, due_at, self._driver.now_us())
-            _check_starts(tx, topic_id, ends)
-            self._replace(tx, bases, due_at)
-            tx.run_many("keep_reference", [{"id": each, "kept": KEPT} for each, kept in references.items() if kept])
-            tx.run_many("drop_object_reference", [{"id": each} for each, kept in references.items() if not kept])
-            return dropped
+            _check_starts(tx, topic_id, {partition: starts[partition] for partition in end_offsets})
+            dropped_segments = expire_in(tx, topic_id, end_offsets, waits, due_at, self._driver.now_us())
+            _check_starts(tx, topic_id, end_offsets)
+            self._replace_snapshots(tx, bases, due_at)
+            tx.run_many("keep_reference", [{"id": name, "kept": KEPT} for name, stays in references.items() if stays])
+            tx.run_many("drop_object_reference", [{"id": name} for name, stays in references.items() if not stays])
+            return dropped_segments
         return None
 
-    def _replace(self, tx: Statements, new: Sequence[TableSnapshot], due_at: int) -> None:
+    def _replace_snapshots(self, tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int) -> None:
         """Also drops the caches that a new base has passed, which may hold erased values."""
-        by_partition = {each.partition: each for each in new}
-        replaced = [
-            old
-            for old, _ in snapshot_rows(tx, new[0].topic_id)
-            if (own := by_partition.get(old.partition))
-            and ((old.is_base or old.end <= own.end) if own.is_base else (not old.is_base and old.end >= own.end))
+        by_partition = {snapshot.partition: snapshot for snapshot in snapshots}
+        obsolete_snapshots = [
+            snapshot
+            for snapshot, _ in snapshot_rows(tx, snapshots[0].topic_id)
+            if (successor := by_partition.get(snapshot.partition))
+            and (
+                (snapshot.is_base or snapshot.end <= successor.end)
+                if successor.is_base
+                else (not snapshot.is_base and snapshot.end >= successor.end)
+            )
         ]
-        drop_some(tx, replaced, due_at, self._driver.now_us())
-        add_snapshots(tx, new)
+        drop_some(tx, obsolete_snapshots, due_at, self._driver.now_us())
+        add_snapshots(tx, snapshots)
 
     @transaction
     def drop(self, snapshots: Sequence[TableSnapshot], due_at: int) -> None:
         """Drops snapshots of one topic that are unusable or no longer current."""
         with self._write(snapshots[0].topic_id) as tx:
             # Another process may have replaced a base, and the new one still needs its large objects.
-            present = {each.uuid for each, _ in snapshot_rows(tx, snapshots[0].topic_id)}
-            drop_for_good(tx, [each for each in snapshots if each.uuid in present], due_at, self._driver.now_us())
+            stored_uuids = {snapshot.uuid for snapshot, _ in snapshot_rows(tx, snapshots[0].topic_id)}
+            drop_for_good(
+                tx, [snapshot for snapshot in snapshots if snapshot.uuid in stored_uuids], due_at, self._driver.now_us()
+            )
 
 
-def _check_starts(tx: Statements, topic_id: str, expected: dict[int, int]) -> None:
-    if not expected.items() <= {(row[1], row[2]) for row in tx.rows("partitions", topic_id=topic_id)}:
-        raise _Overtaken
+def _check_starts(tx: Statements, topic_id: str, start_offsets: dict[int, int]) -> None:
+    if not start_offsets.items() <= {(row[1], row[2]) for row in tx.rows("partitions", topic_id=topic_id)}:
+        raise _LogChanged
 
 
-class _Overtaken(Exception):
+class _LogChanged(Exception):
     """Rolls back a transaction because its log has changed."""

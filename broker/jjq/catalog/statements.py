@@ -16,11 +16,11 @@ def load_scripts(package: str, folder: str) -> dict[str, str]:
 
 def load_queries(package: str) -> dict[str, str]:
     """Loads the named statements from all files in a package's `queries` folder."""
-    found: dict[str, str] = {}
+    queries: dict[str, str] = {}
     for script in load_scripts(package, "queries").values():
-        parts = re.split(r"^-- name: (\w+)\n", script, flags=re.MULTILINE)
-        found.update((name, body.strip()) for name, body in zip(parts[1::2], parts[2::2], strict=True))
-    return found
+        sections = re.split(r"^-- name: (\w+)\n", script, flags=re.MULTILINE)
+        queries.update((name, body.strip()) for name, body in zip(sections[1::2], sections[2::2], strict=True))
+    return queries
 
 
 QUERIES = load_queries("jjq.catalog") | meta_keys.statements()

@@ -76,51 +76,52 @@ def cancel_undecided(tx: Statements, now: int) -> None:
     Even an idle producer may begin a transaction after the copy, and continue it after a restore. Its epoch therefore
     counts as begun on another server, as after a failover.
     """
-    for row in (TransactionRow(*found) for found in tx.rows("open_transactions")):
+    for row in (TransactionRow(*fields) for fields in tx.rows("open_transactions")):
         if row.phase == Phase.OPEN:
             save(tx, row._replace(phase=Phase.CANCELLED), now)
-    elsewhere = {"began_on": "original", "warned_on": "original"}
-    rows = [TransactionRow(*found) for found in tx.rows("transactional_ids")]
-    marked = (row._replace(state=json.dumps(json.loads(row.state) | elsewhere)) for row in rows)
-    tx.run_many("update_transactional_id", [row._asdict() | {"next": row.revision} for row in marked])
+    other_server = {"began_on": "original", "warned_on": "original"}
+    rows = [TransactionRow(*fields) for fields in tx.rows("transactional_ids")]
+    fenced_rows = (row._replace(state=json.dumps(json.loads(row.state) | other_server)) for row in rows)
+    tx.run_many("update_transactional_id", [row._asdict() | {"next": row.revision} for row in fenced_rows])
 
 
-def check_committable(tx: Statements, old: TopicRow, new: TopicRow | None, now: int) -> None:
-    """Raises TopicInUse if records are held for `old` that `new`, which takes its name, cannot store.
+def check_committable(tx: Statements, old_topic: TopicRow, new_topic: TopicRow | None, now: int) -> None:
+    """Raises TopicInUse if records are held for `old_topic` that `new_topic`, which takes its name, cannot store.
 
-    Without `new`, the topic is being deleted or renamed. `tx` must be unscoped, so that it excludes new records.
+    Without `new_topic`, the topic is being deleted or renamed. `tx` must be unscoped, so that it excludes new records.
     """
-    if new is not None and accepts_records(new, old):
+    if new_topic is not None and accepts_records(new_topic, old_topic):
         return
-    blocking = []
-    for row in (TransactionRow(*found) for found in tx.rows("transactions_in_topic", topic=old.name)):
+    blocking_ids = []
+    for row in (TransactionRow(*fields) for fields in tx.rows("transactions_in_topic", topic=old_topic.name)):
         if row.phase == Phase.OPEN and row.due_at < now:
             save(tx, row._replace(phase=Phase.CANCELLED), now)
         else:
-            blocking.append(row.id)
-    if blocking:
-        change = "deleted or renamed" if new is None else "replaced by one with other columns, keys or partitions"
-        raise in_use(old.name, change, blocking)
+            blocking_ids.append(row.id)
+    if blocking_ids:
+        change = "deleted or renamed" if new_topic is None else "replaced by one with other columns, keys or partitions"
+        raise in_use(old_topic.name, change, blocking_ids)
 
 
 def in_use(topic: str, change: str, ids: Sequence[str]) -> TopicInUse:
-    others = f" and {len(ids) - 1} more, which `jjq stats` lists" if ids[1:] else ""
+    suffix = f" and {len(ids) - 1} more, which `jjq stats` lists" if ids[1:] else ""
     return TopicInUse(
-        f"topic {topic!r} cannot be {change} while records for it are held by the Kafka transaction {ids[0]!r}{others}; "
+        f"topic {topic!r} cannot be {change} while records for it are held by the Kafka transaction {ids[0]!r}{suffix}; "
         f"wait for the commit, or discard the records with `jjq transaction abort -- {shlex.quote(ids[0])}`",
         topic=topic,
         users=[f"transaction {name!r}" for name in ids],
     )
 
 
-def accepts_records(new: TopicRow, old: TopicRow) -> bool:
-    """Whether every valid record of `old` is valid in the same partition of `new`, with the same values and key."""
-    if new.partitions < old.partitions or (new.schema is None) != (old.schema is None):
+def accepts_records(new_topic: TopicRow, old_topic: TopicRow) -> bool:
+    """Whether every valid record of `old_topic` is valid in the same partition of `new_topic`, with the same values and key."""
+    if new_topic.partitions < old_topic.partitions or (new_topic.schema is None) != (old_topic.schema is None):
         return False
-    return holds_fields(new.schema or (), old.schema or ()) and _keying(new) == _keying(old)
+    holds_columns = holds_fields(new_topic.schema or (), old_topic.schema or ())
+    return holds_columns and _key_definition(new_topic) == _key_definition(old_topic)
 
 
-def _keying(topic: TopicRow) -> object:
+def _key_definition(topic: TopicRow) -> object:
     if topic.schema is None or not (key := topic.config.get("key")):
         return None
     columns = [(field.name, field.type, (field.metadata or {}).get(KEY_FORM)) for field in map(topic.schema.field, key)]

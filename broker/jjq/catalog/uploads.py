@@ -39,29 +39,29 @@ class UploadCatalog:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
 
-    def _change(self, query: str, **values: object) -> int:
+    def _run_update(self, query: str, **values: object) -> int:
         """Each statement checks the state of the rows that it changes, so uploads need not exclude each other."""
         scope = f"upload {values.get('key') or values.get('subject')}"
         return self._driver.scoped(scope).run(query, durable=True, now=self._driver.now_us(), **values)
 
     def begin(self, key: str, subject: str, size: int, *, evicted: bool = False) -> None:
         """Records an upload that is about to start. `evicted` means that no local copy is kept."""
-        self._change("add_upload", key=key, subject=subject, state="pending", bytes=size, evicted=int(evicted))
+        self._run_update("add_upload", key=key, subject=subject, state="pending", bytes=size, evicted=int(evicted))
 
     def finish(self, key: str) -> bool:
         """Makes an upload live. Returns False if it is not pending, or its subject is gone or already uploaded."""
-        return self._change("finish_upload", key=key) > 0
+        return self._run_update("finish_upload", key=key) > 0
 
     def expire(self, before: int) -> int:
         """Aborts the uploads that have been pending since `before`."""
-        return self._change("expire_uploads", before=before)
+        return self._run_update("expire_uploads", before=before)
 
     def retire(self, subject: str) -> None:
         """Marks a subject's live upload as dead, so that its local copy is uploaded again."""
-        self._change("retire_upload", subject=subject)
+        self._run_update("retire_upload", subject=subject)
 
     def set_evicted(self, subject: str, evicted: bool) -> None:
-        self._change("set_upload_evicted", subject=subject, evicted=int(evicted))
+        self._run_update("set_upload_evicted", subject=subject, evicted=int(evicted))
 
     def live(self, subject: str) -> str | None:
         """Returns the key of a subject's live upload."""
@@ -91,8 +91,8 @@ class UploadCatalog:
 
     def oldest_unarchived_merge(self, topic_id: str) -> int | None:
         """Returns the earliest append time among a topic's merged segments that have no object."""
-        ((found,),) = self._driver.rows("oldest_unarchived_merge", topic_id=topic_id)
-        return None if found is None else int(found)
+        ((appended_at,),) = self._driver.rows("oldest_unarchived_merge", topic_id=topic_id)
+        return None if appended_at is None else int(appended_at)
 
     def local_objects(self) -> list[LocalObject]:
         """Returns the large objects that have not been evicted, oldest first, once for each of their topics."""
@@ -105,6 +105,8 @@ class UploadCatalog:
     def tiers(self, topic_id: str | None) -> Tiers:
         """Sums up a topic's closed segments, or with None the large objects."""
         rows = self._driver.rows("object_tiers" if topic_id is None else "segment_tiers", topic_id=topic_id)
-        found = {evicted: (count, size) for evicted, count, size in rows}
-        (waiting, backlog), (_, both), (_, evicted) = (found.get(each, (0, 0)) for each in (None, 0, 1))
-        return Tiers(backlog + both, both + evicted, backlog, waiting)
+        totals = {evicted: (count, size) for evicted, count, size in rows}
+        (backlog_files, backlog), (_, mirrored_bytes), (_, evicted_bytes) = (
+            totals.get(state, (0, 0)) for state in (None, 0, 1)
+        )
+        return Tiers(backlog + mirrored_bytes, mirrored_bytes + evicted_bytes, backlog, backlog_files)

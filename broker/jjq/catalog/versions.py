@@ -45,9 +45,9 @@ class State(NamedTuple):
     def records(self) -> int:
         return sum(self.ends) - max(self.starts, 0)
 
-    def includes(self, found: State) -> bool:
-        """Whether `found` has nothing new. A commit's version can have records that readers see only after their sync."""
-        return self == found._replace(ends=self.ends) and all(map(operator.le, found.ends, self.ends))
+    def includes(self, other: State) -> bool:
+        """Whether `other` has nothing new. A commit's version can have records that readers see only after their sync."""
+        return self == other._replace(ends=self.ends) and all(map(operator.le, other.ends, self.ends))
 
 
 class Summary(NamedTuple):
@@ -102,9 +102,9 @@ def record_creation(tx: Statements, topic: TopicRow, lineage: int) -> None:
 def record_commit(
     tx: Statements, topic: TopicRow, before: State, after: State, change: Change, writer: str | None, now: int
 ) -> None:
-    removed = change.removed if topic.config.get("key") else 0
-    added = max(0, after.records - before.records - (removed or 0))
-    _record(tx, topic, before, after, Summary(change.operation, added, removed, writer), now)
+    removed_rows = change.removed if topic.config.get("key") else 0
+    added_rows = max(0, after.records - before.records - (removed_rows or 0))
+    _record_version(tx, topic, before, after, Summary(change.operation, added_rows, removed_rows, writer), now)
 
 
 def record_swap(
@@ -119,38 +119,38 @@ def record_swap(
     before = old and old[1]
     summary = Summary(change.operation if old else "create", after.records, None if old else 0, writer)
     if old and before and _counts_rows(old[0]):
-        removed = before.records if change.removed is None else min(change.removed, before.records)
-        summary = summary._replace(added=max(0, after.records - before.records + removed), removed=removed)
-    _record(tx, topic, before, after, summary, topic.named_at)
+        removed_rows = before.records if change.removed is None else min(change.removed, before.records)
+        summary = summary._replace(added=max(0, after.records - before.records + removed_rows), removed=removed_rows)
+    _record_version(tx, topic, before, after, summary, topic.named_at)
 
 
 def record_rename(tx: Statements, topic: TopicRow, before: State, after: State, lowest: int = 0) -> int:
     """Returns the number of the new version, which is at least `lowest`."""
-    last = latest(tx, topic.origin)
-    return _add(tx, topic, last, before, after, Summary("rename"), topic.named_at, lowest=lowest)
+    last_version = latest(tx, topic.origin)
+    return _add_version(tx, topic, last_version, before, after, Summary("rename"), topic.named_at, lowest=lowest)
 
 
 def record_found(
     tx: Statements,
     topic: TopicRow,
-    last: VersionRow | None,
-    found: State,
+    last_version: VersionRow | None,
+    state: State,
     now: int,
     *,
     for_feed: bool = False,
     time: int | None = None,
 ) -> bool:
-    """Records a state that was read after the version `last`. Returns False, without that, if there is a later version.
+    """Records a state that was read after `last_version`. Returns False, without that, if there is a later version.
 
     A feed's versions leave the list early, or a polling reader would soon displace all others. `time` is for a
     state that is no longer the current one.
     """
-    newest = latest(tx, topic.origin)
-    if (newest and newest.number) != (last and last.number):
+    newest_version = latest(tx, topic.origin)
+    if (newest_version and newest_version.number) != (last_version and last_version.number):
         return False
-    row = _found_row(topic, last, found, now)
-    if last and time:
-        row = row._replace(recorded_at=max(last.recorded_at, min(time, now)))
+    row = _catch_up_version(topic, last_version, state, now)
+    if last_version and time:
+        row = row._replace(recorded_at=max(last_version.recorded_at, min(time, now)))
     if for_feed and row.summary.operation in ("push", "trim"):
         row = row._replace(summary=row.summary._replace(writer=_FOR_FEED))
         tx.run("unlist_feed_versions", origin=topic.origin, writer=_FOR_FEED, kept=_LISTED_FOR_FEEDS - 1)
@@ -158,33 +158,35 @@ def record_found(
     return True
 
 
-def save_alteration(tx: Statements, old: TopicRow, new: TopicRow, update: dict[str, Any], now: int) -> None:
+def save_alteration(tx: Statements, old_topic: TopicRow, new_topic: TopicRow, update: dict[str, Any], now: int) -> None:
     """Updates a topic. The same round trip records a version if it gains columns or partitions, or is emptied."""
-    is_emptied = old.config.get(EMPTIED) != new.config.get(EMPTIED)
-    is_altered = (old.schema_version, old.partitions) != (new.schema_version, new.partitions)
-    if is_hidden(new.name) or not (is_emptied or is_altered):
+    is_emptied = old_topic.config.get(EMPTIED) != new_topic.config.get(EMPTIED)
+    is_altered = (old_topic.schema_version, old_topic.partitions) != (new_topic.schema_version, new_topic.partitions)
+    if is_hidden(new_topic.name) or not (is_emptied or is_altered):
         tx.run("update_topic", **update)
         return
-    rows = tx.rows("offsets_and_last_version", topic_id=new.id, origin=new.origin)
+    rows = tx.rows("offsets_and_last_version", topic_id=new_topic.id, origin=new_topic.origin)
     offsets = [PartitionOffsets(*row[:4]) for row in rows]
-    last = _version_row(rows[0][5:]) if rows[0][4] else None
-    before = State.of(old, offsets[: old.partitions])
+    last_version = _version_row(rows[0][5:]) if rows[0][4] else None
+    before = State.of(old_topic, offsets[: old_topic.partitions])
     summary = Summary("alter")
     if is_emptied:  # the starts have moved already
-        before = before._replace(starts=new.config[EMPTIED]["removed_before"])
-        now = new.config[EMPTIED]["at"]
-        summary = Summary("empty", 0, before.records if _counts_rows(new) else None)
-    _add(tx, new, last, before, State.of(new, offsets), summary, now, update)
+        before = before._replace(starts=new_topic.config[EMPTIED]["removed_before"])
+        now = new_topic.config[EMPTIED]["at"]
+        summary = Summary("empty", 0, before.records if _counts_rows(new_topic) else None)
+    _add_version(tx, new_topic, last_version, before, State.of(new_topic, offsets), summary, now, update)
 
 
-def _record(tx: Statements, topic: TopicRow, before: State | None, after: State, summary: Summary, now: int) -> None:
-    _add(tx, topic, latest(tx, topic.origin), before, after, summary, now)
+def _record_version(
+    tx: Statements, topic: TopicRow, before: State | None, after: State, summary: Summary, now: int
+) -> None:
+    _add_version(tx, topic, latest(tx, topic.origin), before, after, summary, now)
 
 
-def _add(
+def _add_version(
     tx: Statements,
     topic: TopicRow,
-    last: VersionRow | None,
+    last_version: VersionRow | None,
     before: State | None,
     after: State,
     summary: Summary,
@@ -193,27 +195,27 @@ def _add(
     lowest: int = 0,
 ) -> int:
     rows = []
-    if before is not None and (last is None or last.state != before):
-        rows.append(last := _found_row(topic, last, before, now - 1))
-    number, earliest = (last.number + 1, last.recorded_at) if last else (0, 0)
+    if before is not None and (last_version is None or last_version.state != before):
+        rows.append(last_version := _catch_up_version(topic, last_version, before, now - 1))
+    number, min_time = (last_version.number + 1, last_version.recorded_at) if last_version else (0, 0)
     number = max(number, lowest)
-    _save(tx, topic, [*rows, VersionRow(number, max(earliest, now), summary, after)], update)
+    _save(tx, topic, [*rows, VersionRow(number, max(min_time, now), summary, after)], update)
     return number
 
 
-def _found_row(topic: TopicRow, last: VersionRow | None, found: State, now: int) -> VersionRow:
-    """The version of whatever has happened since `last` without recording one."""
-    number = last.number + 1 if last else 0
-    earliest = last.recorded_at if last else 0
-    earlier_state = last.state if last and last.state.topic_id == found.topic_id else None
+def _catch_up_version(topic: TopicRow, last_version: VersionRow | None, state: State, now: int) -> VersionRow:
+    """The version of whatever has happened since `last_version` without recording one."""
+    number = last_version.number + 1 if last_version else 0
+    min_time = last_version.recorded_at if last_version else 0
+    earlier_state = last_version.state if last_version and last_version.state.topic_id == state.topic_id else None
     earlier_lineage = earlier_state.lineages[0] if earlier_state else 0
-    if may_have_lost_versions(earlier_lineage, found.lineages[0]):
+    if may_have_lost_versions(earlier_lineage, state.lineages[0]):
         number = max(number, now // 1000)  # the clock is ahead of every number that was given out
-    if last and not earlier_state:  # the last version is that of another topic
-        summary = Summary(UNKNOWN, found.records, None)
+    if last_version and not earlier_state:  # the last version is that of another topic
+        summary = Summary(UNKNOWN, state.records, None)
     else:
-        summary = _unrecorded(topic, earlier_state, found)
-    return VersionRow(number, max(earliest, now), summary, found)
+        summary = _infer_summary(topic, earlier_state, state)
+    return VersionRow(number, max(min_time, now), summary, state)
 
 
 def _save(tx: Statements, topic: TopicRow, rows: Sequence[VersionRow], update: dict[str, Any] | None = None) -> None:
@@ -225,27 +227,27 @@ def _save(tx: Statements, topic: TopicRow, rows: Sequence[VersionRow], update: d
         tx.run("thin_versions", origin=topic.origin)
 
 
-def may_have_lost_versions(last: int, lineage: int) -> bool:
+def may_have_lost_versions(last_lineage: int, lineage: int) -> bool:
     """Whether a lineage shows a repair, a restore from a backup or a failover. A reboot adds only one."""
-    return lineage != last and (lineage >= ORIGIN_S or lineage - last >= REPAIR_LINEAGES)
+    return lineage != last_lineage and (lineage >= ORIGIN_S or lineage - last_lineage >= REPAIR_LINEAGES)
 
 
-def _unrecorded(topic: TopicRow, last: State | None, found: State) -> Summary:
-    """Infers the operation that led from the state `last` to `found`."""
-    added = max(0, sum(found.ends) - sum(last.ends)) if last else found.records
-    trimmed = max(0, found.starts - max(last.starts, 0)) if last else 0
-    if added:
+def _infer_summary(topic: TopicRow, old_state: State | None, new_state: State) -> Summary:
+    """Infers the operation that led from `old_state` to `new_state`."""
+    added_rows = max(0, sum(new_state.ends) - sum(old_state.ends)) if old_state else new_state.records
+    trimmed_rows = max(0, new_state.starts - max(old_state.starts, 0)) if old_state else 0
+    if added_rows:
         operation = "push"
-    elif last is None:
+    elif old_state is None:
         operation = "create"
-    elif trimmed:
+    elif trimmed_rows:
         operation = "trim"
-    elif sum(last.lineages) != sum(found.lineages):
+    elif sum(old_state.lineages) != sum(new_state.lineages):
         operation = "recover"
     else:
         operation = "alter"
-    removed = None if topic.config.get("key") else trimmed
-    return Summary(operation, added, removed)
+    removed_rows = None if topic.config.get("key") else trimmed_rows
+    return Summary(operation, added_rows, removed_rows)
 
 
 def _values(topic: TopicRow, row: VersionRow) -> dict[str, Any]:

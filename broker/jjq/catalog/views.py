@@ -12,7 +12,7 @@ from jjq.errors import InvalidArgument, InvalidName, TopicNotFound
 from jjq.model import check_name, is_hidden
 
 
-def _key(name: str) -> str:
+def _view_key(name: str) -> str:
     return Meta.VIEW.key(check_name(name, "topic"))
 
 
@@ -36,7 +36,7 @@ class ViewCatalog:
         return [name for (name,) in self._driver.rows("view_names")]
 
     def get(self, name: str) -> dict[str, Any] | None:
-        row = self._driver.row("meta", key=_key(name))
+        row = self._driver.row("meta", key=_view_key(name))
         return None if row is None else dict(json.loads(row[0]))
 
     @transaction
@@ -47,7 +47,7 @@ class ViewCatalog:
             text = json.dumps({**definition})
         except (TypeError, ValueError) as error:
             raise InvalidArgument(f"a view's definition must be a JSON object: {error}") from None
-        key = _key(name)
+        key = _view_key(name)
         with self._driver.write(durable=True) as tx:
             if tx.row("topic_by_name", name=name) or mode == ("create" if is_view(tx, name) else "replace"):
                 return False
@@ -56,18 +56,18 @@ class ViewCatalog:
 
     @transaction
     def rename(self, name: str, new_name: str) -> bool:
-        old = _key(name)
-        new = _key(new_name)
+        old_key = _view_key(name)
+        new_key = _view_key(new_name)
         with self._driver.write(durable=True) as tx:
-            if (row := tx.row("meta", key=old)) is None:
+            if (row := tx.row("meta", key=old_key)) is None:
                 raise TopicNotFound(f"there is no view {name!r}")
             if tx.row("topic_by_name", name=new_name) or is_view(tx, new_name):
                 return False
-            tx.run("set_meta", key=new, value=row[0])
-            tx.run("drop_meta", key=old)
+            tx.run("set_meta", key=new_key, value=row[0])
+            tx.run("drop_meta", key=old_key)
             return True
 
     @transaction
     def delete(self, name: str) -> bool:
         with self._driver.write(durable=True) as tx:
-            return tx.run("drop_meta", key=_key(name)) > 0
+            return tx.run("drop_meta", key=_view_key(name)) > 0

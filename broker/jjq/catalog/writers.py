@@ -55,10 +55,10 @@ class BatchRecord(NamedTuple):
 def described_writers(reads: Statements | Driver) -> list[WriterInfo]:
     """Return all writers with the descriptions of their queries, in one statement."""
     writers = []
-    for writer, query_id, last, updated_at, run_id in reads.rows("writers_with_runs"):
+    for writer, query_id, batch_id, updated_at, run_id in reads.rows("writers_with_runs"):
         record = RunId.parse(run_id).query
         info = None if record is None else record.info
-        writers.append(WriterInfo(writer, query_id, last, updated_at, info))
+        writers.append(WriterInfo(writer, query_id, batch_id, updated_at, info))
     return writers
 
 
@@ -98,8 +98,10 @@ def remembered_batches(reads: Driver, writer_id: str) -> list[BatchRecord]:
 
 
 def _last_batch_record(row: Sequence[Any]) -> BatchRecord:
-    writer, query_id, last, updated_at, run_id, positions = row
-    return BatchRecord(writer, last, query_id, last, updated_at, RunId.parse(run_id), topic_ids_in(positions or "{}"))
+    writer, query_id, batch_id, updated_at, run_id, positions = row
+    return BatchRecord(
+        writer, batch_id, query_id, batch_id, updated_at, RunId.parse(run_id), topic_ids_in(positions or "{}")
+    )
 
 
 def has_committed(reads: Driver, owner: str, batch: int, origin: str) -> bool:
@@ -110,8 +112,8 @@ def has_committed(reads: Driver, owner: str, batch: int, origin: str) -> bool:
     records = last_batches(reads, owner.removeprefix("spark:")) if owner.startswith("spark:") else []
     if records:
         return any(record.last_micro_batch >= batch and record.run.topic_id in ("", origin) for record in records)
-    last = last_batch(reads, owner)
-    return last is not None and last >= batch
+    last_batch_id = last_batch(reads, owner)
+    return last_batch_id is not None and last_batch_id >= batch
 
 
 def last_batch(reads: Driver, writer_id: str) -> int | None:
@@ -148,11 +150,13 @@ def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query
 def reset_advice(writer_id: str, lead: str, **leads: str) -> Hint:
     """Advice that starts with `lead`, or an interface's own lead, and ends with the reset of a writer."""
 
-    def worded(interface: str) -> str:
-        how = f"send DELETE /api/writers/{writer_id}" if interface == "http" else f"run `jjq writer reset {writer_id}`"
-        return f"{leads.get(interface, lead)} {how}, after which rows that it sends again are written again"
+    def advice_for(interface: str) -> str:
+        command = (
+            f"send DELETE /api/writers/{writer_id}" if interface == "http" else f"run `jjq writer reset {writer_id}`"
+        )
+        return f"{leads.get(interface, lead)} {command}, after which rows that it sends again are written again"
 
-    return Hint(*map(worded, Hint._fields))
+    return Hint(*map(advice_for, Hint._fields))
 
 
 def batch_record(reads: Statements | Driver, writer_id: str, batch_id: int) -> BatchRecord:
@@ -168,14 +172,19 @@ def batch_record(reads: Statements | Driver, writer_id: str, batch_id: int) -> B
 def last_batches(reads: Statements | Driver, query_id: str) -> list[BatchRecord]:
     """The last batch of each of a query's writers, highest number first."""
     return [
-        BatchRecord(writer, last, query_id, last, updated_at, RunId.parse(run), topic_ids_in(positions))
-        for writer, last, updated_at, run, positions in reads.rows("last_batches_of_query", query_id=query_id)
+        BatchRecord(writer, batch_id, query_id, batch_id, updated_at, RunId.parse(run), topic_ids_in(positions))
+        for writer, batch_id, updated_at, run, positions in reads.rows("last_batches_of_query", query_id=query_id)
     ]
 
 
 def topic_ids_in(positions: str) -> dict[str, str]:
     """The topic IDs in a batch's stored positions, by name."""
-    return {name: each for name, spans in json.loads(positions).items() for span in spans.values() for each in span[2:]}
+    return {
+        name: topic_id
+        for name, ranges in json.loads(positions).items()
+        for fields in ranges.values()
+        for topic_id in fields[2:]
+    }
 
 
 def add_batch(
@@ -190,6 +199,8 @@ def add_batch(
     writer_id, batch_id, query_id = writer
     tx.run("set_writer", id=writer_id, query_id=query_id, last_batch=batch_id, updated_at=now)
     # Older versions read only the first two elements of a range.
-    spans = {name: {p: (*span, topic_ids[name]) for p, span in each.items()} for name, each in positions.items()}
-    tx.run("add_writer_batch", writer_id=writer_id, batch_id=batch_id, positions=json.dumps(spans), run=run_id)
+    stored_ranges = {
+        name: {p: (*pair, topic_ids[name]) for p, pair in ranges.items()} for name, ranges in positions.items()
+    }
+    tx.run("add_writer_batch", writer_id=writer_id, batch_id=batch_id, positions=json.dumps(stored_ranges), run=run_id)
     tx.run("trim_writer_batches", writer_id=writer_id, up_to=batch_id - KEPT_BATCHES)

@@ -194,10 +194,10 @@ class Store(AsyncClosing, HidesInternals):
         backend = self._open(write=True)
         checked_name = check_name(name, "topic")
         partitions = _optional(check_partitions, partitions)
-        wanted = _optional(to_schema, schema)
-        topic = backend.create_topic(checked_name, partitions, wanted, flag(exist_ok, "exist_ok"), settings)
+        columns = _optional(to_schema, schema)
+        topic = backend.create_topic(checked_name, partitions, columns, flag(exist_ok, "exist_ok"), settings)
         _warn_of_retention(name, topic, settings)
-        for struct in reordered_structs(topic.schema or (), wanted or ()):
+        for struct in reordered_structs(topic.schema or (), columns or ()):
             logging.getLogger("jjq").warning(
                 "topic %r has nested fields in the order %r, and a plain tuple fills them in that order; "
                 "push them as objects or dicts, or declare them in that order",
@@ -342,14 +342,14 @@ class Store(AsyncClosing, HidesInternals):
         records since it was swapped in, or if a copy would forget deletes or missing keys.
         """
         backend = self._open(write=True)
-        before = None
+        old_config = None
         with contextlib.suppress(TopicNotFound, Forbidden):  # the revert reports these
-            before = backend.topic(check_name(name, "topic")).config
+            old_config = backend.topic(check_name(name, "topic")).config
         topic = backend.revert_topic(self, name, flag(force, "force"))
-        if before is not None:
-            lowered = lowered_limits(before, topic.config)
-            if lowered:
-                _log.warning("the revert of topic %r lowered %s; `jjq topic alter` changes that", name, lowered)
+        if old_config is not None:
+            limits = lowered_limits(old_config, topic.config)
+            if limits:
+                _log.warning("the revert of topic %r lowered %s; `jjq topic alter` changes that", name, limits)
         return topic
 
     def erase_replaced(self, name: str) -> bool:
@@ -377,7 +377,7 @@ class Store(AsyncClosing, HidesInternals):
 
     # Corrections
 
-    def _correction(self, name: str, read_at: ReadPoint | None = None, rows: Any = None) -> Correction:
+    def _start_correction(self, name: str, read_at: ReadPoint | None = None, rows: Any = None) -> Correction:
         """Starts a correction of a topic as of `read_at`, or else as of the point at which `rows` were read, if known."""
         if not isinstance(read_at, ReadPoint | None):
             raise InvalidArgument(f"read_at must be a point from ReadPoint.of, not {short_repr(read_at)}")
@@ -392,7 +392,7 @@ class Store(AsyncClosing, HidesInternals):
         by a copy of its remaining records, unless nothing matches. Its writers and consumers carry on. Raises
         CommitConflict, or TopicInUse if a consumer has not passed the last deleted row.
         """
-        correction = self._correction(name)
+        correction = self._start_correction(name)
         return correction.delete(correction.parse(where))
 
     def overwrite_topic(
@@ -411,9 +411,9 @@ class Store(AsyncClosing, HidesInternals):
         If they come from the topic itself, pass a `read_at` from before reading, so that no later write is undone. A
         relation from `sql` brings its own. If `where` matches nothing, the rows are only appended.
         """
-        correction = self._correction(name, read_at, rows)
-        chosen = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True)
-        correction.overwrite(tables_of(correction.topic, rows), chosen, key, is_lazy=not is_in_memory(rows))
+        correction = self._start_correction(name, read_at, rows)
+        condition = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True)
+        correction.overwrite(tables_of(correction.topic, rows), condition, key, is_lazy=not is_in_memory(rows))
         return self._open().topic(name)
 
     def restore_topic(self, name: str, time: Any = None, *, version: int | None = None) -> Topic:
@@ -425,7 +425,7 @@ class Store(AsyncClosing, HidesInternals):
         Returns a new handle.
         """
         with losing_as_conflict(name):
-            Restore(self._correction(name), time, version).run()
+            Restore(self._start_correction(name), time, version).run()
         return self._open().topic(name)
 
     def redact(
@@ -443,10 +443,10 @@ class Store(AsyncClosing, HidesInternals):
         backend = self._open(write=True)
         name, where, column_names = check_request(name, where, columns)
         steps = backend.redact(name, where, column_names, only_count=False)
-        result = run_steps(steps, progress)
-        if result.copies:
-            _log.warning("%s", describe_copies(result.copies))
-        return result.records
+        outcome = run_steps(steps, progress)
+        if outcome.copies:
+            _log.warning("%s", describe_copies(outcome.copies))
+        return outcome.records
 
     # Subscribers and channels
 
@@ -511,13 +511,13 @@ class Store(AsyncClosing, HidesInternals):
 
         Raises ChannelNotFound, TopicNotFound, InvalidName, InvalidArgument, OffsetOutOfRange or DataLoss.
         """
-        given = {
+        arguments = {
             "start": start,
             "ack_timeout": ack_timeout,
             "ordered": _optional(flag, ordered, "ordered"),
             "dead_letter": _optional(check_name, dead_letter, "topic"),
         }
-        settings = {key: value for key, value in given.items() if value is not None}
+        settings = {key: value for key, value in arguments.items() if value is not None}
         if max_attempts is not NOT_GIVEN:
             settings["max_attempts"] = _optional(check_int, max_attempts, "max_attempts", 1)
         return self._open().channel(
@@ -642,11 +642,11 @@ class Store(AsyncClosing, HidesInternals):
 
         Raises PipeExists unless `exist_ok` is set and the settings match, and TopicNotFound or InvalidArgument.
         """
-        given = {"format": format, "key": key, "registry": registry, "schema": schema}
+        arguments = {"format": format, "key": key, "registry": registry, "schema": schema}
         topics = {"source": check_name(source, "topic"), "target": check_name(target, "topic")}
-        checked = PipeSettings.of(settings_as_text(settings | given) | topics)
+        pipe_settings = PipeSettings.of(settings_as_text(settings | arguments) | topics)
         name = _optional(check_name, name, "pipe")
-        return self._pipes(write=True).create(checked, name, start, flag(exist_ok, "exist_ok"))
+        return self._pipes(write=True).create(pipe_settings, name, start, flag(exist_ok, "exist_ok"))
 
     def pipes(self) -> list[PipeInfo]:
         """All pipes with their progress, sorted by name."""
@@ -674,7 +674,7 @@ class Store(AsyncClosing, HidesInternals):
         """
         pipes = self._pipes(write=True)
         wait = flag(wait, "wait")
-        created = {known.name: known.created_at for known in pipes.all()}
+        creation_times = {old_pipe.name: old_pipe.created_at for old_pipe in pipes.all()}
         pipes.rebuild(check_name(name, "pipe"), settings_as_text(settings), flag(accept_loss, "accept_loss"))
         pipe = self.pipe(name)
         while pipe.rebuild and wait:
@@ -687,7 +687,7 @@ class Store(AsyncClosing, HidesInternals):
                 )
             pipes.run([name], follow=False)
             pipe = self.pipe(name)
-        was_replaced = pipe.created_at != created.get(name)
+        was_replaced = pipe.created_at != creation_times.get(name)
         if wait and not was_replaced:
             raise InvalidArgument(f"the rebuild of pipe {name!r} was cancelled")
         return pipe
@@ -717,22 +717,22 @@ class Store(AsyncClosing, HidesInternals):
         Returns their progress; check each `state`. With `follow`, it runs until the store is closed. It is safe beside
         brokers and other callers. Through a broker, it waits while the broker does the work.
         """
-        chosen = None if names is None else list_of(names, str, "names must be a list of pipe names")
-        self._named_pipes(chosen)  # raises PipeNotFound before any pipe runs
-        self._pipes(write=True).run(chosen, flag(follow, "follow"))
+        pipe_names = None if names is None else list_of(names, str, "names must be a list of pipe names")
+        self._named_pipes(pipe_names)  # raises PipeNotFound before any pipe runs
+        self._pipes(write=True).run(pipe_names, flag(follow, "follow"))
         if follow:
             return []
-        return [pipe for pipe in self.pipes() if chosen is None or pipe.name in chosen]
+        return [pipe for pipe in self.pipes() if pipe_names is None or pipe.name in pipe_names]
 
     def _named_pipes(self, names: list[str] | None) -> list[PipeInfo]:
         """Returns the progress of the pipes with these names. Raises PipeNotFound."""
         if not names:
             return []
-        known = {pipe.name: pipe for pipe in self.pipes()}
+        pipes_by_name = {pipe.name: pipe for pipe in self.pipes()}
         for name in names:
-            if name not in known:
-                raise pipe_not_found(name, list(known))
-        return [known[name] for name in names]
+            if name not in pipes_by_name:
+                raise pipe_not_found(name, list(pipes_by_name))
+        return [pipes_by_name[name] for name in names]
 
     # Reading
 
@@ -770,7 +770,7 @@ class Store(AsyncClosing, HidesInternals):
         Raises InvalidArgument if the location holds anything but an export. Without `overwrite`, it also does so if that
         export is of another topic, has another partition column, or was changed by another program.
         """
-        exporter = self._delta_exporter(
+        exporter = self._create_delta_exporter(
             name,
             location=location,
             partition_by=partition_by,
@@ -801,7 +801,7 @@ class Store(AsyncClosing, HidesInternals):
         If `paced`, it delays updates whose replaced files would take too much space. That is the default at five seconds.
         It waits longer after a costly rewrite. After the first run, it outlasts outages and ignores `overwrite`.
         """
-        exporter = self._delta_exporter(
+        exporter = self._create_delta_exporter(
             name,
             location=location,
             partition_by=partition_by,
@@ -813,7 +813,7 @@ class Store(AsyncClosing, HidesInternals):
         )
         return exporter.follow(between(interval_s, "interval_s", 0, 86_400), _optional(flag, paced, "paced"))
 
-    def _delta_exporter(self, name: str, **arguments: Any) -> Exporter:
+    def _create_delta_exporter(self, name: str, **arguments: Any) -> Exporter:
         """Creates a topic's exporter. The optional Delta libraries are imported only now."""
         with late_import():
             from jjq.loading.delta import require_deltalake
@@ -840,7 +840,7 @@ class Store(AsyncClosing, HidesInternals):
         slices = list_of(slices, Slice, "expected a list of slices from Topic.plan")
         if not slices:
             return iter(())
-        if any(piece.topic_id != slices[0].topic_id for piece in slices):
+        if any(log_slice.topic_id != slices[0].topic_id for log_slice in slices):
             raise InvalidArgument("the slices belong to several topics; read each topic separately")
         if schema is None:  # a given schema selects the columns itself, and `columns` is then ignored
             schema = self.backend.topic_by_id(slices[0].topic_id, slices[0].topic).select(columns)
@@ -874,7 +874,7 @@ class Store(AsyncClosing, HidesInternals):
         """Yields lists of records forever, starting at an `(offset, lineage)` in each partition. Saves no position."""
         if not isinstance(topic, Topic):
             topic = self.topic(topic)
-        topic._check_start({partition: place[0] for partition, place in places.items()})
+        topic._check_start({partition: position[0] for partition, position in places.items()})
         return across_corrections(self._open(), topic._fixed(), places, columns, flag(new_partitions, "new_partitions"))
 
     # Writing, and large objects

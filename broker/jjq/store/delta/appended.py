@@ -31,127 +31,132 @@ from jjq.store.delta.table import Table
 _log = logging.getLogger("jjq.topic")
 
 
-class _Point(NamedTuple):
+class _TopicEnds(NamedTuple):
     topic_id: str
     ends: Sequence[int]
 
     @classmethod
-    def of(cls, version: Version) -> _Point:
+    def of(cls, version: Version) -> _TopicEnds:
         return cls(version.topic_id, [end for end, _ in version.places])
 
 
 class _Stretch(NamedTuple):
     """It continues through deletes and updates, which add no rows."""
 
-    start: _Point
-    end: _Point
+    start: _TopicEnds
+    end: _TopicEnds
     has_records: bool
 
 
-def replaced_with_new_records(saved: Position, source: Source) -> list[str]:
+def replaced_with_new_records(saved_position: Position, source: Source) -> list[str]:
     """Return the IDs of the topics whose last records were replaced before the export saw them, oldest first."""
     return [
         stretch.end.topic_id
-        for stretch in _stretches(saved, source)
+        for stretch in _find_stretches(saved_position, source)
         if stretch.has_records and not _is_continued(source, stretch.end.topic_id)
     ]
 
 
-def may_have_returned_rows(saved: Position, source: Source) -> bool:
+def may_have_returned_rows(saved_position: Position, source: Source) -> bool:
     """Return whether a topic without a key may have regained rows that streams got before they left the copy."""
-    if not _is_streamed(saved, source):
+    if not _is_streamed(saved_position, source):
         return False
-    swaps = _swaps_since(saved, source)
+    swaps = _swaps_since(saved_position, source)
     return not swaps or _undoes_writes(swaps)
 
 
 def warn_of_missed_rows(table: Table, source: Source) -> None:
     """Warn if the next rewrite may hold appended rows that the copy has never had."""
-    saved = table.position
-    if not _is_streamed(saved, source):
+    saved_position = table.position
+    if not _is_streamed(saved_position, source):
         return
-    swaps = _swaps_since(saved, source)
+    swaps = _swaps_since(saved_position, source)
     if _undoes_writes(swaps):
-        missed = "the rows that a restore or revert brought back, even any that were deleted before an export saw them"
-    elif not swaps and not _is_continued(source, saved.topic_id):
-        missed = "the rows that were appended since the last export, which is older than the topic's history"
+        missed_rows = (
+            "the rows that a restore or revert brought back, even any that were deleted before an export saw them"
+        )
+    elif not swaps and not _is_continued(source, saved_position.topic_id):
+        missed_rows = "the rows that were appended since the last export, which is older than the topic's history"
     else:
         return
-    _log.warning("%s gets the right rows, but a stream that reads it skips %s", table.location.name, missed)
+    _log.warning("%s gets the right rows, but a stream that reads it skips %s", table.location.name, missed_rows)
 
 
 def appended_ranges(table: Table, source: Source) -> Ranges:
     """Return the current offsets of the appended records. Where that is uncertain, it includes too many and warns."""
-    saved = table.position
-    now = source.position
+    saved_position = table.position
+    source_position = source.position
     ranges: dict[int, list[range]] = {}
     is_exact = True
-    for number, stretch in enumerate(_stretches(saved, source)):
+    for number, stretch in enumerate(_find_stretches(saved_position, source)):
         if not (stretch.has_records and _is_continued(source, stretch.start.topic_id)):
             continue
-        starts = _translated(source, stretch.start)
-        ends = _translated(source, stretch.end)
+        start_offsets = _translate_offsets(source, stretch.start)
+        end_offsets = _translate_offsets(source, stretch.end)
         if number == 0:
-            starts = _located(table, source, starts)
-        for partition, (start, end) in enumerate(zip(starts, ends, strict=True)):
-            first = start.offset if source.has_base else max(start.offset, now.starts[partition])
-            if span := range(first, min(end.end, now.ends[partition])):
-                ranges.setdefault(partition, []).append(span)
+            start_offsets = _locate_saved_position(table, source, start_offsets)
+        for partition, (start, end) in enumerate(zip(start_offsets, end_offsets, strict=True)):
+            first_offset = start.offset if source.has_base else max(start.offset, source_position.starts[partition])
+            if offset_range := range(first_offset, min(end.end, source_position.ends[partition])):
+                ranges.setdefault(partition, []).append(offset_range)
                 is_exact = is_exact and start.is_exact and end.is_exact
     if not is_exact:
         _log.warning(
             "corrections have mixed the new rows of topic %r with others; %s has the right rows, but a stream that "
             "reads it may get some corrected or earlier rows as new",
-            now.name,
+            source_position.name,
             table.location.name,
         )
-    return {partition: sorted(own, key=lambda span: span.start) for partition, own in ranges.items()}
+    return {
+        partition: sorted(offset_ranges, key=lambda offsets: offsets.start)
+        for partition, offset_ranges in ranges.items()
+    }
 
 
-def _is_streamed(saved: Position, source: Source) -> bool:
+def _is_streamed(saved_position: Position, source: Source) -> bool:
     """Return whether a stream can continue from the saved position with the source's records."""
-    return not source.key and bool(saved.topic_id) and saved.origin == source.position.origin
+    return not source.key and bool(saved_position.topic_id) and saved_position.origin == source.position.origin
 
 
 def _undoes_writes(swaps: Sequence[tuple[Version, Version]]) -> bool:
     return any(after.operation in ("restore", "revert") for _, after in swaps)
 
 
-def _stretches(saved: Position, source: Source) -> list[_Stretch]:
-    now = source.position
-    if not _is_streamed(saved, source):
+def _find_stretches(saved_position: Position, source: Source) -> list[_Stretch]:
+    source_position = source.position
+    if not _is_streamed(saved_position, source):
         return []
-    start = _Point(saved.topic_id, saved.ends)
-    end = _Point(now.topic_id, now.ends)
-    swaps = _swaps_since(saved, source)
+    start = _TopicEnds(saved_position.topic_id, saved_position.ends)
+    end = _TopicEnds(source_position.topic_id, source_position.ends)
+    swaps = _swaps_since(saved_position, source)
     if not swaps:
         return [_Stretch(start, end, has_records=True)]
     stretches = []
-    entered = start
+    entry_point = start
     has_records = False
     for before, after in swaps:
-        has_records = has_records or sum(_Point.of(before).ends) > sum(entered.ends)
-        entered = _Point.of(after)
+        has_records = has_records or sum(_TopicEnds.of(before).ends) > sum(entry_point.ends)
+        entry_point = _TopicEnds.of(after)
         only_edits = after.operation in ("delete", "update") or not after.rows_added
         keeps_records = _is_continued(source, before.topic_id) and _is_continued(source, after.topic_id)
         if not (only_edits and keeps_records):
-            stretches.append(_Stretch(start, _Point.of(before), has_records))
-            start = entered
+            stretches.append(_Stretch(start, _TopicEnds.of(before), has_records))
+            start = entry_point
             has_records = False
-    has_records = has_records or sum(end.ends) > sum(entered.ends)
+    has_records = has_records or sum(end.ends) > sum(entry_point.ends)
     return [*stretches, _Stretch(start, end, has_records)]
 
 
-def _swaps_since(saved: Position, source: Source) -> list[tuple[Version, Version]]:
+def _swaps_since(saved_position: Position, source: Source) -> list[tuple[Version, Version]]:
     """Return the versions before and after each swap from the saved topic to the source's, if they are still listed."""
-    goal = source.position.topic_id
-    if saved.topic_id == goal:
+    source_id = source.position.topic_id
+    if saved_position.topic_id == source_id:
         return []
     swaps: list[tuple[Version, Version]] = []
     for after, before in itertools.pairwise(source.topic.versions(up_to=ANY_VERSION)):
-        if after.topic_id != before.topic_id and (swaps or after.topic_id == goal):
+        if after.topic_id != before.topic_id and (swaps or after.topic_id == source_id):
             swaps.append((before, after))
-            if before.topic_id == saved.topic_id:
+            if before.topic_id == saved_position.topic_id:
                 return swaps[::-1]
     return []
 
@@ -164,58 +169,62 @@ def _is_continued(source: Source, topic_id: str) -> bool:
     return continuation is not None and continuation.distance(topic_id) is not None
 
 
-def _translated(source: Source, point: _Point) -> list[Moved]:
-    old: TopicRow | str = point.topic_id
+def _translate_offsets(source: Source, point: _TopicEnds) -> list[Moved]:
+    old_topic: TopicRow | str = point.topic_id
     if point.topic_id != source.position.topic_id:
         with contextlib.suppress(TopicDeleted, Forbidden):  # its ID alone gives a wider range
-            old = source.topic.pinned(point.topic_id).row
-    ends = dict(enumerate(point.ends))
+            old_topic = source.topic.pinned(point.topic_id).row
+    end_offsets = dict(enumerate(point.ends))
     partitions = range(len(source.position.ends))
-    return [translate(source.topic.row, old, partition, ends.get(partition, 0)) for partition in partitions]
+    return [
+        translate(source.topic.row, old_topic, partition, end_offsets.get(partition, 0)) for partition in partitions
+    ]
 
 
-def _located(table: Table, source: Source, translated: list[Moved]) -> list[Moved]:
+def _locate_saved_position(table: Table, source: Source, estimates: list[Moved]) -> list[Moved]:
     """Make the saved position exact, by looking for the rows around it in the copy."""
-    saved = table.position
-    now = source.position
-    located = list(translated)
-    uncertain = {}
-    for partition, moved in enumerate(translated):
-        if moved.is_exact and not now.has_moved_back(saved, partition):
+    saved_position = table.position
+    source_position = source.position
+    positions = list(estimates)
+    uncertain_ranges = {}
+    for partition, estimate in enumerate(estimates):
+        if estimate.is_exact and not source_position.has_moved_back(saved_position, partition):
             continue
-        lowest = 0 if moved.is_exact else moved.offset
-        span = range(max(lowest, now.starts[partition]), min(moved.end, now.ends[partition]))
-        located[partition] = moved._replace(offset=span.stop, is_exact=True)
-        if span:
-            uncertain[partition] = [span]
-    if uncertain:
-        copied = CopiedRows(table, source, uncertain)
-        if copied.may_repeat and _may_hide_new_rows(copied, saved, source):
+        min_offset = 0 if estimate.is_exact else estimate.offset
+        candidates = range(
+            max(min_offset, source_position.starts[partition]), min(estimate.end, source_position.ends[partition])
+        )
+        positions[partition] = estimate._replace(offset=candidates.stop, is_exact=True)
+        if candidates:
+            uncertain_ranges[partition] = [candidates]
+    if uncertain_ranges:
+        copied_rows = CopiedRows(table, source, uncertain_ranges)
+        if copied_rows.may_repeat and _may_hide_new_rows(copied_rows, saved_position, source):
             _log.warning(
                 "after a correction, new rows of topic %r cannot be told from earlier ones with the same values and "
                 "timestamp; %s has the right rows, but a stream that reads it may miss such a duplicate",
-                now.name,
+                source_position.name,
                 table.location.name,
             )
-        groups = copied.missing.group_by("_partition", use_threads=False)
+        groups = copied_rows.missing.group_by("_partition", use_threads=False)
         for group in groups.aggregate([("_offset", "min"), ("_offset", "count")]).to_pylist():
-            moved = located[group["_partition"]]
-            all_later_are_new = group["_offset_min"] + group["_offset_count"] == moved.offset
-            located[group["_partition"]] = moved._replace(offset=group["_offset_min"], is_exact=all_later_are_new)
-    return located
+            estimate = positions[group["_partition"]]
+            all_later_are_new = group["_offset_min"] + group["_offset_count"] == estimate.offset
+            positions[group["_partition"]] = estimate._replace(offset=group["_offset_min"], is_exact=all_later_are_new)
+    return positions
 
 
-def _may_hide_new_rows(copied: CopiedRows, saved: Position, source: Source) -> bool:
+def _may_hide_new_rows(copied_rows: CopiedRows, saved_position: Position, source: Source) -> bool:
     """Return whether a new record may count as copied, because an equal one has left the topic."""
-    swaps = _swaps_since(saved, source)
-    starts = saved.ends
+    swaps = _swaps_since(saved_position, source)
+    start_offsets = saved_position.ends
     for before, after in swaps:
-        bounds = enumerate(itertools.zip_longest(starts, _Point.of(before).ends, fillvalue=0))
-        appended = {partition: [range(start, end)] for partition, (start, end) in bounds if start < end}
+        bounds = enumerate(itertools.zip_longest(start_offsets, _TopicEnds.of(before).ends, fillvalue=0))
+        new_ranges = {partition: [range(start, end)] for partition, (start, end) in bounds if start < end}
         try:
-            if appended and copied.equal_any(source.of_replaced(before.topic_id), appended):
+            if new_ranges and copied_rows.equal_any(source.of_replaced(before.topic_id), new_ranges):
                 return True
         except (TopicDeleted, DataLoss, Forbidden, InvalidArgument, CommitConflict):  # also for other columns
             return True
-        starts = _Point.of(after).ends
+        start_offsets = _TopicEnds.of(after).ends
     return not swaps

@@ -27,17 +27,19 @@ _REMOVALS = pa.schema({"key": pa.large_binary(), "offset": pa.int64()})
 class ChangedKeys:
     """The changes since a position. After `new_rows` has ended, `stale_rows` is the number that the copy must lose."""
 
-    def __init__(self, source: Source, saved: Position, removals: pa.Table, partition_values: set[Any]) -> None:
+    def __init__(
+        self, source: Source, saved_position: Position, removals: pa.Table, partition_values: set[Any]
+    ) -> None:
         self._source = source
-        self._saved = saved
+        self._saved_position = saved_position
         self._partition_values = partition_values
         self.stale_rows = len(removals)
-        last = removals.group_by("key", use_threads=False).aggregate([("offset", "max")])
-        self._keys = last["key"].combine_chunks()
-        self._last_removed_at = last["offset_max"].combine_chunks()
+        last_removals = removals.group_by("key", use_threads=False).aggregate([("offset", "max")])
+        self._removed_keys = last_removals["key"].combine_chunks()
+        self._last_removed_at = last_removals["offset_max"].combine_chunks()
 
     @classmethod
-    def read(cls, source: Source, saved: Position) -> ChangedKeys | None:
+    def read(cls, source: Source, saved_position: Position) -> ChangedKeys | None:
         """Read the keys of the feed. Returns None if the topic has no such feed, or they are too many for memory."""
         if not source.has_feed:
             return None
@@ -48,41 +50,41 @@ class ChangedKeys:
         size = 0
         values = set()
         try:
-            for changes in source.changes(columns, saved):
-                removed = changes.filter(_is_removal(changes))
-                keys = row_bytes(source.convert(removed, key))
-                removals.append(pa.record_batch([keys, removed["_offset"]], schema=_REMOVALS))
+            for changes in source.changes(columns, saved_position):
+                removed_rows = changes.filter(_is_removal(changes))
+                keys = row_bytes(source.convert(removed_rows, key))
+                removals.append(pa.record_batch([keys, removed_rows["_offset"]], schema=_REMOVALS))
                 size += removals[-1].nbytes
                 if size > MAX_REMOVAL_BYTES:
                     return None
                 if partition:
-                    values.update(partition.values(removed).unique().cast(pa.string()).to_pylist())
+                    values.update(partition.values(removed_rows).unique().cast(pa.string()).to_pylist())
         except DataLoss:  # the history or retention has passed the position
             return None
-        return cls(source, saved, pa.Table.from_batches(removals, _REMOVALS), values)
+        return cls(source, saved_position, pa.Table.from_batches(removals, _REMOVALS), values)
 
     def new_rows(self) -> Batches:
         """Yield the added rows that no later change has removed."""
         schema = self._source.schema
-        for chunk in chunks(self._source.changes(schema, self._saved), _CHUNK_BYTES):
-            for added in chunk.filter(pc.invert(_is_removal(chunk))).combine_chunks().to_batches():
-                rows = self._source.convert(added, schema)
-                removed_at = self._last_removed_at.take(pc.index_in(self._keys_of(rows), self._keys))
+        for chunk in chunks(self._source.changes(schema, self._saved_position), _CHUNK_BYTES):
+            for added_rows in chunk.filter(pc.invert(_is_removal(chunk))).combine_chunks().to_batches():
+                rows = self._source.convert(added_rows, schema)
+                removed_at = self._last_removed_at.take(pc.index_in(self._keys_of(rows), self._removed_keys))
                 # A postimage has the offset of its own preimage.
-                is_current = pc.greater_equal(added["_offset"], removed_at).fill_null(True)
+                is_current = pc.greater_equal(added_rows["_offset"], removed_at).fill_null(True)
                 self.stale_rows -= is_current.false_count
                 yield rows.filter(is_current)
 
     @property
     def key_count(self) -> int:
         """The number of removed keys, all of which each call of `is_stale` hashes."""
-        return len(self._keys)
+        return len(self._removed_keys)
 
     def may_be_in(self, file: DataFile) -> bool:
         return self._partition_values.issuperset(partition_of(file).values())
 
-    def is_stale(self, copied: pa.RecordBatch) -> pa.Array:
-        return pc.is_in(self._keys_of(copied), self._keys)
+    def is_stale(self, rows: pa.RecordBatch) -> pa.Array:
+        return pc.is_in(self._keys_of(rows), self._removed_keys)
 
     def _keys_of(self, rows: pa.RecordBatch) -> pa.Array:
         return row_bytes(rows.select(self._source.key))

@@ -16,15 +16,15 @@ def column_types(schema: pa.Schema) -> dict[str, pa.DataType]:
     return {field.name: plain_type(field.type) for field in schema}
 
 
-def only_adds_fields(old: pa.DataType, new: pa.DataType) -> bool:
-    """Return whether two plain types are equal, except for further fields at the end of the structs in `new`."""
-    if old.id != new.id or not old.num_fields:
-        return bool(old == new)
-    if pa.types.is_map(old):  # `deltalake` cannot read a file that lacks a field inside a map
-        return bool(old == new)
-    if pa.types.is_struct(old) and old.names != new.names[: old.num_fields]:
+def only_adds_fields(old_type: pa.DataType, new_type: pa.DataType) -> bool:
+    """Return whether two plain types are equal, except for further fields at the end of the structs in `new_type`."""
+    if old_type.id != new_type.id or not old_type.num_fields:
+        return bool(old_type == new_type)
+    if pa.types.is_map(old_type):  # `deltalake` cannot read a file that lacks a field inside a map
+        return bool(old_type == new_type)
+    if pa.types.is_struct(old_type) and old_type.names != new_type.names[: old_type.num_fields]:
         return False
-    children = zip(child_fields(old), child_fields(new), strict=False)
+    children = zip(child_fields(old_type), child_fields(new_type), strict=False)
     return all(only_adds_fields(old_child.type, new_child.type) for old_child, new_child in children)
 
 
@@ -37,25 +37,25 @@ def has_renamed_fields(fields: Iterable[pa.Field]) -> bool:
     return False
 
 
-def with_comments(schema: pa.Schema, commented: pa.Schema) -> pa.Schema:
-    """Return `schema` with the comments of the fields that have the same names in `commented`."""
-    return pa.schema(_with_comments(schema, commented))
+def with_comments(schema: pa.Schema, old_schema: pa.Schema) -> pa.Schema:
+    """Return `schema` with the comments of the fields that have the same names in `old_schema`."""
+    return pa.schema(_with_comments(schema, old_schema))
 
 
-def _with_comments(fields: Iterable[pa.Field], commented: Iterable[pa.Field]) -> list[pa.Field]:
-    by_name = {field.name: field for field in commented}
+def _with_comments(fields: Iterable[pa.Field], old_fields: Iterable[pa.Field]) -> list[pa.Field]:
+    by_name = {field.name: field for field in old_fields}
     return [_with_comment(field, by_name.get(field.name, field)) for field in fields]
 
 
-def _with_comment(field: pa.Field, commented: pa.Field) -> pa.Field:
-    children = _with_comments(child_fields(field.type), child_fields(commented.type))
+def _with_comment(field: pa.Field, old_field: pa.Field) -> pa.Field:
+    children = _with_comments(child_fields(field.type), child_fields(old_field.type))
     if pa.types.is_struct(field.type):
         field = field.with_type(pa.struct(children))
     elif pa.types.is_map(field.type):
         field = field.with_type(pa.map_(*children))
     elif children:
         field = field.with_type(pa.list_(*children))
-    comment = (commented.metadata or {}).get(_COMMENT)
+    comment = (old_field.metadata or {}).get(_COMMENT)
     if comment is None:
         return field
     return field.with_metadata({**(field.metadata or {}), _COMMENT: comment})

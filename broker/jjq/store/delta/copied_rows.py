@@ -17,7 +17,7 @@ from jjq.store.delta.source import Ranges, Source
 from jjq.store.delta.table import Table
 
 _HASH_BYTES = 8 << 20  # compared at a time
-_HASHED = pa.schema({"_partition": pa.int32(), "_offset": pa.int64(), "hash": pa.int64()})
+_HASH_SCHEMA = pa.schema({"_partition": pa.int32(), "_offset": pa.int64(), "hash": pa.int64()})
 
 
 class CopiedRows:
@@ -28,42 +28,42 @@ class CopiedRows:
         names = ["_partition", "_timestamp"]
         if self.may_repeat:
             names = [name for name in source.schema.names if name in table.schema.names and name != "_offset"]
-        self._compared = source.layout.select(names)
-        records = self._hashed(source, ranges).sort_by([("hash", "ascending"), ("_offset", "ascending")])
+        self._compared_columns = source.layout.select(names)
+        records = self._hash_records(source, ranges).sort_by([("hash", "ascending"), ("_offset", "ascending")])
         hashes = records["hash"].combine_chunks()
-        copies = _occurrences(hashes, table.rows(self._compared, table.files()))
+        copies = _count_occurrences(hashes, table.rows(self._compared_columns, table.files()))
         if self.may_repeat:
-            copies = pc.subtract(copies, self._earlier_equals(source, ranges, hashes))
+            copies = pc.subtract(copies, self._count_earlier_equals(source, ranges, hashes))
         is_copied = pc.greater(copies, 0)
         self._copied_hashes = hashes.filter(is_copied)
         self.missing = records.filter(pc.invert(is_copied))
 
     def equal_any(self, source: Source, ranges: Ranges) -> bool:
         """Return whether a record that counts as copied equals one of these records."""
-        counts = _occurrences(self._copied_hashes, source.rows_within(self._compared, ranges))
+        counts = _count_occurrences(self._copied_hashes, source.rows_within(self._compared_columns, ranges))
         return bool(pc.sum(counts).as_py())
 
-    def _hashed(self, source: Source, ranges: Ranges) -> pa.Table:
+    def _hash_records(self, source: Source, ranges: Ranges) -> pa.Table:
         batches = []
-        for rows in source.rows_within(self._compared.append(_HASHED.field("_offset")), ranges):
-            hashes = row_hashes(rows.select(self._compared.names))
-            batches.append(pa.record_batch([rows["_partition"], rows["_offset"], hashes], schema=_HASHED))
-        return pa.Table.from_batches(batches, _HASHED)
+        for rows in source.rows_within(self._compared_columns.append(_HASH_SCHEMA.field("_offset")), ranges):
+            hashes = row_hashes(rows.select(self._compared_columns.names))
+            batches.append(pa.record_batch([rows["_partition"], rows["_offset"], hashes], schema=_HASH_SCHEMA))
+        return pa.Table.from_batches(batches, _HASH_SCHEMA)
 
-    def _earlier_equals(self, source: Source, ranges: Ranges, sorted_hashes: pa.Array) -> pa.Array:
+    def _count_earlier_equals(self, source: Source, ranges: Ranges, sorted_hashes: pa.Array) -> pa.Array:
         """Return for each record in the ranges how many equal ones precede it in its partition."""
-        within = pc.subtract(pc.arange(0, len(sorted_hashes)), pc.index_in(sorted_hashes, sorted_hashes))
-        before = {partition: [range(span.start)] for partition, (span,) in ranges.items() if span.start}
-        if not before:
-            return within
-        return pc.add(within, _occurrences(sorted_hashes, source.rows_within(self._compared, before)))
+        ranks = pc.subtract(pc.arange(0, len(sorted_hashes)), pc.index_in(sorted_hashes, sorted_hashes))
+        prefixes = {partition: [range(offsets.start)] for partition, (offsets,) in ranges.items() if offsets.start}
+        if not prefixes:
+            return ranks
+        return pc.add(ranks, _count_occurrences(sorted_hashes, source.rows_within(self._compared_columns, prefixes)))
 
 
-def _occurrences(hashes: pa.Array, batches: Iterable[pa.RecordBatch]) -> pa.Array:
+def _count_occurrences(hashes: pa.Array, batches: Iterable[pa.RecordBatch]) -> pa.Array:
     """Return for each hash how many of the rows have it."""
     totals = pa.repeat(0, len(hashes))
-    hashed = (pa.record_batch({"hash": row_hashes(rows)}) for rows in batches)
-    for chunk in chunks(hashed, _HASH_BYTES):
+    hash_batches = (pa.record_batch({"hash": row_hashes(rows)}) for rows in batches)
+    for chunk in chunks(hash_batches, _HASH_BYTES):
         values, counts = chunk["hash"].value_counts().flatten()
         totals = pc.add(totals, counts.take(pc.index_in(hashes, values)).fill_null(0))
     return totals

@@ -19,8 +19,8 @@ def differing_values(column: str, left: Iterable[pa.RecordBatch], right: Iterabl
     for sign, batches in ((1, left), (-1, right)):
         for rows in batches:
             checked_values(column, rows[column])
-            others = rows.drop_columns([column])
-            hashes = row_hashes(others) if others.num_columns else pa.repeat(0, len(rows))
+            other_columns = rows.drop_columns([column])
+            hashes = row_hashes(other_columns) if other_columns.num_columns else pa.repeat(0, len(rows))
             groups = pa.table({"value": rows[column], "hash": hashes}).group_by("value", use_threads=False)
             for group in groups.aggregate([("hash", "sum"), ("hash", "count")]).to_pylist():
                 counts[group["value"]] += sign * group["hash_count"]

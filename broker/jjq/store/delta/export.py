@@ -29,15 +29,15 @@ from jjq.store.delta.table import Table
 from jjq.store.delta.update import Outcome, Update
 
 _log = logging.getLogger("jjq.topic")
-_OVERWRITE = Hint("pass overwrite=True to replace its rows", "add --overwrite to replace its rows")
+_OVERWRITE_HINT = Hint("pass overwrite=True to replace its rows", "add --overwrite to replace its rows")
 _DEFAULT_INTERVAL_S = 5.0
 _ATTEMPTS = 10  # against competing runs and corrections
 _ROUNDS = 3  # against records that are removed during the export
 _VACUUM_EVERY_S = 300.0  # it lists every file
-_REST = 3  # after a rewrite, a follower waits this many times as long as that took
+_REST_FACTOR = 3  # after a rewrite, a follower waits this many times as long as that took
 
 
-class _Exported(NamedTuple):
+class _ExportedState(NamedTuple):
     """The state of the topic that the last run copied, and the last time at which that was current."""
 
     position: Position
@@ -48,7 +48,7 @@ class _Exported(NamedTuple):
 class Exporter:
     """See `Store.export_delta`. `open_topic` returns a handle for the topic that has the name now."""
 
-    _exported: _Exported
+    _last_export: _ExportedState
 
     def __init__(
         self,
@@ -67,9 +67,9 @@ class Exporter:
         if not (partition_by is None or isinstance(partition_by, str)):
             raise InvalidArgument(f"partition_by must be the name of one column, not {short_repr(partition_by)}")
         self._grace_hours = None if grace_hours is None else check_int(grace_hours, "grace_hours", 0, 100_000)
-        self._metadata = None if metadata is None else _checked_metadata(metadata)
+        self._metadata = None if metadata is None else _check_metadata(metadata)
         self._overwrite = flag(overwrite, "overwrite")
-        self._skip = skips_loss(on_data_loss)
+        self._skips_loss = skips_loss(on_data_loss)
         self._open_topic = open_topic
         self._jobs = jobs
         self._partition_by = partition_by
@@ -77,71 +77,72 @@ class Exporter:
         self._location = Location(location)
         self._vacuum_at = -math.inf
         self._pacer = pacing.Pacer()
-        self._notes: set[str] = set()
+        self._logged_warnings: set[str] = set()
 
     def run(self) -> DeltaExport:
-        began = time.monotonic()
+        start_time = time.monotonic()
         backoff = Backoff(0.05, 2.0, jitter=True)
         outcome = Outcome()
         attempt = 0
-        result = None
-        while result is None:
+        report = None
+        while report is None:
             attempt += 1
             try:
                 with self._location.errors():
-                    result = self._attempt(outcome, began, may_repeat=attempt < _ROUNDS)
+                    report = self._try_export(outcome, start_time, may_repeat=attempt < _ROUNDS)
             except (CommitConflict, TopicDeleted, DataLoss) as error:
                 limit = _ROUNDS if isinstance(error, DataLoss) else _ATTEMPTS
                 if attempt >= limit:
                     raise
                 time.sleep(backoff.next())
-        done = self._exported.position
+        position = self._last_export.position
         report_export(
-            self._jobs, ExportRun(result.location, done.topic_id, done.ends, done.redacted_at, result.version)
+            self._jobs,
+            ExportRun(report.location, position.topic_id, position.ends, position.redacted_at, report.version),
         )
-        return result
+        return report
 
     def follow(self, interval_s: float, is_paced: bool | None) -> Iterator[DeltaExport]:
         """Yield a result for each check. Only the first run fails on an outage, which is then more likely a wrong address."""
         if is_paced is None:
             is_paced = interval_s == _DEFAULT_INTERVAL_S
         backoff = Backoff(1.0, 30.0, jitter=True)
-        result = self.run()
-        due = time.monotonic() + interval_s - result.seconds
-        yield result
+        report = self.run()
+        next_run_at = time.monotonic() + interval_s - report.seconds
+        yield report
         while True:
-            time.sleep(max(0.0, due - time.monotonic()))
+            time.sleep(max(0.0, next_run_at - time.monotonic()))
             try:
-                result = self._poll(result, is_paced=is_paced)
+                report = self._run_if_due(report, is_paced=is_paced)
             except JjqError as error:
                 if not (error.retryable or isinstance(error, (CommitConflict, TopicDeleted))):
                     raise
                 _log.warning("the export to %s will try again: %s", self._location.name, error.message)
-                due = time.monotonic() + backoff.next()
+                next_run_at = time.monotonic() + backoff.next()
                 continue
             backoff.reset()
-            rest = _REST * result.seconds if result.action == "rewrite" else 0.0
-            due = time.monotonic() + max(interval_s - result.seconds, rest)
-            yield result
+            rest_s = _REST_FACTOR * report.seconds if report.action == "rewrite" else 0.0
+            next_run_at = time.monotonic() + max(interval_s - report.seconds, rest_s)
+            yield report
 
-    def _poll(self, last: DeltaExport, *, is_paced: bool) -> DeltaExport:
+    def _run_if_due(self, last_report: DeltaExport, *, is_paced: bool) -> DeltaExport:
         """Run the export if it is due. Until then or the next vacuum, this makes no request to the table's bucket."""
         checked_at = time.monotonic()
         topic = self._open_topic()
-        now = position_of(topic.pinned())
-        has_changed = now != self._exported.position or topic.schema != self._exported.schema
+        position = position_of(topic.pinned())
+        has_changed = position != self._last_export.position or topic.schema != self._last_export.schema
         # A redaction or replacement does not wait.
-        must_wait = is_paced and checked_at < self._pacer.resume_at and now.extends(self._exported.position)
+        must_wait = is_paced and checked_at < self._pacer.resume_at and position.extends(self._last_export.position)
         if has_changed and must_wait:
             self._wait_for_space()
         elif has_changed or checked_at >= self._vacuum_at:
             return self.run()
         else:
-            self._exported = self._exported._replace(current_at=checked_at)
-        return self._with_lag(replace(last, action="none", records=0, seconds=0.0), now)
+            self._last_export = self._last_export._replace(current_at=checked_at)
+        return self._with_lag(replace(last_report, action="none", records=0, seconds=0.0), position)
 
     def _wait_for_space(self) -> None:
-        self._note(
+        self._warn_once(
             "updates rewrite much of this table, so the export now waits between them to keep the replaced files "
             f"under {pacing.TABLES} times the table or 1 GiB. For less lag, lower --grace-hours, or set --interval "
             "and allow more space"
@@ -154,7 +155,7 @@ class Exporter:
                     table.configure(retention.properties)
                     self._vacuum(table, retention)
 
-    def _attempt(self, outcome: Outcome, began: float, *, may_repeat: bool) -> DeltaExport | None:
+    def _try_export(self, outcome: Outcome, start_time: float, *, may_repeat: bool) -> DeltaExport | None:
         """Update the table. Returns None if records were removed in place meanwhile, since it may have seen half of that."""
         table = Table.open(self._location)  # first, so that no competing run has saved a later position
         self._check_location(is_new=table is None)
@@ -164,37 +165,47 @@ class Exporter:
         retention = choose_retention(properties, self._grace_hours)
         if table is None:
             table = Table.create(self._location, source.position.origin, source.layout, retention.properties)
-        update = self._update(table, source, retention, outcome)
-        done = source.position
-        now = position_of(self._open_topic().pinned())
-        if may_repeat and now.topic_id == done.topic_id and (not now.extends(done) or now.expired_since(done)):
+        update = self._update_table(table, source, retention, outcome)
+        copy_position = source.position
+        topic_position = position_of(self._open_topic().pinned())
+        if (
+            may_repeat
+            and topic_position.topic_id == copy_position.topic_id
+            and (not topic_position.extends(copy_position) or topic_position.expired_since(copy_position))
+        ):
             return None
         if time.monotonic() >= self._vacuum_at or not retention.file_hours:
             self._vacuum(table, retention)
         if outcome.action != "none":
             maintenance.compact(table, update.writer)
         if source.key and retention.file_hours and outcome.action == "rewrite":
-            kept_s = 3600 * retention.file_hours + _VACUUM_EVERY_S
-            self._pacer.record(time.monotonic(), table.replaced_bytes, table.size(), kept_s)
-        self._exported = _Exported(done, source.topic.schema, read_at)
-        result = DeltaExport(
-            topic=done.name,
+            retained_s = 3600 * retention.file_hours + _VACUUM_EVERY_S
+            self._pacer.record(time.monotonic(), table.replaced_bytes, table.size(), retained_s)
+        self._last_export = _ExportedState(copy_position, source.topic.schema, read_at)
+        report = DeltaExport(
+            topic=copy_position.name,
             location=self._location.name,
             version=table.delta.version(),
             action=outcome.action,
             records=outcome.records,
-            seconds=round(time.monotonic() - began, 3),
+            seconds=round(time.monotonic() - start_time, 3),
             lag_records=0,
             lag_seconds=0.0,
         )
-        return self._with_lag(result, now)
+        return self._with_lag(report, topic_position)
 
-    def _with_lag(self, result: DeltaExport, now: Position) -> DeltaExport:
-        done = self._exported.position
-        if now == done:
-            return replace(result, lag_records=0, lag_seconds=0.0)
-        records = sum(now.ends) - sum(done.ends) if now.extends(done) else now.records
-        return replace(result, lag_records=records, lag_seconds=round(time.monotonic() - self._exported.current_at, 3))
+    def _with_lag(self, report: DeltaExport, topic_position: Position) -> DeltaExport:
+        copy_position = self._last_export.position
+        if topic_position == copy_position:
+            return replace(report, lag_records=0, lag_seconds=0.0)
+        records = (
+            sum(topic_position.ends) - sum(copy_position.ends)
+            if topic_position.extends(copy_position)
+            else topic_position.records
+        )
+        return replace(
+            report, lag_records=records, lag_seconds=round(time.monotonic() - self._last_export.current_at, 3)
+        )
 
     def _check_location(self, *, is_new: bool) -> None:
         """Refuse a new table inside a store, and warn of one that is there already."""
@@ -202,7 +213,7 @@ class Exporter:
             problem = f"is inside the store {store}, where `jjq repair` would quarantine it"
             if is_new:
                 raise InvalidArgument(f"{self._location.name} {problem}; choose a folder outside the store")
-            self._note(f"this table {problem}; move its folder out of the store")
+            self._warn_once(f"this table {problem}; move its folder out of the store")
 
     def _open_source(self, table: Table | None) -> Source:
         """Open the topic. Unless it is overwritten, the table supplies the settings that the caller left out."""
@@ -214,25 +225,25 @@ class Exporter:
             if metadata is None:
                 metadata = [name for name in table.schema.names if name in METADATA_TYPES]
         topic = self._open_topic()
-        return Source(topic.pinned(), topic.name, partition_by, metadata or (), skip=self._skip)
+        return Source(topic.pinned(), topic.name, partition_by, metadata or (), skip=self._skips_loss)
 
-    def _update(self, table: Table, source: Source, retention: Retention, outcome: Outcome) -> Update:
+    def _update_table(self, table: Table, source: Source, retention: Retention, outcome: Outcome) -> Update:
         if self._overwrite:
             update = Update(table, source, outcome, self._progress)
             update.overwrite()
             self._overwrite = False
         else:
-            _check(table, source)
+            _check_updatable(table, source)
             table.configure(retention.properties)
             self._finish_replaced_topics(table, source, outcome)
             update = Update(table, source, outcome, self._progress)
             update.apply_changes()
         # `configure` also chooses the columns that get statistics, and the update may have changed the columns.
         table.configure(retention.properties)
-        for note in retention.notes:
-            self._note(note)
+        for warning in retention.notes:
+            self._warn_once(warning)
         if source.has_omitted_keys and self._metadata is None:
-            self._note(
+            self._warn_once(
                 "the records have keys, which this copy leaves out; --metadata key adds them as the column _key, and "
                 "--metadata none confirms that they are not needed"
             )
@@ -244,20 +255,20 @@ class Exporter:
             try:
                 Update(table, source.of_replaced(topic_id), outcome, self._progress).apply_changes()
             except (TopicDeleted, DataLoss, Forbidden, InvalidArgument) as error:
-                self._note(f"a stream misses the last rows before the topic was replaced: {error.message}")
+                self._warn_once(f"a stream misses the last rows before the topic was replaced: {error.message}")
 
     def _vacuum(self, table: Table, retention: Retention) -> None:
         maintenance.vacuum(table, retention)
         self._vacuum_at = time.monotonic() + _VACUUM_EVERY_S
 
-    def _note(self, message: str) -> None:
+    def _warn_once(self, message: str) -> None:
         """Log a warning, unless this exporter has done so before."""
-        if message not in self._notes:
-            self._notes.add(message)
+        if message not in self._logged_warnings:
+            self._logged_warnings.add(message)
             _log.warning("%s: %s", self._location.name, message)
 
 
-def _checked_metadata(metadata: object) -> list[str]:
+def _check_metadata(metadata: object) -> list[str]:
     names = list_of(metadata, str, "metadata must be a list of names")
     for name in names:
         if name not in METADATA_TYPES:
@@ -265,15 +276,15 @@ def _checked_metadata(metadata: object) -> list[str]:
     return names
 
 
-def _check(table: Table, source: Source) -> None:
+def _check_updatable(table: Table, source: Source) -> None:
     """Raise InvalidArgument unless the table can be updated from this source without an overwrite."""
-    wanted = source.layout.partition
+    column = source.layout.partition
     if table.foreign_change:
         problem = f"was changed by another program ({table.foreign_change})"
     elif table.position.origin != source.position.origin:
         problem = f"is a copy of another topic, or of a deleted one that was also named {source.position.name!r}"
-    elif wanted and (table.partition is None or table.partition.spelling != wanted.spelling):
-        problem = f"is not partitioned by {wanted.spelling!r}"
+    elif column and (table.partition is None or table.partition.spelling != column.spelling):
+        problem = f"is not partitioned by {column.spelling!r}"
     else:
         return
-    raise InvalidArgument(f"the Delta table {table.location.name} {problem}", hint=_OVERWRITE)
+    raise InvalidArgument(f"the Delta table {table.location.name} {problem}", hint=_OVERWRITE_HINT)

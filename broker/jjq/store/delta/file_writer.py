@@ -58,7 +58,7 @@ class FileWriter:
 
     def __init__(self, location: Location, column: str | None, table_bytes: int, *, is_keyed: bool) -> None:
         self._location = location
-        self._column = column
+        self._partition_column = column
         self._table_bytes = table_bytes
         self._is_keyed = is_keyed
         self._written_bytes = 0
@@ -73,28 +73,29 @@ class FileWriter:
 
     def write(self, batches: Iterable[pa.RecordBatch]) -> list[NewFile]:
         """Write any rows. Each chunk of them gives a file for each of its partition values."""
-        if self._column is None:
+        if self._partition_column is None:
             return self.write_partition({}, batches)
         files = []
         values = set()
         with ThreadPoolExecutor(_WRITERS) as pool:
             for chunk in chunks(batches, CHUNK_BYTES):
                 chunk = chunk.combine_chunks()
-                values.update(checked_values(self._column, chunk[self._column]))
+                values.update(checked_values(self._partition_column, chunk[self._partition_column]))
                 if len(values) > _MAX_VALUES:
-                    raise unusable(self._column, f"more than {_MAX_VALUES:,} values")
-                numbered = pa.table({"value": chunk[self._column], "row": pc.arange(0, len(chunk))})
-                groups = numbered.group_by("value", use_threads=False).aggregate([("row", "list")])
-                for written in pool.map(partial(self._write_group, self._column, chunk), groups["row_list"]):
-                    files += written
+                    raise unusable(self._partition_column, f"more than {_MAX_VALUES:,} values")
+                numbered_rows = pa.table({"value": chunk[self._partition_column], "row": pc.arange(0, len(chunk))})
+                groups = numbered_rows.group_by("value", use_threads=False).aggregate([("row", "list")])
+                write_group = partial(self._write_group, self._partition_column, chunk)
+                for group_files in pool.map(write_group, groups["row_list"]):
+                    files += group_files
         return files
 
     def write_partition(self, partition: dict[str, str | None], batches: Iterable[pa.RecordBatch]) -> list[NewFile]:
         """Write rows that all have the same partition value."""
         groups = chunks(batches, min(self.file_bytes, _ROW_GROUP_BYTES))
-        stored = (group.drop_columns(list(partition)) for group in groups)
+        row_groups = (group.drop_columns(list(partition)) for group in groups)
         files = []
-        while file := self._write_file(partition, stored):
+        while file := self._write_file(partition, row_groups):
             files.append(file)
         return files
 
@@ -102,7 +103,7 @@ class FileWriter:
         """Write a file without rows."""
         content = pa.BufferOutputStream()
         _parquet_writer(content, pa.schema(field for field in schema if field.name not in partition)).close()
-        return self._store(partition, content.getvalue(), 0, {})
+        return self._store_file(partition, content.getvalue(), 0, {})
 
     def _write_group(self, column: str, chunk: pa.Table, numbers: pa.ListScalar) -> list[NewFile]:
         rows = chunk.take(numbers.values)
@@ -114,26 +115,26 @@ class FileWriter:
         if group is None:
             return None
         content = pa.BufferOutputStream()
-        bounds = _Bounds()
+        statistics = _MinMaxStatistics()
         rows = 0
         with _parquet_writer(content, group.schema) as writer:
             while group is not None:
                 writer.write_table(group)
-                bounds.add(group)
+                statistics.add(group)
                 rows += len(group)
                 if content.tell() >= self.file_bytes:
                     break
                 group = next(groups, None)
-        return self._store(partition, content.getvalue(), rows, bounds.for_log())
+        return self._store_file(partition, content.getvalue(), rows, statistics.for_log())
 
-    def _store(
-        self, partition: dict[str, str | None], data: pa.Buffer, rows: int, bounds: dict[str, dict[str, Any]]
+    def _store_file(
+        self, partition: dict[str, str | None], data: pa.Buffer, rows: int, statistics: dict[str, dict[str, Any]]
     ) -> NewFile:
         folders = [folder_of(column, value) for column, value in partition.items()]
         path = "/".join([*folders, f"part-00000-{uuid.uuid4()}-c000.zstd.parquet"])
         self._location.write(path, data)
         self._written_bytes += len(data)
-        return NewFile(path, len(data), rows, partition, int(time.time() * 1000), bounds)
+        return NewFile(path, len(data), rows, partition, int(time.time() * 1000), statistics)
 
 
 def _parquet_writer(content: pa.NativeFile, schema: pa.Schema) -> Any:
@@ -145,7 +146,7 @@ def _parquet_writer(content: pa.NativeFile, schema: pa.Schema) -> Any:
     return writer
 
 
-class _Bounds:
+class _MinMaxStatistics:
     """Collects the lowest and highest values of a file's metadata columns."""
 
     def __init__(self) -> None:
@@ -157,45 +158,45 @@ class _Bounds:
                 self._extremes.setdefault(name, []).extend(pc.min_max(rows[name]).values())
 
     def for_log(self) -> dict[str, dict[str, Any]]:
-        lowest = {}
-        highest = {}
+        minimums = {}
+        maximums = {}
         for name, extremes in self._extremes.items():
             with contextlib.suppress(OverflowError, ValueError):  # a time outside the years 1 to 9999 has none
                 values = [value.as_py() for value in extremes]
                 low = min(values)
                 high = max(values)
                 if name == "_timestamp":
-                    low = _in_milliseconds(low)
-                    high = _in_milliseconds(high + timedelta(microseconds=999))
-                lowest[name] = low
-                highest[name] = high
-        return {"minValues": lowest, "maxValues": highest, "nullCount": dict.fromkeys(self._extremes, 0)}
+                    low = _format_timestamp(low)
+                    high = _format_timestamp(high + timedelta(microseconds=999))
+                minimums[name] = low
+                maximums[name] = high
+        return {"minValues": minimums, "maxValues": maximums, "nullCount": dict.fromkeys(self._extremes, 0)}
 
 
-def _in_milliseconds(moment: Any) -> str:
+def _format_timestamp(moment: Any) -> str:
     return f"{moment.replace(tzinfo=None).isoformat(timespec='milliseconds')}Z"
 
 
 def chunks(batches: Iterable[pa.RecordBatch], chunk_bytes: int) -> Iterator[pa.Table]:
     """Join and split batches into tables of about `chunk_bytes`. None of them is empty."""
-    held: list[pa.RecordBatch] = []
-    room = chunk_bytes
+    pending_batches: list[pa.RecordBatch] = []
+    free_bytes = chunk_bytes
     for batch in filter(len, batches):
         row_bytes = max(1, batch.nbytes // len(batch))
         while len(batch):
-            part = batch[: room // row_bytes + 1]
-            batch = batch[len(part) :]
-            held.append(part)
-            room -= len(part) * row_bytes
-            if room <= 0:
-                yield _take_all(held)
-                room = chunk_bytes
-    if held:
-        yield _take_all(held)
+            head = batch[: free_bytes // row_bytes + 1]
+            batch = batch[len(head) :]
+            pending_batches.append(head)
+            free_bytes -= len(head) * row_bytes
+            if free_bytes <= 0:
+                yield _drain_to_table(pending_batches)
+                free_bytes = chunk_bytes
+    if pending_batches:
+        yield _drain_to_table(pending_batches)
 
 
-def _take_all(held: list[pa.RecordBatch]) -> pa.Table:
+def _drain_to_table(batches: list[pa.RecordBatch]) -> pa.Table:
     """Empty the list, so that the caller has the only reference to its rows."""
-    rows = pa.Table.from_batches(held)
-    held.clear()
+    rows = pa.Table.from_batches(batches)
+    batches.clear()
     return rows

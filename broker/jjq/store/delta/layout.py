@@ -47,8 +47,8 @@ class Layout:
     """Chooses the columns of a copy. Raises InvalidArgument if the topic cannot be partitioned as asked."""
 
     def __init__(self, topic: Topic, partition_by: str | None, added_metadata: Collection[str]) -> None:
-        self._user = table_columns(topic, None)
-        self.partition = None if partition_by is None else self._partition_column(partition_by, topic.name)
+        self._user_columns = table_columns(topic, None)
+        self.partition = None if partition_by is None else self._find_partition_column(partition_by, topic.name)
         metadata = {"_partition", "_timestamp", *added_metadata}
         if self.partition is None:  # a correction moves the offsets in Delta partitions that need no rewrite
             metadata.add("_offset")
@@ -56,7 +56,7 @@ class Layout:
             metadata.update(["_key", "_headers"])
         elif not topic.key and topic.config.cleanup_policy != "delete":
             metadata.add("_key")
-        fields = [pa.field(field.name, delta_type(field.type)) for field in self._user]
+        fields = [pa.field(field.name, delta_type(field.type)) for field in self._user_columns]
         if self.partition and self.partition.day_of:
             fields.append(pa.field(self.partition.name, pa.date32(), metadata={DAY_OF: self.partition.day_of}))
         fields += [pa.field(name, delta_type(kind)) for name, kind in METADATA_TYPES.items() if name in metadata]
@@ -69,37 +69,37 @@ class Layout:
         """Return a predicate on the topic that selects at least the rows with these partition values."""
         assert self.partition is not None
         column = "`" + self.partition.source.replace("`", "``") + "`"
-        present = [value for value in values if value is not None]
+        non_null_values = [value for value in values if value is not None]
         conditions = []
-        if present and self.partition.day_of:
-            conditions.append(self._within_days(column, min(present), max(present)))
-        elif present:
-            conditions.append(f"{column} IN ({', '.join(map(_literal, present))})")
+        if non_null_values and self.partition.day_of:
+            conditions.append(self._day_range_condition(column, min(non_null_values), max(non_null_values)))
+        elif non_null_values:
+            conditions.append(f"{column} IN ({', '.join(map(_sql_literal, non_null_values))})")
         if None in values:
             conditions.append(f"{column} IS NULL")
         return " OR ".join(conditions)
 
-    def _within_days(self, column: str, first: date, last: date) -> str:
+    def _day_range_condition(self, column: str, first_day: date, last_day: date) -> str:
         assert self.partition is not None
         midnight = "T00:00:00Z" if self.schema.field(self.partition.source).type.tz else "T00:00:00"
-        condition = f"{column} >= '{first}{midnight}'"
-        if last < date.max:
-            condition += f" AND {column} < '{last + timedelta(days=1)}{midnight}'"
+        condition = f"{column} >= '{first_day}{midnight}'"
+        if last_day < date.max:
+            condition += f" AND {column} < '{last_day + timedelta(days=1)}{midnight}'"
         return condition
 
-    def _partition_column(self, spelling: str, topic: str) -> PartitionColumn:
-        usable: dict[str, PartitionColumn] = {}
-        for field in [*self._user, pa.field("_timestamp", TIMESTAMP)]:
+    def _find_partition_column(self, spelling: str, topic: str) -> PartitionColumn:
+        candidates: dict[str, PartitionColumn] = {}
+        for field in [*self._user_columns, pa.field("_timestamp", TIMESTAMP)]:
             if field.type in (pa.date32(), pa.string()) or pa.types.is_integer(field.type):
-                usable[field.name] = PartitionColumn(field.name)
+                candidates[field.name] = PartitionColumn(field.name)
             elif pa.types.is_timestamp(field.type):
                 day = PartitionColumn(self._unused_name(f"{field.name}_day".lstrip("_.")), field.name)
-                usable.setdefault(day.spelling, day)
-        column = usable.get(spelling) or usable.get(re.sub(r"(?i)^(days?|date)\(", "day(", spelling))
+                candidates.setdefault(day.spelling, day)
+        column = candidates.get(spelling) or candidates.get(re.sub(r"(?i)^(days?|date)\(", "day(", spelling))
         if column is None:
             raise InvalidArgument(
                 f"cannot partition by {spelling!r}, which is neither a date, integer or text column of topic "
-                f"{topic!r} nor the day of a timestamp (available: {', '.join(usable)})"
+                f"{topic!r} nor the day of a timestamp (available: {', '.join(candidates)})"
             )
         if column.name.startswith(("_", ".")):
             raise InvalidArgument(
@@ -109,7 +109,7 @@ class Layout:
         return column
 
     def _unused_name(self, name: str) -> str:
-        while name.lower() in map(str.lower, self._user.names):
+        while name.lower() in map(str.lower, self._user_columns.names):
             name += "_"
         return name
 
@@ -127,7 +127,7 @@ def delta_type(kind: pa.DataType) -> pa.DataType:
     return kind
 
 
-def _literal(value: object) -> str:
+def _sql_literal(value: object) -> str:
     if isinstance(value, int):
         return str(value)
     return "'" + str(value).replace("\\", "\\\\").replace("'", "\\'") + "'"

@@ -26,7 +26,7 @@ _DELETERS = 16
 _WHOLE_READ_BYTES = 1 << 20
 
 
-class _Ranges(io.RawIOBase):
+class _RangeReader(io.RawIOBase):
     """An object in a bucket as a file, of which each read is one request."""
 
     def __init__(self, size: int, fetch: Fetch) -> None:
@@ -55,10 +55,10 @@ class _Ranges(io.RawIOBase):
 class Location:
     """A folder or a bucket's prefix. `uri` and `options` are for `deltalake`."""
 
-    def __init__(self, given: object) -> None:
-        text = os.fspath(given) if isinstance(given, (str, os.PathLike)) else None
+    def __init__(self, path_or_url: object) -> None:
+        text = os.fspath(path_or_url) if isinstance(path_or_url, (str, os.PathLike)) else None
         if not text or not isinstance(text, str):
-            raise InvalidArgument(f"a Delta table needs a folder or a URL, not {short_repr(given)}")
+            raise InvalidArgument(f"a Delta table needs a folder or a URL, not {short_repr(path_or_url)}")
         if ":/" not in text:
             text = os.path.abspath(reject_tilde(text))
         url = object_url.check_url(text)
@@ -70,36 +70,36 @@ class Location:
         check_path(self.folder.resolve().as_posix() if self.folder else unquote(self.uri))
         if self.folder is None:
             with self.errors():
-                self._translate(url)
+                self._translate_url(url)
         elif self.folder.is_file():
             raise InvalidArgument(f"{self.name} is a file, and a Delta table needs a folder; choose another location")
 
-    def _translate(self, url: str) -> None:
+    def _translate_url(self, url: str) -> None:
         """Set `uri` and `options` from the URL of a bucket."""
-        parts = urlsplit(url)
-        given = dict(parse_qsl(parts.query))
-        if parts.scheme == "s3":
-            self.options = _s3_options(parts.netloc, given)
-        elif parts.scheme in ("gs", "gcs"):
-            self.uri = f"gs://{parts.netloc}{parts.path}"
-        elif parts.scheme in ("abfs", "abfss"):
+        url_parts = urlsplit(url)
+        url_options = dict(parse_qsl(url_parts.query))
+        if url_parts.scheme == "s3":
+            self.options = _s3_options(url_parts.netloc, url_options)
+        elif url_parts.scheme in ("gs", "gcs"):
+            self.uri = f"gs://{url_parts.netloc}{url_parts.path}"
+        elif url_parts.scheme in ("abfs", "abfss"):
             names = {"AZURE_STORAGE_KEY": "account_key", "AZURE_STORAGE_SAS_TOKEN": "sas_token"}
             self.options = {
                 name: os.environ[variable].strip() for variable, name in names.items() if os.getenv(variable)
             }
-            if parts.port:  # an emulator, as account@host:port/container/path
-                scheme = "http" if given.pop("enable_tls", "") in ("false", "0") else "https"
-                account, _, host = parts.netloc.rpartition("@")
+            if url_parts.port:  # an emulator, as account@host:port/container/path
+                scheme = "http" if url_options.pop("enable_tls", "") in ("false", "0") else "https"
+                account, _, host = url_parts.netloc.rpartition("@")
                 if os.getenv(_EMULATOR) != f"{scheme}://{host}":  # `deltalake` takes its address only from there
                     raise InvalidArgument(f"for a Delta table in Azure's emulator, set {_EMULATOR}={scheme}://{host}")
-                self.uri = f"az:/{parts.path}"
+                self.uri = f"az:/{url_parts.path}"
                 self.options |= {"account_name": account, "use_emulator": "true"}
-            elif not parts.username:  # account.dfs.core.windows.net/container/path
-                container, _, path = parts.path[1:].partition("/")
-                self.uri = f"abfss://{container}@{parts.netloc}/{path}"
-        if given:
-            raise InvalidArgument(f"a Delta table cannot use the URL option {min(given)}; remove it")
-        if parts.scheme == "s3" and "aws_region" not in self.options:
+            elif not url_parts.username:  # account.dfs.core.windows.net/container/path
+                container, _, path = url_parts.path[1:].partition("/")
+                self.uri = f"abfss://{container}@{url_parts.netloc}/{path}"
+        if url_options:
+            raise InvalidArgument(f"a Delta table cannot use the URL option {min(url_options)}; remove it")
+        if url_parts.scheme == "s3" and "aws_region" not in self.options:
             self.options["aws_region"] = object_url.connect(url)[0].region
 
     @contextlib.contextmanager
@@ -115,9 +115,9 @@ class Location:
                 raise self.changed_settings_error(cause) from error
             if isinstance(error, CommitFailedError) or "already exists" in cause:
                 raise CommitConflict(f"another writer committed to {self.name} first ({cause}); run again") from error
-            kind = StoreError if self.folder else ObjectStoreUnavailable
+            error_class = StoreError if self.folder else ObjectStoreUnavailable
             details = {"operation": "export", "path": self.name, "errno": getattr(error, "errno", None)}
-            raise kind(f"cannot update the Delta table {self.name}: {cause}", **details) from error
+            raise error_class(f"cannot update the Delta table {self.name}: {cause}", **details) from error
 
     def changed_settings_error(self, cause: str) -> InvalidArgument:
         return InvalidArgument(
@@ -148,7 +148,7 @@ class Location:
         size, fetch = self._client.open(in_bucket if is_url else f"{root}/{path}")
         if size <= _WHOLE_READ_BYTES:
             return pa.BufferReader(fetch(0, size))
-        return pa.PythonFile(_Ranges(size, fetch), "r")
+        return pa.PythonFile(_RangeReader(size, fetch), "r")
 
     def entries(self) -> set[str]:
         """The names at the top level."""
@@ -223,28 +223,28 @@ class Location:
 
 
 def _create_file(path: Path, data: bytes) -> None:
-    unfinished = path.with_name(f"{path.name}#{uuid.uuid4().int}")  # named like the temporary files of `deltalake`
+    temp_path = path.with_name(f"{path.name}#{uuid.uuid4().int}")  # named like the temporary files of `deltalake`
     try:
-        unfinished.write_bytes(data)
-        os.link(unfinished, path)
+        temp_path.write_bytes(data)
+        os.link(temp_path, path)
     finally:
-        unfinished.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)
 
 
-def _s3_options(bucket: str, given: dict[str, str]) -> dict[str, str]:
-    """Translate the options of an S3 URL for `deltalake`, and remove the translated ones from `given`."""
+def _s3_options(bucket: str, url_options: dict[str, str]) -> dict[str, str]:
+    """Translate the options of an S3 URL for `deltalake`, and remove the translated ones from `url_options`."""
     names = {"connect_timeout": "connect_timeout", "request_timeout": "timeout"}
-    options = {name: f"{float(given.pop(own)) * 1000:.0f}ms" for own, name in names.items() if own in given}
-    scheme = given.pop("scheme", "https")
-    endpoint = given.pop("endpoint_override", "") or aws.configured_endpoint()
-    is_virtual = given.pop("force_virtual_addressing", "").lower() in ("true", "1")
+    options = {name: f"{float(url_options.pop(key)) * 1000:.0f}ms" for key, name in names.items() if key in url_options}
+    scheme = url_options.pop("scheme", "https")
+    endpoint = url_options.pop("endpoint_override", "") or aws.configured_endpoint()
+    is_virtual = url_options.pop("force_virtual_addressing", "").lower() in ("true", "1")
     options["aws_virtual_hosted_style_request"] = str(is_virtual).lower()
     if endpoint:
-        own_scheme, _, host = endpoint.rpartition("://")
+        endpoint_scheme, _, host = endpoint.rpartition("://")
         if is_virtual:
             host = f"{bucket}.{host}"
-        address = f"{own_scheme or scheme}://{host}"
+        address = f"{endpoint_scheme or scheme}://{host}"
         options |= {"aws_endpoint_url": address, "aws_allow_http": "true", "aws_region": aws.configured_region()}
-    if "region" in given:
-        options["aws_region"] = given.pop("region")
+    if "region" in url_options:
+        options["aws_region"] = url_options.pop("region")
     return options

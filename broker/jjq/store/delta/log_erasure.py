@@ -20,47 +20,49 @@ from jjq.store.delta.location import Location
 from jjq.store.delta.position import SavedState
 from jjq.store.delta.table import Table
 
-_VERSIONED = re.compile(r"\.?(?P<version>\d{20})\.(?P<checkpoint>checkpoint\.)?.*")
+_VERSIONED_FILE = re.compile(r"\.?(?P<version>\d{20})\.(?P<checkpoint>checkpoint\.)?.*")
 
 
 def erase_ended_values(table: Table, before: float) -> bool:
     """Erase the values that ended before a time, and return whether there were any. It is safe to interrupt and repeat."""
-    due = [at for at in table.saved.ended_at if at <= before]
-    if not due:
+    due_times = [end_time for end_time in table.saved.ended_at if end_time <= before]
+    if not due_times:
         return False
     location = table.location
     table.touch()  # the log needs a commit after the last one that goes
-    latest = table.delta.version()
-    versions = [version for version in commit_versions(location.log_entries()) if version < latest]
-    ending = _first_commit_after(location, versions, max(due))
-    actions = read_actions(location, ending)
+    latest_version = table.delta.version()
+    versions = [version for version in commit_versions(location.log_entries()) if version < latest_version]
+    ending_version = _first_commit_after(location, versions, max(due_times))
+    actions = read_actions(location, ending_version)
     removed_ms = [action.get("deletionTimestamp") or 0 for action in actions.get("remove", ())]
-    first_kept = ending + 1 if removed_ms else ending
+    first_version = ending_version + 1 if removed_ms else ending_version
     up_to_ms = max([int(before * 1000), *removed_ms])
-    kept = {_write_checkpoint(location, version, up_to_ms) for version in sorted({first_kept, latest})}
-    obsolete = []
-    for name in sorted(location.log_entries() - kept):
-        if found := _VERSIONED.fullmatch(name):
-            limit = latest if found["checkpoint"] else first_kept
-            if int(found["version"]) < limit:
-                obsolete.append(f"{LOG}/{name}")
-    location.delete(obsolete)
+    checkpoints = {
+        _write_checkpoint(location, version, up_to_ms) for version in sorted({first_version, latest_version})
+    }
+    obsolete_paths = []
+    for name in sorted(location.log_entries() - checkpoints):
+        if match := _VERSIONED_FILE.fullmatch(name):
+            limit = latest_version if match["checkpoint"] else first_version
+            if int(match["version"]) < limit:
+                obsolete_paths.append(f"{LOG}/{name}")
+    location.delete(obsolete_paths)
     table.reload()
-    table.forget_endings(max(due))
+    table.forget_endings(max(due_times))
     return True
 
 
 def _first_commit_after(location: Location, versions: list[int], ended_at: float) -> int:
     """Return the first of these versions that records an ending."""
 
-    def records_it(version: int) -> bool:
-        for earlier in reversed(versions[: versions.index(version) + 1]):  # past the commits of other engines
-            for description in read_actions(location, earlier).get("commitInfo", ()):
-                if saved := SavedState.from_description(description):
-                    return ended_at in saved.ended_at
+    def records_ending(version: int) -> bool:
+        for number in reversed(versions[: versions.index(version) + 1]):  # past the commits of other engines
+            for description in read_actions(location, number).get("commitInfo", ()):
+                if state := SavedState.from_description(description):
+                    return ended_at in state.ended_at
         return False
 
-    return versions[bisect.bisect_left(versions, True, hi=len(versions) - 1, key=records_it)]
+    return versions[bisect.bisect_left(versions, True, hi=len(versions) - 1, key=records_ending)]
 
 
 def _write_checkpoint(location: Location, version: int, up_to_ms: int) -> str:
@@ -70,11 +72,14 @@ def _write_checkpoint(location: Location, version: int, up_to_ms: int) -> str:
     with location.open(f"{LOG}/{name}") as file:
         actions = parquet.ParquetFile(pa.BufferReader(file.read())).read(use_threads=False)
     removed_ms = pc.struct_field(actions["remove"], "deletionTimestamp").fill_null(0)
-    kept = actions.filter(pc.or_(actions["remove"].is_null(), pc.greater(removed_ms, up_to_ms)))
-    if len(kept) < len(actions):  # the table's retention was longer in that version, or is below Delta's minimum
+    retained_actions = actions.filter(pc.or_(actions["remove"].is_null(), pc.greater(removed_ms, up_to_ms)))
+    # Old removals remain if the table's retention was longer in that version, or is below Delta's minimum.
+    if len(retained_actions) < len(actions):
         content = pa.BufferOutputStream()
-        parquet.write_table(kept, content)
+        parquet.write_table(retained_actions, content)
         location.replace(f"{LOG}/{name}", content.getvalue())
         location.delete([f"{LOG}/.{name}.crc", f"{LOG}/._last_checkpoint.crc"])  # Hadoop's checksums
-        location.replace(f"{LOG}/_last_checkpoint", json.dumps({"version": version, "size": len(kept)}).encode())
+        location.replace(
+            f"{LOG}/_last_checkpoint", json.dumps({"version": version, "size": len(retained_actions)}).encode()
+        )
     return name

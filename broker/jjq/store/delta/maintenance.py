@@ -36,22 +36,22 @@ def compact(table: Table, writer: FileWriter) -> None:
     by_value: dict[object, list[DataFile]] = {}
     for file in table.files():
         by_value.setdefault(tuple(file.partition.values()), []).append(file)
-    added = []
-    removed = []
+    added_files = []
+    removed_files = []
     with contextlib.suppress(CommitFailedError, FileNotFoundError):  # another run was faster
         for files in by_value.values():
-            if small := _files_to_merge(files, writer.file_bytes):
-                added += writer.write_partition(partition_of(small[0]), table.rows(table.schema, small))
-                removed += small
-        if removed:
-            table.compact(added, removed)
+            if inputs := _files_to_merge(files, writer.file_bytes):
+                added_files += writer.write_partition(partition_of(inputs[0]), table.rows(table.schema, inputs))
+                removed_files += inputs
+        if removed_files:
+            table.compact(added_files, removed_files)
 
 
 def _files_to_merge(files: list[DataFile], file_bytes: int) -> list[DataFile]:
     for tier in _TIERS:
-        small = [file for file in files if file.size < min(tier.target_bytes, file_bytes) // 2]
-        if len(small) >= tier.files:
-            return small
+        small_files = [file for file in files if file.size < min(tier.target_bytes, file_bytes) // 2]
+        if len(small_files) >= tier.files:
+            return small_files
     return []
 
 
@@ -61,22 +61,22 @@ def vacuum(table: Table, retention: Retention) -> None:
     `deltalake` only lists the files. Its own vacuum would add two versions, and delete files that are not the table's.
     """
     hours = retention.file_hours
-    log_kept_from = _hours_ago(max(hours, retention.log_hours))  # first, so that the log forgets only deleted files
+    log_cutoff = _hours_ago(max(hours, retention.log_hours))  # first, so that the log forgets only deleted files
 
-    def listed(hours: int, *, full: bool) -> set[str]:
+    def list_expired(hours: int, *, full: bool) -> set[str]:
         return set(table.delta.vacuum(hours, dry_run=True, enforce_retention_duration=False, full=full))
 
-    unused = listed(hours, full=True)
-    replaced = listed(hours, full=False)  # from the log, so also those that another engine has deleted
-    orphans = unused - replaced
+    unused_paths = list_expired(hours, full=True)
+    replaced_paths = list_expired(hours, full=False)  # from the log, so also those that another engine has deleted
+    orphans = unused_paths - replaced_paths
     if orphans and hours < _ORPHAN_HOURS:
-        orphans &= listed(_ORPHAN_HOURS, full=True)
+        orphans &= list_expired(_ORPHAN_HOURS, full=True)
     orphans.update(table.location.unfinished(_hours_ago(max(hours, _ORPHAN_HOURS))))
     orphans = {path for path in orphans if _DATA_FILE.fullmatch(path) or _UNFINISHED_COMMIT.fullmatch(path)}
     if orphans:
         table.touch()  # a slow run can then no longer commit these files
-    table.location.delete(sorted((replaced & unused) | orphans))
-    has_erased = erase_ended_values(table, log_kept_from)
+    table.location.delete(sorted((replaced_paths & unused_paths) | orphans))
+    has_erased = erase_ended_values(table, log_cutoff)
     changed_before = math.inf if has_erased else _hours_ago(_ORPHAN_HOURS)
     table.location.remove_empty_partitions(changed_before)
     if table.saved.version == table.delta.version():  # otherwise the commit with the position could go

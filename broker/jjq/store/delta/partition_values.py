@@ -19,28 +19,28 @@ _NAME_BYTES = 255  # the limit of most file systems, and of MinIO
 def folder_of(column: str, value: str | None) -> str:
     """Name a value's folder. Polars takes the value from it, so it is never cut. In a long value, only ASCII is escaped."""
     # Polars does not decode the column's name, so only the characters that would break a path are escaped.
-    name = re.sub(r"[\x00-\x1f/\\%=:#?]", _escaped, column)
+    name = re.sub(r"[\x00-\x1f/\\%=:#?]", _escape_match, column)
     if value is None:
         return f"{name}={_NULL_FOLDER}"
     if len(quote(f"{column}={value}", safe="").replace("~", "%7E")) > _NAME_BYTES:
-        return f"{name}=" + re.sub(r"[\x00-\x9f]+", _escaped, value)
+        return f"{name}=" + re.sub(r"[\x00-\x9f]+", _escape_match, value)
     return f"{name}={quote(value, safe='')}"
 
 
 def checked_values(column: str, values: pa.Array) -> list[Any]:
     """Return the distinct values. Raises InvalidArgument if one cannot be a partition value."""
     try:
-        distinct: list[Any] = values.unique().to_pylist()
+        distinct_values: list[Any] = values.unique().to_pylist()
     except (OverflowError, ValueError):
         raise unusable(column, "a date outside the years 1 to 9999") from None
-    for value in distinct:
+    for value in distinct_values:
         if value in ("", _NULL_FOLDER):
             raise unusable(column, f"the value {value!r}, which Delta Lake would read as null")
         if isinstance(value, str) and len(folder_of(column, value).encode()) > _NAME_BYTES:
             raise unusable(
                 column, f"the value {short_repr(value)}, whose folder's name would exceed {_NAME_BYTES} bytes"
             )
-    return distinct
+    return distinct_values
 
 
 def as_text(value: pa.Scalar) -> str | None:
@@ -54,12 +54,12 @@ def partition_of(file: DataFile) -> dict[str, str | None]:
     return {column: as_text(value) for column, value in file.partition.items()}
 
 
-def unusable(column: str, what: str) -> InvalidArgument:
+def unusable(column: str, problem: str) -> InvalidArgument:
     return InvalidArgument(
-        f"the partition column {column!r} has {what}; correct the rows, or overwrite the Delta table with another "
+        f"the partition column {column!r} has {problem}; correct the rows, or overwrite the Delta table with another "
         "partition column or without one"
     )
 
 
-def _escaped(found: re.Match[str]) -> str:
-    return quote(found[0], safe="")
+def _escape_match(match: re.Match[str]) -> str:
+    return quote(match[0], safe="")

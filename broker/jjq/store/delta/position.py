@@ -50,7 +50,7 @@ class Position(NamedTuple):
     def expired_since(self, earlier: Position) -> dict[int, int]:
         """The new start of each partition that has lost some of the records of `earlier`."""
         bounds = enumerate(zip(self.starts, earlier.starts, earlier.ends, strict=False))
-        return {partition: start for partition, (start, first, end) in bounds if first < min(start, end)}
+        return {partition: start for partition, (start, old_start, end) in bounds if old_start < min(start, end)}
 
     def read_point(self, name: str) -> ReadPoint:
         return ReadPoint(self.topic_id, name, tuple(zip(self.ends, self.lineages, strict=True)), self.emptied_at)
@@ -74,11 +74,11 @@ class SavedState(NamedTuple):
         """Return the state, or None for the commit of another engine."""
         if _STATE_KEY not in description:
             return None
-        stored = json.loads(description[_STATE_KEY])
-        position = Position(**{name: stored[name] for name in Position._fields if name in stored})
-        return cls(position, stored["version"], stored.get("ended_at", ()), stored.get("exact_removals", False))
+        document = json.loads(description[_STATE_KEY])
+        position = Position(**{name: document[name] for name in Position._fields if name in document})
+        return cls(position, document["version"], document.get("ended_at", ()), document.get("exact_removals", False))
 
     def description(self) -> dict[str, str]:
-        stored = {"version": self.version, "ended_at": self.ended_at, **self.position._asdict()}
-        stored["exact_removals"] = self.exact_removals
-        return {_STATE_KEY: json.dumps(stored)}
+        document = {"version": self.version, "ended_at": self.ended_at, **self.position._asdict()}
+        document["exact_removals"] = self.exact_removals
+        return {_STATE_KEY: json.dumps(document)}

@@ -33,13 +33,13 @@ class Retention(NamedTuple):
     notes: list[str]
 
 
-def choose_retention(current: Mapping[str, str], grace_hours: int | None) -> Retention:
+def choose_retention(old_properties: Mapping[str, str], grace_hours: int | None) -> Retention:
     """Combine a table's properties with the grace period that the caller gave, if any."""
-    saved_grace = int(current.get(GRACE_PROPERTY, _DEFAULT_GRACE_HOURS))
+    saved_grace = int(old_properties.get(GRACE_PROPERTY, _DEFAULT_GRACE_HOURS))
     grace = saved_grace if grace_hours is None else grace_hours
-    custom = _custom_values(current, saved_grace)
-    longer = {name: text for name, text in custom.items() if _hours(name, text) > grace}
-    hours = {name: _hours(name, text) for name, text in longer.items()}
+    user_values = _custom_values(old_properties, saved_grace)
+    longer_values = {name: text for name, text in user_values.items() if _parse_hours(name, text) > grace}
+    hours = {name: _parse_hours(name, text) for name, text in longer_values.items()}
     file_hours = max([grace, *hours.values()]) if grace_hours is None else grace
     log_hours = hours.get(LOG_PROPERTY, grace)
     properties = {
@@ -49,21 +49,21 @@ def choose_retention(current: Mapping[str, str], grace_hours: int | None) -> Ret
         LOG_PROPERTY: interval(grace),
         FILES_PROPERTY: interval(max(1, file_hours)),
     }
-    if FILES_PROPERTY in longer:
+    if FILES_PROPERTY in longer_values:
         file_hours = min(file_hours, hours[FILES_PROPERTY])
-    elif file_hours != grace or _EXTENDED_PROPERTY in current:
+    elif file_hours != grace or _EXTENDED_PROPERTY in old_properties:
         properties[_EXTENDED_PROPERTY] = str(file_hours)
-    for name, text in longer.items():
+    for name, text in longer_values.items():
         is_portable = re.fullmatch(r"interval \d+ [a-z]+", text)  # `deltalake` ignores Spark's other forms
         properties[name] = text if is_portable else interval(hours[name])
     notes = [
         f"{name} was {text!r}, and now follows the grace period of {grace:,} h; --grace-hours changes that"
-        for name, text in custom.items()
-        if name not in longer
+        for name, text in user_values.items()
+        if name not in longer_values
     ]
-    if longer:
+    if longer_values:
         notes.append(
-            f"because of {' and '.join(longer)}, deleted and redacted values stay in replaced files for "
+            f"because of {' and '.join(longer_values)}, deleted and redacted values stay in replaced files for "
             f"{file_hours:,} h, and removed partition values in the log for {max(log_hours, file_hours):,} h. A stream "
             f"can be {min(log_hours, file_hours):,} h behind. --grace-hours sets the time for the files"
         )
@@ -74,20 +74,20 @@ def interval(hours: int) -> str:
     return f"interval {hours} hours"
 
 
-def _custom_values(current: Mapping[str, str], grace: int) -> dict[str, str]:
+def _custom_values(properties: Mapping[str, str], grace: int) -> dict[str, str]:
     """Return the retention properties that jjq did not write. An interrupted cleanup by 0.12.0 can leave 0 hours."""
-    own_hours = {
+    jjq_hours = {
         LOG_PROPERTY: [0, grace],
-        FILES_PROPERTY: [0, max(1, grace), int(current.get(_EXTENDED_PROPERTY, 0))],
+        FILES_PROPERTY: [0, max(1, grace), int(properties.get(_EXTENDED_PROPERTY, 0))],
     }
     return {
-        name: current[name]
-        for name, hours in own_hours.items()
-        if name in current and current[name] not in map(interval, hours)
+        name: properties[name]
+        for name, hours in jjq_hours.items()
+        if name in properties and properties[name] not in map(interval, hours)
     }
 
 
-def _hours(name: str, text: str) -> int:
+def _parse_hours(name: str, text: str) -> int:
     if not re.fullmatch(rf"\s*(interval\s+)?({_TERM}\s*)+", text.lower()):
         raise InvalidArgument(f"the Delta table's {name} is {text!r}; set it to a value such as 'interval 30 days'")
     seconds = sum(float(number) * _SECONDS[unit] for number, unit in re.findall(_TERM, text.lower()))

@@ -60,17 +60,17 @@ class Source:
         self._omits_keys = not self.key and "_key" not in self.schema.names
         self._partition_by = partition_by
         self._metadata = metadata
-        self._skip = skip
+        self._skips_loss = skip
 
     def of_replaced(self, topic_id: str) -> Source:
         """Return the source for a topic that this one has replaced. Raises TopicDeleted."""
-        replaced = self.topic.pinned(topic_id)
-        return Source(replaced, self.position.name, self._partition_by, self._metadata, skip=self._skip)
+        old_topic = self.topic.pinned(topic_id)
+        return Source(old_topic, self.position.name, self._partition_by, self._metadata, skip=self._skips_loss)
 
     def rows(self, schema: pa.Schema, excluded: Ranges) -> Batches:
         """Yield some columns of the table, without the records at some offsets."""
-        for records in self._scan(schema):
-            yield self.convert(_outside(records, excluded), schema)
+        for records in self._scan_topic(schema):
+            yield self.convert(_exclude_ranges(records, excluded), schema)
 
     def rows_with(self, values: Collection[Any], excluded: Ranges) -> Batches:
         """Yield the rows that have these partition values, without the records at some offsets."""
@@ -79,26 +79,26 @@ class Source:
             return
         filter_omits_base = self.has_base and not self.key
         where = None if filter_omits_base else self.layout.condition(values)
-        for records in self._scan(self.schema, where=where):
-            rows = self.convert(_outside(records, excluded), self.schema)
+        for records in self._scan_topic(self.schema, where=where):
+            rows = self.convert(_exclude_ranges(records, excluded), self.schema)
             column = rows[self.layout.partition.name]
             yield rows.filter(pc.is_in(column, pa.array(values, column.type)))
 
     def rows_within(self, schema: pa.Schema, ranges: Ranges) -> Batches:
         """Yield the records at some offsets of a topic without a key."""
-        starts = {partition: own[0].start for partition, own in ranges.items()}
-        reaches_base = any(start < self.position.starts[partition] for partition, start in starts.items())
-        scan_start = "earliest" if reaches_base else starts
-        for records in self._scan(schema, start=scan_start, partitions=list(ranges)):
+        start_offsets = {partition: offsets[0].start for partition, offsets in ranges.items()}
+        reaches_base = any(start < self.position.starts[partition] for partition, start in start_offsets.items())
+        scan_start = "earliest" if reaches_base else start_offsets
+        for records in self._scan_topic(schema, start=scan_start, partitions=list(ranges)):
             yield self.convert(records.filter(_is_within(records, ranges)), schema)
 
-    def changes(self, schema: pa.Schema, saved: Position) -> Batches:
-        """Yield the change feed from `saved` to the current position, for each partition of the latter.
+    def changes(self, schema: pa.Schema, saved_position: Position) -> Batches:
+        """Yield the change feed from `saved_position` to the current position, for each partition of the latter.
 
         The batches have the stored columns and metadata from which the copy's `schema` is built.
         Raises DataLoss if the changes are no longer available.
         """
-        start = saved.read_point(self.topic.name)
+        start = saved_position.read_point(self.topic.name)
         end = self.position.read_point(self.topic.name)
         columns = self._stored_columns(schema)
         with self.topic.change_feed(start, end, columns, self._stored_metadata(schema), list(end.ends)) as feed:
@@ -118,7 +118,7 @@ class Source:
                 columns.append(records[field.name].cast(field.type))
         return pa.record_batch(columns, schema.names)
 
-    def _scan(
+    def _scan_topic(
         self,
         schema: pa.Schema,
         *,
@@ -126,7 +126,7 @@ class Source:
         partitions: list[int] | None = None,
         where: str | None = None,
     ) -> Batches:
-        ends = dict(enumerate(zip(self.position.ends, self.position.lineages, strict=True)))
+        end_positions = dict(enumerate(zip(self.position.ends, self.position.lineages, strict=True)))
         metadata = self._stored_metadata(schema)
         if self._omits_keys:
             metadata.append("_key")
@@ -135,12 +135,12 @@ class Source:
             start,
             columns=self._stored_columns(schema),
             metadata=metadata,
-            partitions=partitions or list(ends),
+            partitions=partitions or list(end_positions),
             where=where,
             current=bool(self.key),
             with_base=not self.key,
-            skip=self._skip,
-            ends=ends,
+            skip=self._skips_loss,
+            ends=end_positions,
         )
         _, reader = open_scan(scan)
         with reader:
@@ -161,22 +161,22 @@ class Source:
     def _stored_metadata(self, schema: pa.Schema) -> list[str]:
         return [name for name in self._stored_names(schema) if name in METADATA_TYPES]
 
-    def _check_types(self, found: pa.Schema) -> None:
-        types = {field.name: field.type for field in found}
+    def _check_types(self, read_schema: pa.Schema) -> None:
+        types = {field.name: field.type for field in read_schema}
         if any(field.name in types and delta_type(types[field.name]) != field.type for field in self.schema):
             raise CommitConflict(f"the columns of topic {self.position.name!r} changed during the export; run again")
 
 
-def _outside(records: pa.RecordBatch, ranges: Ranges) -> pa.RecordBatch:
+def _exclude_ranges(records: pa.RecordBatch, ranges: Ranges) -> pa.RecordBatch:
     return records.filter(pc.invert(_is_within(records, ranges))) if ranges else records
 
 
 def _is_within(records: pa.RecordBatch, ranges: Ranges) -> pa.Array:
     offsets = records["_offset"]
-    found = pa.repeat(False, len(records))
+    mask = pa.repeat(False, len(records))
     for partition in records["_partition"].unique().to_pylist():
-        is_own = pc.equal(records["_partition"], partition)
-        for span in ranges.get(partition, ()):
-            is_in_span = pc.and_(pc.greater_equal(offsets, span.start), pc.less(offsets, span.stop))
-            found = pc.or_(found, pc.and_(is_own, is_in_span))
-    return found
+        is_in_partition = pc.equal(records["_partition"], partition)
+        for offset_range in ranges.get(partition, ()):
+            is_in_range = pc.and_(pc.greater_equal(offsets, offset_range.start), pc.less(offsets, offset_range.stop))
+            mask = pc.or_(mask, pc.and_(is_in_partition, is_in_range))
+    return mask

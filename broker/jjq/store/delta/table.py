@@ -58,9 +58,9 @@ class Table:
         self._files: list[DataFile] | None = None
         self._read_history()
         if self.foreign_change:  # the history is unreliable if another run commits or cleans the log meanwhile
-            loaded = delta.version()
+            loaded_version = delta.version()
             delta.update_incremental()
-            if delta.version() != loaded:
+            if delta.version() != loaded_version:
                 raise CommitConflict(f"another writer is committing to {location.name}; run again")
         if not self.saved.exact_removals and has_foreign_spelling(self.files()):
             self.saved = self.saved._replace(position=self.position.outdated())
@@ -77,10 +77,10 @@ class Table:
             with contextlib.suppress(TableNotFoundError):  # a run was killed before its first commit
                 delta = DeltaTable(location.uri, storage_options=location.options)
                 if GRACE_PROPERTY not in delta.metadata().configuration:
-                    raise _occupied(location, "a Delta table that jjq did not export")
+                    raise _occupied_error(location, "a Delta table that jjq did not export")
                 return cls(location, delta)
-        if others := entries - {LOG}:
-            raise _occupied(location, f"other files, such as {min(others)!r}")
+        if other_names := entries - {LOG}:
+            raise _occupied_error(location, f"other files, such as {min(other_names)!r}")
         return None
 
     @classmethod
@@ -136,29 +136,31 @@ class Table:
 
     def configure(self, properties: Mapping[str, str]) -> None:
         """Commit these properties if they differ."""
-        wanted = _with_statistics(properties, self.schema)
-        if not wanted.items() <= self.properties.items():
-            self._commit(self.position, partial(self.delta.alter.set_table_properties, wanted, False))
+        new_properties = _with_statistics(properties, self.schema)
+        if not new_properties.items() <= self.properties.items():
+            self._commit(self.position, partial(self.delta.alter.set_table_properties, new_properties, False))
 
     def add_columns(self, schema: pa.Schema) -> bool:
         """Add the missing columns and nested fields. Returns False instead if the files must be written again."""
-        old = column_types(self.schema)
-        new = column_types(schema)
-        if not all(name in new and only_adds_fields(old[name], new[name]) for name in old):
+        old_types = column_types(self.schema)
+        new_types = column_types(schema)
+        if not all(name in new_types and only_adds_fields(old_types[name], new_types[name]) for name in old_types):
             return False
-        added = [field for field in Schema.from_arrow(schema).fields if old.get(field.name) != new[field.name]]
-        if any(field.name in METADATA_TYPES for field in added):  # earlier rows may have this metadata
+        new_fields = [
+            field for field in Schema.from_arrow(schema).fields if old_types.get(field.name) != new_types[field.name]
+        ]
+        if any(field.name in METADATA_TYPES for field in new_fields):  # earlier rows may have this metadata
             return False
-        if added:
+        if new_fields:
             self._require_no_mapping()
-            self._commit(self.position, partial(self.delta.alter.add_columns, added))
+            self._commit(self.position, partial(self.delta.alter.add_columns, new_fields))
         return True
 
     def append(self, position: Position, added: Sequence[NewFile]) -> None:
         self._commit_files(position, added, [], data_change=True)
 
     def replace(self, position: Position, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
-        self._note_ended_values(added, removed)
+        self._record_ended_values(added, removed)
         self._commit_files(position, added, removed, data_change=True)
 
     def compact(self, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
@@ -177,7 +179,7 @@ class Table:
             add_feature = partial(self.delta.alter.add_feature, TableFeatures.TimestampWithoutTimezone, True)
             self._commit(self.position.outdated(), add_feature)
         self.replaced_bytes += self.size()
-        self._note_ended_values(added, self.files())
+        self._record_ended_values(added, self.files())
         names = _partition_names(layout)
         if names != self.delta.metadata().partition_columns:  # a commit of files cannot change them
             if has_foreign_spelling(self.files()):
@@ -202,14 +204,14 @@ class Table:
 
     def forget_endings(self, up_to: float) -> None:
         """Record that the log no longer names the partition values that ended up to a time."""
-        self.saved = self.saved._replace(ended_at=[at for at in self.saved.ended_at if at > up_to])
+        self.saved = self.saved._replace(ended_at=[moment for moment in self.saved.ended_at if moment > up_to])
         self.touch()
 
     def _read_history(self) -> None:
         for version, description in zip(itertools.count(self.delta.version(), -1), self.delta.history(), strict=False):
-            if saved := SavedState.from_description(description):
-                self.saved = saved
-                if saved.version != version:  # the history omits such commits
+            if state := SavedState.from_description(description):
+                self.saved = state
+                if state.version != version:  # the history omits such commits
                     self.foreign_change = self.foreign_change or "a commit has no description"
                 return
             operation = description.get("operation")
@@ -224,13 +226,13 @@ class Table:
                 "write changed columns to such a table; export to an empty location"
             )
 
-    def _note_ended_values(self, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
+    def _record_ended_values(self, added: Sequence[NewFile], removed: Sequence[DataFile]) -> None:
         """Save the time in the next commit, if a partition value loses its last row or may have lost it."""
         if self.partition is None:
             return
-        remaining = {tuple(partition_of(file).items()) for file in set(self.files()) - set(removed)}
-        remaining.update(tuple(file.partition.items()) for file in added)
-        if self.foreign_change or any(tuple(partition_of(file).items()) not in remaining for file in removed):
+        live_values = {tuple(partition_of(file).items()) for file in set(self.files()) - set(removed)}
+        live_values.update(tuple(file.partition.items()) for file in added)
+        if self.foreign_change or any(tuple(partition_of(file).items()) not in live_values for file in removed):
             self.saved = self.saved._replace(ended_at=[*self.saved.ended_at[:_MAX_ENDINGS], time.time()])
 
     def _commit_files(
@@ -250,17 +252,17 @@ class Table:
     def _commit(self, position: Position, operation: Callable[..., object]) -> None:
         state = self._next_state(position)
         operation(**_commit_options(state))
-        self._advance(state)
+        self._advance_to(state)
 
     def _commit_directly(self, position: Position, actions: Sequence[Action]) -> None:
         state = self._next_state(position)
         write_commit(self.location, self.delta, state, actions)
-        self._advance(state)
+        self._advance_to(state)
 
     def _next_state(self, position: Position) -> SavedState:
         return SavedState(position, self.delta.version() + 1, self.saved.ended_at)
 
-    def _advance(self, state: SavedState) -> None:
+    def _advance_to(self, state: SavedState) -> None:
         if self.delta.version() != state.version:  # a commit of files does not advance it
             self.delta.load_as_version(state.version)
         self.saved = state
@@ -271,7 +273,7 @@ def _partition_names(layout: Layout) -> list[str]:
     return [layout.partition.name] if layout.partition else []
 
 
-def _occupied(location: Location, content: str) -> InvalidArgument:
+def _occupied_error(location: Location, content: str) -> InvalidArgument:
     return InvalidArgument(f"{location.name} holds {content}; choose an empty location")
 
 
@@ -284,5 +286,5 @@ def _commit_options(state: SavedState) -> dict[str, Any]:
 
 def _with_statistics(properties: Mapping[str, str], schema: pa.Schema) -> dict[str, str]:
     """Add the columns that have statistics. Spark refuses to write to a table that names a missing one."""
-    present = [name for name in schema.names if name in WITH_STATISTICS]
-    return {**properties, "delta.dataSkippingStatsColumns": ",".join(present)}
+    names = [name for name in schema.names if name in WITH_STATISTICS]
+    return {**properties, "delta.dataSkippingStatsColumns": ",".join(names)}

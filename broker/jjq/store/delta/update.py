@@ -55,49 +55,51 @@ class Update:
         self._source = source
         self._outcome = outcome
         self._progress = progress
-        self._saved = table.position
-        self._now = source.position
+        self._old_position = table.position
+        self._new_position = source.position
         self._column = source.layout.partition.name if source.layout.partition else None
         self.writer = FileWriter(table.location, self._column, table.size(), is_keyed=bool(source.key))
         warn_of_missed_rows(table, source)
-        self._appended = appended_ranges(table, source)
+        self._appended_ranges = appended_ranges(table, source)
         # If the run ends before the append, the next one must find the same records again.
-        self._after_rewrite = self._saved.outdated() if self._appended else self._now
+        self._after_rewrite = self._old_position.outdated() if self._appended_ranges else self._new_position
 
     def apply_changes(self) -> None:
-        if not self._keeps_files():
+        if not self._try_add_columns():
             self._rewrite_all()
-        elif not self._now.extends(self._saved):
+        elif not self._new_position.extends(self._old_position):
             self._reconcile()
         elif self._source.key:
             self._apply_feed()
-        elif self._source.has_base and self._now.starts != self._saved.starts:  # a base keeps some of the records
-            self._reconcile()
-        elif self._now.expired_since(self._saved):
-            self._expire()
-        self._append()
+        elif self._source.has_base and self._new_position.starts != self._old_position.starts:
+            self._reconcile()  # a base keeps some of the records
+        elif self._new_position.expired_since(self._old_position):
+            self._remove_expired_rows()
+        self._append_new_records()
 
     def overwrite(self) -> None:
         self._rewrite_all()
-        self._append()
+        self._append_new_records()
 
-    def _keeps_files(self) -> bool:
+    def _try_add_columns(self) -> bool:
         """Add any new columns to the table, and return whether its files still fit them."""
-        if not self._saved.topic_id or self._table.partition != self._source.layout.partition:
+        if not self._old_position.topic_id or self._table.partition != self._source.layout.partition:
             return False
-        if "_topic" in self._source.schema.names and self._saved.name != self._now.name:
+        if "_topic" in self._source.schema.names and self._old_position.name != self._new_position.name:
             return False
         return self._table.add_columns(self._source.schema)
 
-    def _append(self) -> None:
-        if self._appended:
-            total = sum(len(span) for spans in self._appended.values() for span in spans)
-            files = self._write(self._source.rows_within(self._source.schema, self._appended), total)
-            self._table.append(self._now, files)
+    def _append_new_records(self) -> None:
+        if self._appended_ranges:
+            total = sum(len(offsets) for ranges in self._appended_ranges.values() for offsets in ranges)
+            files = self._write_files(self._source.rows_within(self._source.schema, self._appended_ranges), total)
+            self._table.append(self._new_position, files)
             self._outcome.count_append(files)
 
     def _rewrite_all(self) -> None:
-        files = self._write(self._source.rows(self._source.schema, self._appended), self._now.records)
+        files = self._write_files(
+            self._source.rows(self._source.schema, self._appended_ranges), self._new_position.records
+        )
         if files and not self._table.files():
             self._hide_returned_rows(files)
         self._table.overwrite(self._after_rewrite, files, self._source.layout)
@@ -109,40 +111,44 @@ class Update:
         else:
             self._rewrite_differing_values(self._column, self._source.schema, self._after_rewrite)
 
-    def _rewrite_differing_values(self, column: str, compared: pa.Schema, position: Position) -> None:
+    def _rewrite_differing_values(self, column: str, schema: pa.Schema, position: Position) -> None:
         old_files = self._table.files()
-        copied = self._reported(self._table.rows(compared, old_files), self._saved.records, "reading the copy")
-        current = self._reported(self._source.rows(compared, self._appended), self._now.records, "comparing")
-        values = differing_values(column, copied, current)
+        copy_rows = self._with_progress(
+            self._table.rows(schema, old_files), self._old_position.records, "reading the copy"
+        )
+        topic_rows = self._with_progress(
+            self._source.rows(schema, self._appended_ranges), self._new_position.records, "comparing"
+        )
+        values = differing_values(column, copy_rows, topic_rows)
         values.update(file.partition[column].as_py() for file in old_files if file.rows == 0)  # of a killed run
-        files = self._write(self._source.rows_with(values, self._appended), self._now.records)
-        removed = [file for file in old_files if file.partition[column].as_py() in values]
-        if files and not removed:
-            removed = self._hide_returned_rows(files)
-        self._table.replace(position, files, removed)
+        files = self._write_files(self._source.rows_with(values, self._appended_ranges), self._new_position.records)
+        stale_files = [file for file in old_files if file.partition[column].as_py() in values]
+        if files and not stale_files:
+            stale_files = self._hide_returned_rows(files)
+        self._table.replace(position, files, stale_files)
         self._outcome.count_rewrite(files)
 
-    def _hide_returned_rows(self, added: Sequence[NewFile]) -> list[DataFile]:
+    def _hide_returned_rows(self, new_files: Sequence[NewFile]) -> list[DataFile]:
         """Commit and return an empty file, if rows may have returned. Streams skip the rewrite that removes it."""
         if self._table.foreign_change or self._table.partition != self._source.layout.partition:
             return []
-        if not may_have_returned_rows(self._saved, self._source):
+        if not may_have_returned_rows(self._old_position, self._source):
             return []
-        empty = self.writer.write_empty(added[0].partition, self._table.schema)
-        self._table.append(self._saved.outdated(), [empty])
-        return [file for file in self._table.files() if file.path == empty.path]
+        empty_file = self.writer.write_empty(new_files[0].partition, self._table.schema)
+        self._table.append(self._old_position.outdated(), [empty_file])
+        return [file for file in self._table.files() if file.path == empty_file.path]
 
-    def _expire(self) -> None:
-        position = self._saved._replace(starts=self._now.starts[: len(self._saved.starts)])
+    def _remove_expired_rows(self) -> None:
+        position = self._old_position._replace(starts=self._new_position.starts[: len(self._old_position.starts)])
         if self._column is not None:
             self._rewrite_differing_values(self._column, self._source.layout.select([self._column]), position)
             return
-        starts = pa.array(self._now.starts, pa.int64())
+        start_offsets = pa.array(self._new_position.starts, pa.int64())
 
         def is_expired(rows: pa.RecordBatch) -> pa.Array:
-            return pc.less(rows["_offset"], starts.take(rows["_partition"]))
+            return pc.less(rows["_offset"], start_offsets.take(rows["_partition"]))
 
-        moved_starts = self._now.expired_since(self._saved)
+        moved_starts = self._new_position.expired_since(self._old_position)
         candidates = [file for file in self._table.files() if _may_start_before(file, moved_starts)]
         columns = self._source.layout.select(["_partition", "_offset"])
         matches = find_matches(self._table, candidates, columns, is_expired)
@@ -150,19 +156,22 @@ class Update:
         self._outcome.action = "rewrite"
 
     def _apply_feed(self) -> None:
-        if self._now.starts == self._saved.starts and self._now.ends == self._saved.ends:
+        if (
+            self._new_position.starts == self._old_position.starts
+            and self._new_position.ends == self._old_position.ends
+        ):
             return
-        changes = ChangedKeys.read(self._source, self._saved)
+        changes = ChangedKeys.read(self._source, self._old_position)
         if changes is None:
             self._reconcile()
-        elif self._now.ends != self._saved.ends:
-            self._merge(changes)
+        elif self._new_position.ends != self._old_position.ends:
+            self._merge_changed_keys(changes)
 
-    def _merge(self, changes: ChangedKeys) -> None:
+    def _merge_changed_keys(self, changes: ChangedKeys) -> None:
         """Apply changed keys. Their rows get new files, so that the next change of such a key rewrites little."""
-        files = self._write(changes.new_rows(), sum(self._now.ends) - sum(self._saved.ends))
+        files = self._write_files(changes.new_rows(), sum(self._new_position.ends) - sum(self._old_position.ends))
         if not changes.stale_rows:
-            self._table.append(self._now, files)
+            self._table.append(self._new_position, files)
             self._outcome.count_append(files)
             return
         newest_first = [file for file in reversed(self._table.files()) if changes.may_be_in(file)]
@@ -175,29 +184,29 @@ class Update:
             self._reconcile()
             return
         files += self._write_other_rows(matches)
-        self._table.replace(self._now, files, list(matches))
+        self._table.replace(self._new_position, files, list(matches))
         self._outcome.count_rewrite(files)
 
     def _write_other_rows(self, matches: Matches) -> list[NewFile]:
         total = sum(mask.false_count for mask in matches.values())
-        return self._write(read_other_rows(self._table, self._source.schema, matches), total)
+        return self._write_files(read_other_rows(self._table, self._source.schema, matches), total)
 
-    def _write(self, batches: Iterable[pa.RecordBatch], total: int) -> list[NewFile]:
-        return self.writer.write(self._reported(batches, total, "writing"))
+    def _write_files(self, batches: Iterable[pa.RecordBatch], total: int) -> list[NewFile]:
+        return self.writer.write(self._with_progress(batches, total, "writing"))
 
-    def _reported(self, batches: Iterable[pa.RecordBatch], total: int, step: str) -> Batches:
-        done = 0
+    def _with_progress(self, batches: Iterable[pa.RecordBatch], total: int, step: str) -> Batches:
+        row_count = 0
         for batch in batches:
-            done += len(batch)
-            self._progress(done, max(done, total), step)
+            row_count += len(batch)
+            self._progress(row_count, max(row_count, total), step)
             yield batch
 
 
-def _may_start_before(file: DataFile, starts: Mapping[int, int]) -> bool:
+def _may_start_before(file: DataFile, start_offsets: Mapping[int, int]) -> bool:
     """Return whether a file's statistics allow a record below the start of its partition."""
-    lowest = {name: value.as_py() for name, value in file.minimum.items() if name in ("_partition", "_offset")}
+    minimums = {name: value.as_py() for name, value in file.minimum.items() if name in ("_partition", "_offset")}
     last_partition = file.maximum.get("_partition", pa.NA).as_py()
-    if None in (lowest.get("_partition"), lowest.get("_offset"), last_partition):
+    if None in (minimums.get("_partition"), minimums.get("_offset"), last_partition):
         return True
-    partitions = range(lowest["_partition"], last_partition + 1)
-    return any(lowest["_offset"] < starts.get(partition, 0) for partition in partitions)
+    partitions = range(minimums["_partition"], last_partition + 1)
+    return any(minimums["_offset"] < start_offsets.get(partition, 0) for partition in partitions)

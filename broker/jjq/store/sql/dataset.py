@@ -31,8 +31,8 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
         self._name = topic.name
         self._topic = topic.pinned()
         self._point = point
-        self._current = current
-        self._by_name = topic._fixed()  # a corrected topic has other rows before the point's ends
+        self._latest_by_key = current
+        self._named_handle = topic._fixed()  # a corrected topic has other rows before the point's ends
         self._offsets_give_row_count = not current and on_data_loss == "error"
         self._read = functools.partial(
             self._read_even_if_replaced,
@@ -60,16 +60,16 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
 
     def _estimated_rows(self) -> int:
         """Returns an upper bound of the row count. Each record after a snapshot counts as a new key."""
-        ends = self._point.ends
-        if not self._current:
-            return sum(ends.values()) - (self._point.removed or 0)
+        end_offsets = self._point.ends
+        if not self._latest_by_key:
+            return sum(end_offsets.values()) - (self._point.removed or 0)
         if not self._topic.uses_snapshots(skip=False):
-            return sum(ends.values())
-        counts = dict(ends)
+            return sum(end_offsets.values())
+        counts = dict(end_offsets)
         for snapshot in self._topic.table_snapshots():
             partition = snapshot.partition
-            if partition in ends and snapshot.end <= ends[partition]:
-                later_records = ends[partition] - snapshot.end
+            if partition in end_offsets and snapshot.end <= end_offsets[partition]:
+                later_records = end_offsets[partition] - snapshot.end
                 counts[partition] = min(counts[partition], snapshot.rows + later_records)
         return sum(counts.values())
 
@@ -81,18 +81,18 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
         names = self._schema.names if columns is None else columns
         schema = pa.schema([self._schema.field(name) for name in names])
         return SimpleNamespace(
-            to_reader=lambda: pa.RecordBatchReader.from_batches(schema, self._batches(names, filter))
+            to_reader=lambda: pa.RecordBatchReader.from_batches(schema, self._read_batches(names, filter))
         )
 
-    def _batches(self, names: Sequence[str], condition: Any) -> Iterator[pa.RecordBatch]:
+    def _read_batches(self, names: Sequence[str], condition: Any) -> Iterator[pa.RecordBatch]:
         """Yields the columns `names` of the rows that match an Arrow expression, or of all rows without one."""
-        tested: list[str] = []
+        filter_columns: list[str] = []
         where = None
         if condition is not None:
-            tested, where = analyse(condition, self._schema)
-        needed = list(dict.fromkeys([*names, *tested])) or ["_partition"]
-        with self._open(needed, where) as reader:
-            for name in needed:
+            filter_columns, where = analyse(condition, self._schema)
+        read_columns = list(dict.fromkeys([*names, *filter_columns])) or ["_partition"]
+        with self._open_reader(read_columns, where) as reader:
+            for name in read_columns:
                 current_type = reader.schema.field(name).type
                 if current_type != self._schema.field(name).type:
                     raise SchemaMismatch(
@@ -102,11 +102,11 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
                 if condition is None:
                     yield batch.select(names)
                     continue
-                matching = pa.Table.from_batches([batch]).filter(condition)
-                for rows in matching.to_batches():
+                matching_rows = pa.Table.from_batches([batch]).filter(condition)
+                for rows in matching_rows.to_batches():
                     yield rows.select(names)
 
-    def _open(self, names: Sequence[str], where: str | None) -> pa.RecordBatchReader:
+    def _open_reader(self, names: Sequence[str], where: str | None) -> pa.RecordBatchReader:
         """Starts a read of the columns `names`, filtered by `where` if the store can apply it."""
         if self._offsets_give_row_count and list(names) == ["_partition"]:
             return pa.RecordBatchReader.from_batches(pa.schema([self._schema.field(0)]), self._partition_numbers())
@@ -120,18 +120,20 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
 
     def _read_even_if_replaced(self, **options: Any) -> pa.RecordBatchReader:
         try:
-            return self._by_name.read(**options)  # a broker answers this in one round trip
+            return self._named_handle.read(**options)  # a broker answers this in one round trip
         except TopicDeleted:
             return self._topic.read(**options)
 
     def _partition_numbers(self) -> Iterator[pa.RecordBatch]:
         """The column `_partition`, from the plan alone. Planning reports lost records, as it does for a read."""
-        ends = self._point.ends
-        warn_of_omitted_base(self._topic, "earliest", list(ends))
-        _, _, slices, _ = self._topic._plan_read("earliest", ends, [], ["_partition"], list(ends), "error")
+        end_offsets = self._point.ends
+        warn_of_omitted_base(self._topic, "earliest", list(end_offsets))
+        _, _, slices, _ = self._topic._plan_read(
+            "earliest", end_offsets, [], ["_partition"], list(end_offsets), "error"
+        )
         field = self._schema.field(0)
-        for piece in slices:
-            for start in range(piece.start, piece.end, _BATCH_ROWS):
-                count = min(_BATCH_ROWS, piece.end - start)
-                numbers = pa.repeat(pa.scalar(piece.partition, field.type), count)
+        for log_slice in slices:
+            for start in range(log_slice.start, log_slice.end, _BATCH_ROWS):
+                count = min(_BATCH_ROWS, log_slice.end - start)
+                numbers = pa.repeat(pa.scalar(log_slice.partition, field.type), count)
                 yield pa.record_batch([numbers], schema=pa.schema([field]))

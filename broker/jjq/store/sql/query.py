@@ -33,7 +33,7 @@ _KAFKA_COLUMNS = (
 )
 
 
-def _missing_duckdb() -> InvalidArgument:
+def _missing_duckdb_error() -> InvalidArgument:
     return InvalidArgument(f"sql needs DuckDB 2 from the `sql` extra; {install_advice('sql')}")
 
 
@@ -42,10 +42,10 @@ def require_duckdb() -> Any:
     try:
         import duckdb
     except ModuleNotFoundError as error:
-        raise _missing_duckdb() from error
+        raise _missing_duckdb_error() from error
     major_version = int(duckdb.__version__.partition(".")[0])
     if major_version < 2:
-        raise _missing_duckdb()
+        raise _missing_duckdb_error()
     return duckdb
 
 
@@ -74,7 +74,7 @@ class Query:
             raise InvalidArgument(f"query must be SQL text, not {type(text).__name__}")
         try:
             names = Names.of(self._connection, text)
-            topic_names = across_replacements(lambda: self._resolve(sorted(names.tables)))
+            topic_names = across_replacements(lambda: self._resolve_tables(sorted(names.tables)))
             for path, name in topic_names.items():
                 topic, point = self._points[name]
                 self._add_view(path, topic, point, names.columns)
@@ -83,30 +83,30 @@ class Query:
         except self._duckdb.Error as error:
             raise InvalidArgument(str(error)) from error
 
-    def _resolve(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], str]:
+    def _resolve_tables(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], str]:
         """Returns each table's topic name. Takes all ends at one moment, so that no commit is seen in part."""
-        found = self._find_all(paths)
-        topics = {topic.name: topic for topic in found.values()}
+        topics_by_path = self._find_topics(paths)
+        topics = {topic.name: topic for topic in topics_by_path.values()}
         rows = {name: topic.row for name, topic in topics.items()}
-        ends = self._offsets(list(topics))
+        offsets = self._offsets(list(topics))
         for name, topic in topics.items():
-            if name not in ends or ends[name].id != topic.id:
+            if name not in offsets or offsets[name].id != topic.id:
                 message = f"topic {name!r} was replaced or renamed while the query started; run it again"
                 raise TopicDeleted(message, topic=name, topic_id=topic.id)
-            self._points[name] = topic, ReadPoint._at(rows[name], ends[name].partitions)
+            self._points[name] = topic, ReadPoint._at(rows[name], offsets[name].partitions)
             topic.refresh()  # its columns now hold every record before the ends
-        return {path: topic.name for path, topic in found.items()}
+        return {path: topic.name for path, topic in topics_by_path.items()}
 
-    def _find_all(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], Topic]:
+    def _find_topics(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], Topic]:
         """Returns the topic of each table, leaving out the tables that are files."""
-        found = {}
+        topics_by_path = {}
         for path in paths:
-            topic = self._find(path)
+            topic = self._find_topic(path)
             if topic is not None:
-                found[path] = topic
-        return found
+                topics_by_path[path] = topic
+        return topics_by_path
 
-    def _find(self, path: Sequence[str]) -> Topic | None:
+    def _find_topic(self, path: Sequence[str]) -> Topic | None:
         """The table's topic, or None for a file."""
         name = table_names.prefix_of(path[:-1]) + path[-1]
         try:
@@ -115,15 +115,15 @@ class Query:
             may_be_file = len(path) == 1 and "." in name
             if may_be_file and glob.glob(os.path.expanduser(name), recursive=True):
                 return None
-            other = table_names.in_other_case(self._offsets, name)
+            other_spelling = table_names.in_other_case(self._offsets, name)
             view = find_view(self._stored_views(), name)
-            if view is not None and (view == name or other is None):
+            if view is not None and (view == name or other_spelling is None):
                 raise InvalidArgument(
                     f"{view!r} is a view in Spark's SQL, which DuckDB cannot run; query its tables, or use Spark"
                 ) from None
-            if other is None:
+            if other_spelling is None:
                 raise
-            topic = self._topic(other)
+            topic = self._topic(other_spelling)
         topic.refresh()
         return topic
 
@@ -133,22 +133,22 @@ class Query:
             raise InvalidArgument(f"DuckDB reserves the prefix {path[0]!r}; write the name as {quoted(topic.name)}")
         schema_path = path[:-1] or ["main"]
         view = quoted("memory", *schema_path, path[-1])
-        other = self._views.get(view.lower())
-        if other == topic.name:
+        owner = self._views.get(view.lower())
+        if owner == topic.name:
             return
-        if other is not None:
+        if owner is not None:
             raise InvalidArgument(
-                f'DuckDB cannot tell the topics {other!r} and {topic.name!r} apart; write one as topics."{topic.name}"'
+                f'DuckDB cannot tell the topics {owner!r} and {topic.name!r} apart; write one as topics."{topic.name}"'
             )
         self._views[view.lower()] = topic.name
-        current = bool(topic.key) and not table_names.is_changes(path[:-1])
-        rows = TopicDataset(topic, point, current=current, on_data_loss=self._on_data_loss)
+        latest_by_key = bool(topic.key) and not table_names.is_changes(path[:-1])
+        rows = TopicDataset(topic, point, current=latest_by_key, on_data_loss=self._on_data_loss)
         if topic.schema is None:
             timestamp_type = _CREATE_TIME if topic.config.timestamps == "producer" else _LOG_APPEND_TIME
             columns = _KAFKA_COLUMNS.format(timestamp_type)
         else:
-            hidden = METADATA_TYPES.keys() - mentioned
-            columns = ", ".join(quoted(name) for name in rows.names if name not in hidden)
+            hidden_columns = METADATA_TYPES.keys() - mentioned
+            columns = ", ".join(quoted(name) for name in rows.names if name not in hidden_columns)
         source = f"scan {len(self._views)}"
         rows.register(self._connection, source)
         for depth in range(1, len(path)):
@@ -158,4 +158,4 @@ class Query:
 
 def quoted(*path: str) -> str:
     """Returns a dotted SQL name with each part in double quotes."""
-    return ".".join('"' + part.replace('"', '""') + '"' for part in path)
+    return ".".join('"' + name.replace('"', '""') + '"' for name in path)

@@ -10,7 +10,7 @@ from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import InvalidArgument
 
 _OVERWRITE = "store.overwrite_topic or `jjq topic overwrite`"
-_INSTEAD = {
+_ADVICE = {
     "INSERT": "topic.push_table or `jjq push`",
     "UPDATE": _OVERWRITE,
     "MERGE_INTO": f"topic.push_table on a keyed topic, {_OVERWRITE}",
@@ -42,7 +42,7 @@ class Names:
         tree = json.loads(text)
         kind = statements[0].type.name
         if kind != "SELECT" or tree["error"]:
-            raise _refusal(kind)
+            raise _not_a_query_error(kind)
         names = cls()
         names._visit(tree, {})
         metadata = names.columns & names._compared
@@ -54,29 +54,29 @@ class Names:
             )
         return names
 
-    def _visit(self, node: Any, defined: dict[str, set[str]]) -> set[str]:
+    def _visit(self, node: Any, ctes: dict[str, set[str]]) -> set[str]:
         """Collects the names in a node of the syntax tree, and in its children.
 
         Returns the metadata columns that the node's rows get through *, if the query mentions them.
-        `defined` has that result for each common table expression in scope.
+        `ctes` has that result for each common table expression in scope.
         """
         if isinstance(node, list):
-            return set().union(*(self._visit(child, defined) for child in node))
+            return set().union(*(self._visit(child, ctes) for child in node))
         if not isinstance(node, dict):
             return set()
-        for entry in node.pop("cte_map", {}).get("map", ()):
-            defined = defined | {entry["key"].lower(): self._visit(entry["value"], defined)}
-        implicit: set[str] = set()
+        for cte in node.pop("cte_map", {}).get("map", ()):
+            ctes = ctes | {cte["key"].lower(): self._visit(cte["value"], ctes)}
+        star_columns: set[str] = set()
         match node.get("type"):
             case "RECURSIVE_CTE_NODE":
-                implicit = self._visit(node.pop("left"), defined)
-                defined = defined | {node["cte_name"].lower(): implicit}
+                star_columns = self._visit(node.pop("left"), ctes)
+                ctes = ctes | {node["cte_name"].lower(): star_columns}
             case "BASE_TABLE":
                 path = tuple(node["qualified_name"]["path"])
-                if len(path) == 1 and path[0].lower() in defined:
-                    return defined[path[0].lower()]
+                if len(path) == 1 and path[0].lower() in ctes:
+                    return ctes[path[0].lower()]
                 self.tables.add(path)
-                implicit = set(METADATA_TYPES)
+                star_columns = set(METADATA_TYPES)
             case "COLUMN_REF":
                 self.columns.add(node["column_names"][-1].lower())
             case "JOIN":
@@ -86,21 +86,21 @@ class Names:
                     "sql sees only the topics that a query names; use store.topics or `jjq topic list`"
                 )
             case "INSERT_QUERY_NODE" | "UPDATE_QUERY_NODE" | "DELETE_QUERY_NODE":
-                raise _refusal(node["type"].removesuffix("_QUERY_NODE"))
-        children = {key: self._visit(child, defined) for key, child in node.items()}
+                raise _not_a_query_error(node["type"].removesuffix("_QUERY_NODE"))
+        children = {key: self._visit(child, ctes) for key, child in node.items()}
         if node.get("type") == "SELECT_NODE":
-            for item in node["select_list"]:
-                if item["type"] == "STAR" and not item["expr"]:
-                    implicit |= children["from_table"] - _excluded(item)
+            for expression in node["select_list"]:
+                if expression["type"] == "STAR" and not expression["expr"]:
+                    star_columns |= children["from_table"] - _excluded_columns(expression)
         else:
-            implicit = implicit.union(*children.values())
+            star_columns = star_columns.union(*children.values())
         if node.get("type") == "PIVOT" and node["aggregates"]:
-            used = Names()
-            used._visit([node["aggregates"], node["pivots"]], defined)
-            implicit = set() if node["groups"] else implicit - used.columns
+            pivot_names = Names()
+            pivot_names._visit([node["aggregates"], node["pivots"]], ctes)
+            star_columns = set() if node["groups"] else star_columns - pivot_names.columns
         if _compares_all_columns(node):
-            self._compared |= implicit
-        return implicit
+            self._compared |= star_columns
+        return star_columns
 
 
 def _compares_all_columns(node: dict[str, Any]) -> bool:
@@ -115,11 +115,11 @@ def _compares_all_columns(node: dict[str, Any]) -> bool:
     )
 
 
-def _excluded(star: dict[str, Any]) -> set[str]:
+def _excluded_columns(star: dict[str, Any]) -> set[str]:
     """Returns the lower-case column names in `* EXCLUDE (...)`."""
     names = [*star["exclude_list"], *(name["column"] for name in star["qualified_exclude_list"])]
     return {name.lower() for name in names}
 
 
-def _refusal(kind: str) -> InvalidArgument:
-    return InvalidArgument(f"sql cannot run this statement, only queries; use {_INSTEAD.get(kind, 'a SELECT')}")
+def _not_a_query_error(kind: str) -> InvalidArgument:
+    return InvalidArgument(f"sql cannot run this statement, only queries; use {_ADVICE.get(kind, 'a SELECT')}")

@@ -285,7 +285,7 @@ def inherit_positions(tx: Statements, old_id: str, new_id: str) -> None:
 
 
 def copy_positions(tx: Statements, old_id: str, new_id: str, translate: Callable[[int, Progress], Progress]) -> None:
-    """Lets deleted pipes continue from or into a copy of a topic. `translate` translates a partition's position in it."""
+    """Lets deleted pipes continue from or into a copy of a topic. `translate` gives a partition's position in it."""
     for route, progress in _group_by_pipe(tx.rows("all_pipe_positions")).items():
         if old_id in route:
             positions = {

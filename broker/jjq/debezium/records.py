@@ -146,7 +146,7 @@ class RecordDecoder(Decoder):
 
 def _is_envelope(payload: dict[str, Any], key: Any) -> bool:
     """A table's columns can have the names of an envelope's fields, but only a flattened event has its key among them."""
-    struct_names = [part for part in ("source", *_SIDES) if type(payload.get(part)) is dict]
+    struct_names = [name for name in ("source", *_SIDES) if type(payload.get(name)) is dict]
     if "op" not in payload or not struct_names or SOFT_DELETE in payload:
         return False
     if "source" in struct_names and payload.keys() >= {*_SIDES}:

@@ -227,6 +227,13 @@ def test_micro_batch_without_a_write_counts_only_from_the_same_checkpoint(store,
     assert by_name(store, "lag") == {"job": 2}
 
 
+def test_foreach_batch_trial_does_not_hide_the_lag_of_its_original(store, orders):
+    commit_query(store, "spark:q:1:out", [offsets_in(orders, 1)], ["out"], name="job", is_sink=False)
+    trial = {"name": "trial", "is_sink": False, "checkpoint": "a copy", "batch": 1}
+    commit_query(store, "spark:q:1:trial", [offsets_in(orders, 10)], ["trial"], **trial)
+    assert by_name(store, "lag") == {"job": 9, "trial": 0}
+
+
 def listed_ids(store):
     return {job["id"] for job in store.stats()["jobs"]}
 

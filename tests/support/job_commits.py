@@ -29,14 +29,24 @@ def _written(store, name):
 
 
 def commit_query(
-    store, writer, source_offsets, targets, *, batch=0, dead_letter=None, query_id=None, is_sink=True, **details
+    store,
+    writer,
+    source_offsets,
+    targets,
+    *,
+    batch=0,
+    dead_letter=None,
+    query_id=None,
+    is_sink=True,
+    checkpoint="here",
+    **details,
 ):
     """Commit a micro-batch without rows. `details` are further fields of `QueryInfo`."""
     if dead_letter is not None:
         details["dead_letter"] = _written(store, dead_letter)
     written = tuple(_written(store, name) for name in targets)
     info = QueryInfo(source_offsets=tuple(source_offsets), targets=written, **details)
-    run = RunId(uuid.uuid4().hex, is_micro_batch=True, query=QueryRecord(info, is_sink, checkpoint="here"))
+    run = RunId(uuid.uuid4().hex, is_micro_batch=True, query=QueryRecord(info, is_sink, checkpoint))
     if query_id is None:
         query_id, _, _ = writer.removeprefix("spark:").partition(":")
     store.commit([], writer, batch, query_id=query_id, run_id=str(run))

@@ -58,12 +58,15 @@ def load_queries(driver: Driver, reported: Mapping[str, QueryProgress]) -> list[
 
 
 def _with_shared_progress(queries: list[Query]) -> list[Query]:
-    """Gives the writers of one foreachBatch function their latest progress, so that a rare write does not seem stalled."""
+    """Gives the writers of one foreachBatch function their latest progress, so that a rare write does not seem stalled.
+
+    A trial from a copied checkpoint has the query's ID, but its own progress.
+    """
     shared = []
-    writers_by_query: dict[str | None, list[Query]] = {}
+    writers_by_query: dict[tuple[str | None, str], list[Query]] = {}  # by its ID and checkpoint
     for query in queries:
         if query.is_in_foreach_batch:
-            writers_by_query.setdefault(query.query_id, []).append(query)
+            writers_by_query.setdefault((query.query_id, query.record.checkpoint), []).append(query)
         else:
             shared.append(query)
     for writers in writers_by_query.values():

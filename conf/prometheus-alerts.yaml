@@ -92,6 +92,13 @@ groups:
         annotations:
           summary: "Job {{ $labels.name }} is behind, and has not committed for 15 minutes."
           description: "Check that it runs. If it has ended for good, run `jjq writer retire {{ $labels.id }}`."
+      - alert: JjqJobLag
+        expr: max by (job, id, name) (jjq_reader_behind{kind=~"query|export"} unless jjq_job_behind == 1) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Job {{ $labels.name }} commits, but is over ten minutes behind."
+          description: This is expected during a backfill. Otherwise raise its rate limit, or give it more executors.
       - alert: JjqJobDeadLetters
         expr: >-
           max by (job, id, name) (

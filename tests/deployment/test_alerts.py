@@ -51,7 +51,14 @@ CASES = {
     "pipe_delayed": ({f"jjq_pipe_delayed{PIPE}": "1x4 0 1x20"}, {15: [], 16: ["JjqPipeDelayed"]}),
     "dead_letter": ({f"jjq_pipe_dead_total{PIPE}": "3x19 4x30"}, {5: [], 20: ["JjqPipeDeadLetters"], 31: []}),
     "new_pipe_with_dead_letters": ({f"jjq_pipe_dead_total{PIPE}": "_x20 4x30"}, {20: ["JjqPipeDeadLetters"], 31: []}),
-    "job_stalls": ({f"jjq_job_behind{JOB}": "0x9 1x30"}, {14: [], 15: ["JjqJobStalled"]}),
+    "job_commits_but_falls_behind": (
+        {f"jjq_job_behind{JOB}": "0x40", f"jjq_reader_behind{JOB}": "0x9 1x30"},
+        {14: [], 15: ["JjqJobLag"]},
+    ),
+    "job_stalls": (
+        {f"jjq_job_behind{JOB}": "0x9 1x30", f"jjq_reader_behind{JOB}": "0x9 1x30"},
+        {14: [], 15: ["JjqJobStalled"]},
+    ),
     "job_wakes_after_a_quiet_time": ({f"jjq_job_behind{JOB}": "0x19 1 0x20"}, {20: [], 25: []}),
     "job_is_retired": ({f"jjq_job_behind{JOB}": "1x19 stale"}, {19: ["JjqJobStalled"], 20: []}),
     "job_dead_letter": ({f"jjq_job_dead_total{JOB}": "3x19 4x30"}, {5: [], 20: ["JjqJobDeadLetters"], 31: []}),

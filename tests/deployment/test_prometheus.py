@@ -37,6 +37,9 @@ def create_faults(store, cold, registry):
     store.create_topic("typed", schema={"id": "int64"})
     with backdated():
         commit_query(store, "stalled", [offsets_in(orders, 1)], ["typed"])
+        backlog = store.create_topic("backlog")
+        backlog.push_many([b"a", b"b"])
+    commit_query(store, "slow", [offsets_in(backlog, 1)], ["typed"])
     cold.mkdir()
     store.set_cold_store(cold)
     cold.rename(cold.with_name("unmounted"))
@@ -58,8 +61,9 @@ def prometheus(tmp_path_factory, unreachable_registry):
         create_faults(store, path.with_name("cold"), unreachable_registry)
     with (
         serving(path, "--kafka-port", "0") as broker,
-        contextlib.closing(Wire(int(broker.ready["kafka"].rpartition(":")[2]))) as wire,
         required(Prometheus, broker.http.removeprefix("http://"), reader) as server,
+        # Connect last, because installing Prometheus can outlast the time allowed for a login.
+        contextlib.closing(Wire(int(broker.ready["kafka"].rpartition(":")[2]))) as wire,
     ):
         assert wire.log_in(writer) == 0
         assert wire.produce("typed", batch([b"not JSON"])).error_code
@@ -93,6 +97,7 @@ def test_each_fault_raises_its_alert(prometheus):
         ("JjqKafkaRecordsRefused", "invalid_record", "typed"),
         ("JjqKafkaProducersRetrying", "unknown_topic_or_partition", "orders"),
         ("JjqJobStalled", "stalled", "stalled"),
+        ("JjqJobLag", "slow", "slow"),
         ("JjqPipeStopped", "current"),
         ("JjqPipeDelayed", "decoded"),
         ("JjqMaintenanceFailing",),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from jjq.access.by_name import across_replacements
 from jjq.access.erased_times import erased_times
 from jjq.access.kept_offsets import check_end_offsets, check_range, resume_at, translate
+from jjq.access.objects import HEADER as OBJECT_HEADER
 from jjq.access.read_point import last_emptied, last_redacted
 from jjq.access.row_keys import record_keys
 from jjq.api import table_names
@@ -134,6 +135,7 @@ __all__ = [
     "MAX_PARTITIONS",
     "MAX_RECORD_BYTES",
     "NEVER",
+    "OBJECT_HEADER",
     "PER_TABLE",
     "POSITION_HEADER",
     "RESCUED",

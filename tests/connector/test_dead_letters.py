@@ -13,6 +13,7 @@ import pytest
 import jjq
 from tests.support.checkpointed_queries import Query
 from tests.support.connector_broker import broker
+from tests.support.job_commits import backdated
 from tests.support.writers import LATE_TASK, micro_batch, run_tasks, save, sink
 
 __all__ = ["broker"]
@@ -237,6 +238,11 @@ def test_letters_that_match_the_source_pattern_never_reach_the_target(store, tmp
     assert values(store, "in-dead") == [b"bad"]
 
 
+def object_of(store, letter):
+    with store.open_object(headers(letter)["jjq-object"]) as stream:
+        return stream.read()
+
+
 def retry(store, source="dead", target="t", name="retry"):
     """Widen the column that has refused the rows, pipe the letters into the table, and return its values by key."""
     store.alter_topic(target, change_columns={"n": pa.int64()})
@@ -313,7 +319,7 @@ def test_letter_without_a_position_only_adds_a_missing_key(store, table):
 @pytest.mark.slow
 @pytest.mark.embedded
 @pytest.mark.parametrize("limits", [{}, {"max_record_bytes": 32 << 20}])
-def test_row_above_a_brokers_limit_becomes_a_truncated_letter(store, broker, limits):
+def test_row_above_a_brokers_limit_is_kept_as_a_large_object(store, broker, limits):
     table = store.create_topic("t", schema={"page": str, "id": int}, **limits)
     store.create_topic("dead", **limits)
     rows = pa.record_batch({"page": ["a", "x" * (17 << 20), "b"], "id": [0, 1, 2]})
@@ -322,15 +328,75 @@ def test_row_above_a_brokers_limit_becomes_a_truncated_letter(store, broker, lim
     [letter] = letters(store)
     assert json.loads(letter["value"] + b'"}')["id"] == 1
     assert int(headers(letter)["jjq-dead-truncated"]) > 17 << 20
+    assert json.loads(object_of(store, letter)) == rows.to_pylist()[1]
 
 
-def test_truncated_letter_fits_its_topic_and_is_never_retried(store, table):
+LONG_VALUE = json.dumps(row(0)).encode() + b" " * 2000  # still valid JSON when it is truncated
+
+
+@pytest.fixture
+def narrow_sink(store):
     store.create_topic("raw", max_record_bytes=100)
     store.create_topic("dead", max_record_bytes=1000)
-    still_valid = json.dumps(row(0)) + " " * 2000
-    rows = pa.record_batch({"key": ["k" * 2000], "value": [still_valid]})
-    micro_batch(sink(store, topic="raw", deadLetter="dead"), [rows])
+    return sink(store, topic="raw", deadLetter="dead")
+
+
+def test_truncated_letter_is_written_once_and_is_never_retried(store, table, narrow_sink):
+    record = {"key": b"k", "value": LONG_VALUE, "headers": [{"key": "own", "value": b"1"}]}
+    for _ in range(2):
+        micro_batch(narrow_sink, [pa.RecordBatch.from_pylist([record])])
     [letter] = letters(store)
     assert json.loads(letter["value"]) == row(0)
-    assert headers(letter)["jjq-dead-truncated"] == str(len(still_valid))
+    assert (letter["_key"], headers(letter)["own"]) == (b"k", "1")
+    assert headers(letter)["jjq-dead-truncated"] == str(len(LONG_VALUE))
     assert retry(store) == {}
+    assert object_of(store, letter) == LONG_VALUE
+
+
+def test_record_with_an_oversized_key_is_kept_as_json(store, narrow_sink):
+    record = {"key": "k" * 2000, "value": "v"}
+    micro_batch(narrow_sink, [pa.RecordBatch.from_pylist([record])])
+    [letter] = letters(store)
+    assert json.loads(object_of(store, letter)) == record
+
+
+def test_letter_is_truncated_only_if_its_topic_would_refuse_it(store, narrow_sink):
+    micro_batch(narrow_sink, [pa.record_batch({"value": [b"x" * size for size in range(500, 1000, 20)]})])
+    intact = [letter for letter in letters(store) if "jjq-dead-truncated" not in headers(letter)]
+    longer = {"value": [intact[-1]["value"] + b"x" * 20], "headers": [intact[-1]["_headers"]]}
+    with pytest.raises(jjq.RecordTooLarge), store.stage() as stage:
+        stage.write("dead", pa.table(longer))
+
+
+@pytest.mark.slow
+@pytest.mark.embedded
+def test_broker_takes_letters_on_both_sides_of_the_limit(store, narrow_sink, broker):
+    sent = [b"x" * size for size in range(700, 900, 2)]
+    micro_batch(sink(broker, topic="raw", deadLetter="dead"), [pa.record_batch({"value": sent})])
+    intact = [letter["value"] for letter in letters(store) if "jjq-object" not in headers(letter)]
+    assert 0 < len(intact) < len(sent)
+    assert intact + [object_of(store, letter) for letter in letters(store)[len(intact) :]] == sent
+
+
+@pytest.mark.embedded
+def test_object_lasts_as_long_as_its_letter(store, narrow_sink):
+    with backdated(minutes=3 * 24 * 60):
+        commit = run_tasks(narrow_sink, [pa.record_batch({"value": [LONG_VALUE]})])
+        store.maintain()
+        commit()
+        run_tasks(narrow_sink, [pa.record_batch({"value": [b"never committed" * 100]})])
+    store.maintain()
+    [letter] = letters(store)
+    assert object_of(store, letter) == LONG_VALUE
+    assert len(store.list_objects()) == 1
+
+    store.topic("dead").trim(1)
+    store.maintain()
+    assert store.list_objects() == []
+
+
+def test_redaction_of_a_letter_deletes_its_object(store, narrow_sink):
+    micro_batch(narrow_sink, [pa.record_batch({"value": [b"private" * 200, LONG_VALUE]})])
+    store.redact("dead", "_offset = 0")
+    assert len(store.list_objects()) == 1
+    assert object_of(store, letters(store)[1]) == LONG_VALUE

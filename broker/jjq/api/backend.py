@@ -159,6 +159,9 @@ class Backend(Protocol):
     def features(self) -> Features:
         return Features()
 
+    def stage_object(self, topic_id: str, content: bytes) -> None:
+        """Stores a large object for a record that a commit will add. Without that record, it expires after a day."""
+
     def max_value_bytes(self) -> int:
         """The limit that a broker puts on each value, in addition to the topic's limit on records."""
         return MAX_RECORD_BYTES

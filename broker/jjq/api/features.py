@@ -33,6 +33,7 @@ class Features(NamedTuple):
     failovers: bool = True  # the store lists the periods in which its database may have lost writes
     backdated: bool = True  # a range of time finds the rows that an overwrite could not sort into place
     job_progress: bool = True  # a query can report a micro-batch that wrote nothing
+    stages_objects: bool = True  # a large object can be uploaded before the commit of its record
     lookups: bool = True  # one request looks up keys and checks the topic's definition
     writer_positions: bool = True  # the store checks where a query starts, and gives each subscriber to one writer
 

@@ -45,6 +45,9 @@ class ObjectCatalog:
     def set_position(self, reference: str, partition: int, offset: int) -> None:
         self._update("place_object_reference", id=reference, partition=partition, record_offset=offset)
 
+    def mark_orphan(self, reference: str) -> None:
+        self._update("mark_orphaned_reference", id=reference)
+
     def drop_reference(self, reference: str) -> None:
         self._update("drop_object_reference", id=reference)
 

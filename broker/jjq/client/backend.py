@@ -285,6 +285,11 @@ class Client(Backend):
     def reset_writer(self, writer_id: str) -> bool:
         return bool(self.connection.act("reset_writer", once=True, writer_id=writer_id))
 
+    def stage_object(self, topic_id: str, content: bytes) -> None:
+        require(self.features().stages_objects, "commit a large object with other records")
+        self._session.check_open(write=True)
+        objects.upload(self._session, content, {"topic_id": topic_id, "staged": True})
+
     def open_object(self, digest: str) -> IO[bytes]:
         return objects.fetch(self._session, digest)
 

@@ -25,6 +25,11 @@ _IN_MEMORY_BYTES = 8 << 20  # larger downloads go to a temporary file
 
 def push(session: Session, source: objects.Source, about: dict[str, Any]) -> Position:
     """Uploads an object. The broker then pushes its record."""
+    return Position(*upload(session, source, about))
+
+
+def upload(session: Session, source: objects.Source, about: dict[str, Any]) -> Any:
+    """Sends an object, and returns the broker's reply."""
     connection = session.connection
     piece_bytes = max(1, min(objects.CHUNK_BYTES, session.append_bytes - 1))
     with objects.opened(source) as stream, connection.numbered() as number:
@@ -44,7 +49,7 @@ def push(session: Session, source: objects.Source, about: dict[str, Any]) -> Pos
             descriptor = flight.FlightDescriptor.for_command(command)
             return wire.decode(put_stream(client, descriptor, RAW, connection.options(), _pieces(stream, piece_bytes)))
 
-        return Position(*connection.persist(act, safe=False, repeatable=False))
+        return connection.persist(act, safe=False, repeatable=False)
 
 
 def _pieces(stream: IO[bytes], most: int) -> Iterator[pa.Buffer]:

@@ -169,6 +169,8 @@ class Engine(Backend):
         from jjq.engine.redaction.restarts import redaction_steps
 
         self.context.check_open(write=True)
+        if not only_count:
+            objects.locate_orphans(self.context, name)
         return redaction_steps(self.context, name, where, columns, only_count)
 
     def rename_topic(self, name: str, new_name: str) -> Topic:
@@ -234,6 +236,11 @@ class Engine(Backend):
 
     def reset_writer(self, writer_id: str) -> bool:
         return table_writers.reset(self.context, writer_id)
+
+    def stage_object(self, topic_id: str, content: bytes) -> None:
+        with objects.upload(self.context) as upload:
+            upload.add(content)
+            self.stage_upload(topic_id, upload)
 
     def open_object(self, digest: str) -> IO[bytes]:
         return objects.open_object(self.context, digest)
@@ -422,6 +429,9 @@ class Engine(Backend):
     def upload(self) -> contextlib.AbstractContextManager[Upload]:
         """Receives an object in pieces. Call `push_upload` inside the block to keep it."""
         return objects.upload(self.context)
+
+    def stage_upload(self, topic_id: str, upload: Upload) -> None:
+        objects.stage_upload(self.context, topic_id, upload)
 
     def push_upload(
         self,

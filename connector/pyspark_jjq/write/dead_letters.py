@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-import logging
+import hashlib
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq import Forbidden, InvalidArgument, SchemaMismatch, Store, Topic, TopicExists
+from jjq import Forbidden, InvalidArgument, RecordTooLarge, SchemaMismatch, Store, Topic, TopicExists
 from jjq.integration import (
     MAX_RECORD_BYTES,
+    OBJECT_HEADER,
     POSITION_HEADER,
     TRUNCATED_HEADER,
     Append,
     ChangeRows,
+    CheckingStage,
     TargetPosition,
     headers_array,
     json_text,
@@ -26,8 +28,6 @@ from jjq.integration import (
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.stores import find_topic, with_retries
 from pyspark_jjq.write.destination import Destination, Staging
-
-log = logging.getLogger("jjq.spark")
 
 _PREFIX = "jjq-dead-"
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -49,9 +49,11 @@ class _Letter(NamedTuple):
     value: bytes | None
     key: bytes | None
     headers: Headers
+    time: datetime | None
 
     @property
     def size(self) -> int:
+        """An upper bound of the size that the store counts."""
         headers = sum(_HEADER_OVERHEAD_BYTES + len(name.encode()) + len(value or b"") for name, value in self.headers)
         return _LETTER_OVERHEAD_BYTES + len(self.value or b"") + len(self.key or b"") + headers
 
@@ -106,10 +108,9 @@ def stage_letters(
     assert name is not None
     if name not in staging.topics:
         staging.topics[name] = _dead_letter_topic(staging.store, name)
-    topic = staging.topics[name]
-    max_bytes = min(topic.config.max_record_bytes, staging.store.backend.max_value_bytes())
+    writer = _LetterWriter(target, staging, staging.topics[name])
     positions: dict[str | None, Headers] = {}  # by target
-    letters = []
+    added_headers = []
     for index, reason in enumerate(reasons):
         row = rows.slice(index, 1)
         target_name = topic_of_row(target, row)
@@ -117,16 +118,9 @@ def stage_letters(
             positions[target_name] = _position_headers(staging, target_name)
         about = {"topic": target_name, "writer": origin.writer, "batch": origin.batch, "reason": reason}
         added: Headers = [(_PREFIX + key, str(value).encode()) for key, value in about.items() if value is not None]
-        letters.append(_letter(target, row, added + positions[target_name], max_bytes))
-    columns = {
-        "value": pa.array([letter.value for letter in letters], pa.binary()),
-        "key": pa.array([letter.key for letter in letters], pa.binary()),
-        "headers": headers_array([letter.headers for letter in letters]),
-    }
-    if topic.config.timestamps == "producer" and target.time_column is not None:
-        columns["timestamp"] = pa.array([_time(value) for value in rows[target.time_column]], pa.timestamp("us", "UTC"))
+        added_headers.append(added + positions[target_name])
     try:
-        staging.stage.write(topic, pa.table(columns), partition=0)
+        writer.write(rows, added_headers)
     except InvalidArgument as error:
         message = f"the deadLetter topic {name!r} cannot store a letter: {error.message_for('spark')}"
         raise type(error)(message, topic=name, option="deadLetter") from None
@@ -149,37 +143,75 @@ def _position_headers(staging: Staging, name: str | None) -> Headers:
     return [(POSITION_HEADER, TargetPosition(topic.row.origin, topic.id, end_offsets).to_header())]
 
 
-def _letter(target: Destination, row: pa.RecordBatch, added: Headers, max_bytes: int) -> _Letter:
-    """Return a row's letter, which is truncated if it would exceed `max_bytes`."""
-    values = {name: _value(row[name]) for name in row.schema.names}
-    is_record = _is_record(target, values)
-    if is_record:
-        own: Headers = [(header["key"], header["value"]) for header in values.get("headers") or ()]
-        letter = _Letter(_bytes(values["value"]), _bytes(values.get("key")), own + added)
-    else:
-        letter = _Letter(json_text(jsonable(values)).encode(), None, added)
-    if letter.size <= max_bytes:
-        return letter
-    if not is_record:  # the small columns identify the row, so they must come before the cut
-        smallest_first = {name: values[name] for name in sorted(values, key=lambda name: row[name].nbytes)}
-        letter = letter._replace(value=json_text(jsonable(smallest_first)).encode())
-    return _truncated(letter, added, max_bytes)
+class _LetterWriter:
+    """Stages letters. One that is too large keeps the beginning of its value, and all of it as a large object."""
+
+    def __init__(self, target: Destination, staging: Staging, topic: Topic) -> None:
+        self._target = target
+        self._staging = staging
+        self._topic = topic
+        self._max_bytes = min(topic.config.max_record_bytes, staging.store.backend.max_value_bytes())
+
+    def write(self, rows: pa.RecordBatch, added_headers: Sequence[Headers]) -> None:
+        letters = [self._letter(rows.slice(index, 1), added) for index, added in enumerate(added_headers)]
+        groups = [letters]
+        if any(letter.size > self._max_bytes for letter in letters):  # it was checked alone, and may barely fit
+            groups = [[letter] for letter in letters]
+        for group in groups:
+            self._staging.stage.write(self._topic, _to_table(group), partition=0)
+
+    def _letter(self, row: pa.RecordBatch, added: Headers) -> _Letter:
+        values = {name: _value(row[name]) for name in row.schema.names}
+        time = None
+        if self._topic.config.timestamps == "producer" and self._target.time_column is not None:
+            time = _time(row[self._target.time_column][0])
+        is_record = _is_record(self._target, values)
+        if is_record:
+            own: Headers = [(header["key"], header["value"]) for header in values.get("headers") or ()]
+            letter = _Letter(_bytes(values["value"]), _bytes(values.get("key")), own + added, time)
+        else:
+            letter = _Letter(json_text(jsonable(values)).encode(), None, added, time)
+        if self._fits(letter):
+            return letter
+
+        truncated = self._truncate(letter)
+        has_own_object = OBJECT_HEADER in dict(letter.headers)
+        if not is_record or has_own_object or truncated.size > self._max_bytes:
+            # The small columns identify the row, so they must come before the cut.
+            smallest_first = {name: values[name] for name in sorted(values, key=lambda name: row[name].nbytes)}
+            letter = _Letter(json_text(jsonable(smallest_first)).encode(), None, added, time)
+            truncated = self._truncate(letter)
+        self._staging.store.backend.stage_object(self._topic.id, letter.value or b"")
+        return truncated
+
+    def _fits(self, letter: _Letter) -> bool:
+        if letter.size <= self._max_bytes:
+            return True
+        stage = CheckingStage(self._staging.store, topics=self._staging.topics)
+        try:
+            stage.write(self._topic, _to_table([letter]), partition=0)
+        except RecordTooLarge:
+            return False
+        return True
+
+    def _truncate(self, letter: _Letter) -> _Letter:
+        value = letter.value or b""
+        reference = f"sha256:{hashlib.sha256(value).hexdigest()}"
+        headers = [*letter.headers, (TRUNCATED_HEADER, str(len(value)).encode()), (OBJECT_HEADER, reference.encode())]
+        without_value = letter._replace(value=None, headers=headers)
+        room = max(0, min(_KEPT_BYTES, self._max_bytes - without_value.size))
+        return without_value._replace(value=value[:room])
 
 
-def _truncated(letter: _Letter, added: Headers, max_bytes: int) -> _Letter:
-    """Keep the beginnings of the key and the value, and only jjq's headers."""
-    headers = [*added, (TRUNCATED_HEADER, str(len(letter.value or b"")).encode())]
-    room = max(0, min(_KEPT_BYTES, max_bytes - _Letter(None, None, headers).size))
-    key = None if letter.key is None else letter.key[: room // 2]
-    room -= len(key or b"")
-    value = None if letter.value is None else letter.value[:room]
-    log.warning(
-        "a dead letter of about %d bytes exceeds the limit of %d, so only its beginning is kept; to keep such letters "
-        "intact, raise max_record_bytes on the dead-letter topic and on any broker",
-        letter.size,
-        max_bytes,
-    )
-    return _Letter(value, key, headers)
+def _to_table(letters: Sequence[_Letter]) -> pa.Table:
+    columns = {
+        "value": pa.array([letter.value for letter in letters], pa.binary()),
+        "key": pa.array([letter.key for letter in letters], pa.binary()),
+        "headers": headers_array([letter.headers for letter in letters]),
+    }
+    if letters[0].time is not None:
+        columns["timestamp"] = pa.array([letter.time for letter in letters], pa.timestamp("us", "UTC"))
+    return pa.table(columns)
 
 
 def _is_record(target: Destination, values: dict[str, Any]) -> bool:

@@ -51,6 +51,9 @@ SELECT id FROM object_references WHERE hash = :hash AND record_offset <> -3 AND 
 -- name: drop_unbegun_references
 DELETE FROM object_references WHERE record_offset = -3
 
+-- name: mark_orphaned_reference
+UPDATE object_references SET record_offset = -2 WHERE id = :id
+
 -- name: mark_orphaned_references
 UPDATE object_references SET record_offset = -2, created_at = MAX(created_at, :now) WHERE record_offset = -1
 

@@ -25,7 +25,7 @@ from jjq.history.sink_letters import POSITION_HEADER, TRUNCATED_HEADER, TargetPo
 from jjq.model import Segment
 from jjq.storage.context import Context
 
-_TRUNCATED = "this dead letter was truncated, so only the query's source has the row"
+_TRUNCATED = "this dead letter was truncated, so only its large object has the row"
 _CHANGED = "this key was also written in the dead letter's commit or later, so a retry could replace a newer row"
 _FORGOTTEN = "the table's history no longer shows whether this key has changed since the letter"
 

@@ -3,7 +3,7 @@
 A push adds its reference to the catalog before it stores the object or the record, and objects are removed only in a
 transaction that sees no reference. So every record's object exists, and every file has a row. A reference without an
 offset belongs to a running push, which holds the objects lock, or to a dead one, whose row says whether its record may
-exist.
+exist. A staged object is treated like that of a dead push, because its commit may or may not follow.
 """
 
 from __future__ import annotations
@@ -49,12 +49,7 @@ def push_upload(
 ) -> Position:
     """Stores a complete upload and pushes its record. Call it inside the `upload` block."""
     references = context.catalog.objects
-    reference = uuid.uuid4().hex
-    references.reserve(reference, data.digest, data.size, topic_id, context.now_us())
-    current = successor(context.catalog.driver, topic_id)
-    if current is not None:  # the topic has been corrected already; a later correction would copy the reference
-        references.drop_reference(reference)
-        return push_upload(context, current.id, data, record, push)
+    reference = _reserve(context, topic_id, data)
     pushed = False
     try:
         data.keep()
@@ -76,6 +71,43 @@ def push_upload(
     except JjqError as error:  # the record and its object are stored, and maintenance finds the offset
         log.warning("could not save the position of a record that refers to object %s: %s", data.digest, error)
     return position
+
+
+def stage_upload(context: Context, topic_id: str, data: Upload) -> None:
+    """Stores a complete upload as an orphan, whose record maintenance finds later. Call it inside the `upload` block."""
+    references = context.catalog.objects
+    reference = _reserve(context, topic_id, data)
+    data.keep()
+    references.begin(reference, local=context.objects.keeps_local_copy)
+    references.mark_orphan(reference)
+
+
+def _reserve(context: Context, topic_id: str, data: Upload) -> str:
+    """Adds a reference from the topic or its latest successor, and returns its ID."""
+    references = context.catalog.objects
+    reference = uuid.uuid4().hex
+    references.reserve(reference, data.digest, data.size, topic_id, context.now_us())
+    current = successor(context.catalog.driver, topic_id)
+    if current is not None:  # the topic has been corrected already; a later correction would copy the reference
+        references.drop_reference(reference)
+        return _reserve(context, current.id, data)
+    return reference
+
+
+def locate_orphans(context: Context, name: str) -> None:
+    """Gives a topic's orphans the positions of their records, so that a redaction can delete their objects."""
+    references = context.catalog.objects
+    now = context.now_us()
+    all_orphans = references.orphans(now + _MARGIN_US)
+    topic = context.catalog.topic(name) if all_orphans else None
+    if topic is None:
+        return
+    orphans = {reference: digest for reference, digest, topic_id in all_orphans if topic_id == topic.id}
+    if orphans:
+        records = list(_find_records(context, topic.id, set(orphans.values())))
+        committed_digests = {record["hash"] for record in records}
+        located = [reference for reference, digest in orphans.items() if digest in committed_digests]
+        references.resolve_orphans(topic.id, located, records, now)
 
 
 def open_object(context: Context, digest: str) -> IO[bytes]:

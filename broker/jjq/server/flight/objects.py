@@ -32,6 +32,7 @@ def push(call: Call, about: Mapping[str, Any], messages: Iterator[pa.Buffer]) ->
 
     `about` holds `topic_id`, the record's fields and the retry fields of an action. Each message is a zero byte
     followed by a chunk, except the last, which gives the object's `sha256` and `bytes`.
+    With `staged`, there is no record yet, because a later commit adds it.
     """
     topic = call.topic("push", about.get("topic_id"))
     record = {name: about.get(name) for name in _RECORD}
@@ -54,6 +55,9 @@ def push(call: Call, about: Mapping[str, Any], messages: Iterator[pa.Buffer]) ->
             raise flight.FlightUnavailableError("the upload ended without a final message giving sha256 and bytes")
         topic = call.store.topic_by_id(topic.id)  # unlike a cached handle, it switches to a successor
         topic.refresh_for_write(if_stale=True)
+        if about.get("staged"):
+            internals(call.store).stage_upload(topic.id, incoming)
+            return []
         call.pushed_to(topic.id, 1, 0, about.get("name"))
 
         def act() -> list[Any]:

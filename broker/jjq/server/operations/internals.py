@@ -202,6 +202,9 @@ class Internals(Protocol):
     ) -> Position:
         """Keep an uploaded object, and push a record that refers to it."""
 
+    def stage_upload(self, topic_id: str, upload: Upload) -> None:
+        """Keep an uploaded object for a record that a commit will add."""
+
     def probe(self) -> None:
         """Check that the catalog can be read and the disk written. Raises JjqError or OSError."""
 

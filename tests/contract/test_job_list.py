@@ -234,6 +234,14 @@ def test_foreach_batch_trial_does_not_hide_the_lag_of_its_original(store, orders
     assert by_name(store, "lag") == {"job": 9, "trial": 0}
 
 
+def test_occasional_write_keeps_its_querys_progress_when_the_checkpoint_moves(store, orders):
+    for name in ("out", "rare"):
+        commit_query(store, f"spark:q:1:{name}", [offsets_in(orders, 1)], [name], name=name, is_sink=False)
+    moved = {"name": "out", "is_sink": False, "checkpoint": "another machine", "batch": 1}
+    commit_query(store, "spark:q:1:out", [offsets_in(orders, 8)], ["out"], **moved)
+    assert by_name(store, "lag") == {"out": 2, "rare": 2}
+
+
 def listed_ids(store):
     return {job["id"] for job in store.stats()["jobs"]}
 

@@ -58,22 +58,26 @@ def load_queries(driver: Driver, reported: Mapping[str, QueryProgress]) -> list[
 
 
 def _with_shared_progress(queries: list[Query]) -> list[Query]:
-    """Gives the writers of one foreachBatch function their latest progress, so that a rare write does not seem stalled.
-
-    A trial from a copied checkpoint has the query's ID, but its own progress.
-    """
+    """Gives the writers of one foreachBatch function their latest progress, so that a rare write does not seem stalled."""
     shared = []
-    writers_by_query: dict[tuple[str | None, str], list[Query]] = {}  # by its ID and checkpoint
+    writers_by_query: dict[str | None, list[Query]] = {}
     for query in queries:
         if query.is_in_foreach_batch:
-            writers_by_query.setdefault((query.query_id, query.record.checkpoint), []).append(query)
+            writers_by_query.setdefault(query.query_id, []).append(query)
         else:
             shared.append(query)
     for writers in writers_by_query.values():
-        written_at = max(query.written_at for query in writers)
-        progress = max(query.progress for query in writers)
-        shared += [replace(query, written_at=written_at, progress=progress) for query in writers]
+        for query in writers:
+            siblings = [writer for writer in writers if not _may_be_trial(writer.record, query.record)]
+            written_at = max(sibling.written_at for sibling in siblings)
+            progress = max(sibling.progress for sibling in siblings)
+            shared.append(replace(query, written_at=written_at, progress=progress))
     return shared
+
+
+def _may_be_trial(record: QueryRecord, original: QueryRecord) -> bool:
+    """A copied checkpoint has the query's ID and newer writers. One that moves to another machine keeps its writers."""
+    return record.checkpoint != original.checkpoint and record.started_at > original.started_at
 
 
 def record_progress(

@@ -85,12 +85,18 @@ def _bucket_queries(rows: Lines) -> Lines:
     return _grouped(("Query", "Table"), cells)
 
 
+def _without_baseline(rows: Lines) -> Lines:
+    """Only jjq's figures, for a benchmark whose baseline is an earlier release."""
+    return [["Workload", "jjq"], *(row[:2] for row in rows)]
+
+
 # By the benchmarks that a table lists.
 LAYOUTS = {
     "compressed-replays": Quantities(
         ("Consumer", "Partitions"), r"(?P<quantity>.*): (?P<group>.*), 24 partitions, (?P<case>.*)"
     ),
     "delta-history": _bucket_queries,
+    "steady-disk": _without_baseline,
     "services": Quantities(
         ("Broker or clients", "Load"), r"(?P<group>.*), (?P<case>idle|\S+ records/s.*): (?P<quantity>.*)", True
     ),

@@ -45,8 +45,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         with root.make_context("jjq", words, obj=cli) as context:
             code: int = root.invoke(context) or OK
         sys.stdout.flush()
-    except click.exceptions.Exit as done:
-        raise SystemExit(done.exit_code) from None
+    except click.exceptions.Exit as exit_request:
+        raise SystemExit(exit_request.exit_code) from None
     except KeyboardInterrupt as interrupt:
         return TERMINATED if isinstance(interrupt, Terminated) else INTERRUPTED
     except BrokenPipeError:

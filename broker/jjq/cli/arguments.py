@@ -85,8 +85,8 @@ def position(text: str) -> Any:
     """Parse a start or end position. `0=5,1=latest` gives one per partition."""
     if re.match(r"\s*\d+\s*=", text):
         positions: dict[int, Any] = {}
-        for part in text.split(","):
-            partition, separator, value = part.partition("=")
+        for assignment in text.split(","):
+            partition, separator, value = assignment.partition("=")
             if not separator or not partition.strip().isdecimal():
                 raise InvalidArgument(f"invalid per-partition position {text!r}; use the form 0=5,1=latest")
             if int(partition) in positions:
@@ -100,10 +100,10 @@ def position(text: str) -> Any:
 
 
 def column(text: str) -> pa.Field:
-    name, separator, kind = text.partition(":")
+    name, separator, type_name = text.partition(":")
     if not separator or not name.strip():
         raise InvalidArgument(f"invalid column {text!r}; use name:type, for example delay:int32")
-    return pa.field(name.strip(), data_type(kind))
+    return pa.field(name.strip(), data_type(type_name))
 
 
 yes_option = option("-y --yes", "Do not ask for confirmation.")

@@ -23,7 +23,7 @@ from jjq.api.topic import Topic
 from jjq.store import Store, open_store
 from jjq.system import platform
 
-_BATCH = 1000
+_BATCH_RECORDS = 1000
 _RUNS = 3  # jjq and the baseline alternate, so that background load affects both; the median is reported
 _WAKES = 200
 
@@ -45,20 +45,20 @@ class Figure:
 
 def measure(path: Path | str, *, value_bytes: int = 100, seconds: float = 1.0) -> Iterator[Figure]:
     """Yield results, using temporary topics. Each measurement and each baseline runs for `seconds`."""
-    with open_store(path, maintenance=False) as store, contextlib.ExitStack() as undo:
-        names = iter(range(1 << 30))
+    with open_store(path, maintenance=False) as store, contextlib.ExitStack() as cleanup:
+        topic_numbers = iter(range(1 << 30))
 
-        def topic(**settings: Any) -> Topic:
-            created = store.create_topic(f"jjq-bench-{os.getpid()}-{next(names)}", **settings)
-            undo.callback(store.delete_topic, created.name)
-            return created
+        def create_topic(**settings: Any) -> Topic:
+            topic = store.create_topic(f"jjq-bench-{os.getpid()}-{next(topic_numbers)}", **settings)
+            cleanup.callback(store.delete_topic, topic.name)
+            return topic
 
         directory = path if isinstance(path, Path) else Path(tempfile.gettempdir())
-        bare = undo.enter_context(_BareFile(directory / f"jjq-bench-{os.getpid()}.tmp"))
+        bare_file = cleanup.enter_context(_BareFile(directory / f"jjq-bench-{os.getpid()}.tmp"))
         value = os.urandom(value_bytes)
-        yield from _publish(store, topic, bare, value, seconds)
-        yield _wake(store, topic(sync="none"), value)
-        yield from _resume(store, topic(sync="none"), value, seconds)
+        yield from _measure_publish(store, create_topic, bare_file, value, seconds)
+        yield _measure_wakeup(store, create_topic(sync="none"), value)
+        yield from _measure_resume(store, create_topic(sync="none"), value, seconds)
 
 
 class _BareFile:
@@ -82,82 +82,87 @@ class _BareFile:
         self._path.unlink()
 
 
-def _rate(action: Callable[[], object], count: int, seconds: float) -> float:
+def _measure_rate(action: Callable[[], object], count: int, seconds: float) -> float:
     """Return the records per second of an action that handles `count` records per call."""
-    began = time.perf_counter()
-    done = 0
-    while (elapsed := time.perf_counter() - began) < seconds or not done:
+    started_at = time.perf_counter()
+    records = 0
+    while (elapsed := time.perf_counter() - started_at) < seconds or not records:
         action()
-        done += count
-    return done / elapsed
+        records += count
+    return records / elapsed
 
 
-def _compare(
+def _compare_rates(
     action: Callable[[], object], baseline: Callable[[], object], count: int, seconds: float
 ) -> tuple[float, float]:
-    pairs = [(_rate(action, count, seconds / _RUNS), _rate(baseline, count, seconds / _RUNS)) for _ in range(_RUNS)]
+    pairs = [
+        (_measure_rate(action, count, seconds / _RUNS), _measure_rate(baseline, count, seconds / _RUNS))
+        for _ in range(_RUNS)
+    ]
     return statistics.median(pair[0] for pair in pairs), statistics.median(pair[1] for pair in pairs)
 
 
-def _publish(
-    store: Store, topic: Callable[..., Topic], bare: _BareFile, value: bytes, seconds: float
+def _measure_publish(
+    store: Store, create_topic: Callable[..., Topic], bare_file: _BareFile, value: bytes, seconds: float
 ) -> Iterator[Figure]:
     peer = "write + fdatasync of the same bytes"
-    single = topic(sync="always")
-    figures = _compare(lambda: single.push(value), lambda: bare.append(value), 1, seconds)
+    push_topic = create_topic(sync="always")
+    figures = _compare_rates(lambda: push_topic.push(value), lambda: bare_file.append(value), 1, seconds)
     yield Figure("publish, each synced", "/s", *figures, peer)
 
-    values = [value] * _BATCH
-    data = value * _BATCH
-    many = topic(sync="always")
-    figures = _compare(lambda: many.push_many(values), lambda: bare.append(data), _BATCH, seconds)
-    yield Figure(f"publish, {_BATCH:,} at once, synced", "/s", *figures, peer)
+    values = [value] * _BATCH_RECORDS
+    batch_bytes = value * _BATCH_RECORDS
+    batch_topic = create_topic(sync="always")
+    figures = _compare_rates(
+        lambda: batch_topic.push_many(values), lambda: bare_file.append(batch_bytes), _BATCH_RECORDS, seconds
+    )
+    yield Figure(f"publish, {_BATCH_RECORDS:,} at once, synced", "/s", *figures, peer)
 
-    batched = topic(sync="always")
+    producer_topic = create_topic(sync="always")
     with store.producer() as producer:
 
         def produce() -> None:
-            for _ in range(10 * _BATCH):
-                producer.push(batched.name, value)
+            for _ in range(10 * _BATCH_RECORDS):
+                producer.push(producer_topic.name, value)
             producer.flush()
 
-        figures = _compare(produce, lambda: bare.append(data * 10), 10 * _BATCH, seconds)
+        figures = _compare_rates(produce, lambda: bare_file.append(batch_bytes * 10), 10 * _BATCH_RECORDS, seconds)
     yield Figure("publish, batched by a producer, synced", "/s", *figures, peer)
 
 
-def _wake(store: Store, topic: Topic, value: bytes) -> Figure:
+def _measure_wakeup(store: Store, topic: Topic, value: bytes) -> Figure:
     """Measure the median time from a push until a `pop` waiting in another thread returns."""
-    elapsed: list[float] = []
+    latencies: list[float] = []
     pushed_at = 0.0
-    waiting = threading.Semaphore(0)
+    reader_ready = threading.Semaphore(0)
 
-    def follow() -> None:
+    def pop_records() -> None:
         with store.create_subscriber(topic.name, start="latest") as subscriber:
             for _ in range(_WAKES):
-                waiting.release()
+                reader_ready.release()
                 subscriber.pop(timeout=None)
-                elapsed.append(time.perf_counter() - pushed_at)
+                latencies.append(time.perf_counter() - pushed_at)
 
-    thread = threading.Thread(target=follow)
+    thread = threading.Thread(target=pop_records)
     thread.start()
     for _ in range(_WAKES):
-        waiting.acquire()
+        reader_ready.acquire()
         time.sleep(0.001)  # let the reader block
         pushed_at = time.perf_counter()
         topic.push(value)
     thread.join()
-    return Figure("subscribe, from a push to the waiting reader", "s", statistics.median(elapsed))
+    return Figure("subscribe, from a push to the waiting reader", "s", statistics.median(latencies))
 
 
-def _resume(store: Store, topic: Topic, value: bytes, seconds: float) -> Iterator[Figure]:
+def _measure_resume(store: Store, topic: Topic, value: bytes, seconds: float) -> Iterator[Figure]:
     rows = min(1_000_000, max(10_000, (64 << 20) // max(1, len(value))))
     topic.push_table(pa.table({"value": pa.array([value] * rows, pa.binary())}))
     with store.create_subscriber(topic.name) as subscriber:
 
         def read() -> None:
             subscriber.seek("earliest")
-            while subscriber.poll(_BATCH):
+            while subscriber.poll(_BATCH_RECORDS):
                 pass
 
-        yield Figure(f"resume, poll({_BATCH}) to Python records", "/s", _rate(read, rows, seconds))
-    yield Figure("resume, to Arrow", "/s", _rate(lambda: topic.read().read_all(), rows, seconds))
+        yield Figure(f"resume, poll({_BATCH_RECORDS}) to Python records", "/s", _measure_rate(read, rows, seconds))
+    yield Figure("resume, to Arrow", "/s", _measure_rate(lambda: topic.read().read_all(), rows, seconds))

@@ -58,32 +58,32 @@ class ChannelExists(JjqError):
 @option("--ordered", "Deliver records with the same key one at a time, in order.", cls=Setting)
 @settings(_SETTINGS)
 @arguments.exist_ok_option
-def create(cli: Invocation, topic: str, name: str, start: Any, exist_ok: bool, **given: Any) -> None:
+def create(cli: Invocation, topic: str, name: str, start: Any, exist_ok: bool, **options: Any) -> None:
     """Create a channel on a topic."""
     with cli.open() as store:
-        existing = next((each for each in store.channels(topic) if each.name == name), None)
-        if existing is None:
-            _summarize(cli, store.channel(topic, name, create=True, start=start, **given), "created")
+        existing_channel = next((channel for channel in store.channels(topic) if channel.name == name), None)
+        if existing_channel is None:
+            _show_outcome(cli, store.channel(topic, name, create=True, start=start, **options), "created")
         elif exist_ok:
-            _check_settings(existing, given)
-            _summarize(cli, existing, "already exists")
+            _check_settings(existing_channel, options)
+            _show_outcome(cli, existing_channel, "already exists")
         else:
             raise ChannelExists(
                 f"topic {topic!r} already has a channel {name!r}; add --exist-ok to keep it, or use `jjq channel alter`"
             )
 
 
-def _check_settings(channel: jjq.Channel, given: dict[str, Any]) -> None:
-    for name, wanted in given.items():
-        actual = getattr(channel, name)
+def _check_settings(channel: jjq.Channel, options: dict[str, Any]) -> None:
+    for name, requested_value in options.items():
+        current_value = getattr(channel, name)
         if name == "ack_timeout":
-            wanted = format_duration(parse_duration(wanted, name) or 0)
-            actual = format_duration(round(actual * 1_000_000))
-        if wanted != actual:
+            requested_value = format_duration(parse_duration(requested_value, name) or 0)
+            current_value = format_duration(round(current_value * 1_000_000))
+        if requested_value != current_value:
             difference = (
                 "is not --ordered"
                 if name == "ordered"
-                else f"has --{name.replace('_', '-')} {actual or 'none'}, not {wanted or 'none'}"
+                else f"has --{name.replace('_', '-')} {current_value or 'none'}, not {requested_value or 'none'}"
             )
             alternative = "" if name == "ordered" else ", or change it with `jjq channel alter`"
             raise InvalidArgument(
@@ -95,15 +95,15 @@ def _check_settings(channel: jjq.Channel, given: dict[str, Any]) -> None:
 @_topic
 @_name
 @settings(_SETTINGS, show_defaults=False)
-def alter(cli: Invocation, topic: str, name: str, **given: Any) -> None:
+def alter(cli: Invocation, topic: str, name: str, **options: Any) -> None:
     """Change a channel's settings for all its consumers.
 
     Omitted settings keep their values.
     """
-    if not given:
+    if not options:
         raise UsageError("nothing to alter: give a setting")
     with cli.open() as store:
-        _summarize(cli, store.channel(topic, name, **given), "altered")
+        _show_outcome(cli, store.channel(topic, name, **options), "altered")
 
 
 @group.command("list", examples=["jjq channel list --topic orders"])
@@ -112,17 +112,17 @@ def list_channels(cli: Invocation, topic: str | None) -> int:
     """List channels and their delivery counts."""
     damaged: Damaged = []
     with cli.open() as store:
-        channels = describe_existing(store.channels(topic), _document, damaged)
+        channels = describe_existing(store.channels(topic), _to_document, damaged)
     rows = [
         {
-            "TOPIC": each["topic"],
-            "CHANNEL": each["name"],
-            "WAITING": output.number(each["depth"]),
-            **channel_counts(each, "in_flight", "deferred", "acked", "requeued", "timed_out", "dead"),
-            "CONSUMERS": len(each["consumers"]),
-            "STATE": _state(each),
+            "TOPIC": channel["topic"],
+            "CHANNEL": channel["name"],
+            "WAITING": output.number(channel["depth"]),
+            **channel_counts(channel, "in_flight", "deferred", "acked", "requeued", "timed_out", "dead"),
+            "CONSUMERS": len(channel["consumers"]),
+            "STATE": _describe_state(channel),
         }
-        for each in channels
+        for channel in channels
     ]
     advice = f"no channels; create one with {command_line('channel create', topic or 'TOPIC', 'NAME')}"
     cli.show(channels, output.Table(rows, "" if damaged else advice))
@@ -135,14 +135,14 @@ def list_channels(cli: Invocation, topic: str | None) -> int:
 def show(cli: Invocation, topic: str, name: str) -> None:
     """Show a channel's settings, counts and consumers."""
     with cli.open() as store:
-        info = _document(store.channel(topic, name))
+        info = _to_document(store.channel(topic, name))
     counts = ("in_flight", "deferred", "delivered", "acked", "requeued", "timed_out", "returned", "dead", "lost")
     summary = {
         "channel": info["name"],
         "id": info["id"],
         "topic": info["topic"],
         "created": info["created_at"],
-        "state": _state(info),
+        "state": _describe_state(info),
         "attempts": "no limit" if info["max_attempts"] is None else f"up to {info['max_attempts']}",
         "ack timeout": output.span(info["ack_timeout"]),
         "ordered by key": "yes" if info["ordered"] else "no",
@@ -152,13 +152,13 @@ def show(cli: Invocation, topic: str, name: str) -> None:
     }
     rows = [
         {
-            "CONSUMER": each["id"],
-            "HOST": each["host"],
-            "PROCESS": each["pid"],
-            "SINCE": each["started_at"],
-            "IN FLIGHT": each["in_flight"],
+            "CONSUMER": consumer["id"],
+            "HOST": consumer["host"],
+            "PROCESS": consumer["pid"],
+            "SINCE": consumer["started_at"],
+            "IN FLIGHT": consumer["in_flight"],
         }
-        for each in info["consumers"]
+        for consumer in info["consumers"]
     ]
     cli.show(info, output.pairs(summary), output.Table(rows))
 
@@ -187,25 +187,25 @@ def receive(
 ) -> int:
     """Print records from a channel, then acknowledge them."""
     print_records = record_printer(cli, layout)
-    remaining = count
+    records_left = count
     batch_size, limit = (_RECEIVE_BATCH, {}) if max_bytes is None else (count, {"max_bytes": max_bytes})
     with cli.open(wait_s=timeout) as store, store.channel(topic, name, max_in_flight=count) as channel:
         if channel.paused:
             output.warn(f"channel {name} is paused; resume it with {command_line('channel unpause', topic, name)}")
         elif channel.topic.paused:
             output.warn(f"topic {topic} is paused; resume it with {command_line('topic unpause', topic)}")
-        held: list[jjq.Delivery] = []  # requeued only at the end, or this loop would receive them again
-        while remaining and (batch := channel.receive(min(remaining, batch_size), timeout, **limit)):
-            remaining -= len(batch)
-            print_records(each.record for each in batch)
+        unacked_deliveries: list[jjq.Delivery] = []  # requeued only at the end, or this loop would receive them again
+        while records_left and (batch := channel.receive(min(records_left, batch_size), timeout, **limit)):
+            records_left -= len(batch)
+            print_records(delivery.record for delivery in batch)
             if no_ack:
-                held += batch
+                unacked_deliveries += batch
             else:
                 channel.ack_many(batch)
             if max_bytes is not None:
                 break  # another call would return a record even if it exceeded the limit
-        channel.requeue_many(held)
-    return NOTHING if remaining == count else OK
+        channel.requeue_many(unacked_deliveries)
+    return NOTHING if records_left == count else OK
 
 
 @group.command(examples=["jjq channel pause orders billing"])
@@ -216,7 +216,7 @@ def pause(cli: Invocation, topic: str, name: str) -> None:
     with cli.open() as store:
         channel = store.channel(topic, name)
         channel.pause()
-        _summarize(cli, channel, "paused")
+        _show_outcome(cli, channel, "paused")
 
 
 @group.command(examples=["jjq channel unpause orders billing"])
@@ -227,7 +227,7 @@ def unpause(cli: Invocation, topic: str, name: str) -> None:
     with cli.open() as store:
         channel = store.channel(topic, name)
         channel.unpause()
-        _summarize(cli, channel, "unpaused")
+        _show_outcome(cli, channel, "unpaused")
 
 
 @group.command(examples=["jjq channel empty orders billing --yes"])
@@ -238,9 +238,9 @@ def empty(cli: Invocation, topic: str, name: str, yes: bool) -> None:
     """Skip all records pushed so far."""
     with cli.open() as store:
         channel = store.channel(topic, name)
-        confirm(yes, f"This makes channel {name} skip its backlog of {_backlog(channel)}.")
+        confirm(yes, f"This makes channel {name} skip its backlog of {_describe_backlog(channel)}.")
         channel.empty()
-        _summarize(cli, channel, "emptied")
+        _show_outcome(cli, channel, "emptied")
 
 
 @group.command(examples=["jjq channel revive orders billing"])
@@ -251,7 +251,7 @@ def revive(cli: Invocation, topic: str, name: str) -> None:
     with cli.open() as store:
         channel = store.channel(topic, name)
         revived = channel.revive()
-        _summarize(cli, channel, f"revived {output.count(revived, 'dead letter')}", revived=revived)
+        _show_outcome(cli, channel, f"revived {output.count(revived, 'dead letter')}", revived=revived)
 
 
 @group.command(examples=["jjq channel delete orders billing --yes"])
@@ -262,30 +262,32 @@ def delete(cli: Invocation, topic: str, name: str, yes: bool) -> None:
     """Delete a channel, even if in use; the topic keeps its records."""
     with cli.open() as store:
         channel = store.channel(topic, name)
-        confirm(yes, f"This deletes channel {name} of topic {topic}, which has a backlog of {_backlog(channel)}.")
-        info = _document(channel)
+        confirm(
+            yes, f"This deletes channel {name} of topic {topic}, which has a backlog of {_describe_backlog(channel)}."
+        )
+        info = _to_document(channel)
         store.delete_channel(topic, name)
         cli.show(info, f"channel {name} of topic {topic} deleted")
 
 
-def _summarize(cli: Invocation, channel: jjq.Channel, outcome: str, **extra: int) -> None:
+def _show_outcome(cli: Invocation, channel: jjq.Channel, outcome: str, **extra: int) -> None:
     cli.show(
-        _document(channel) | extra if cli.json else None,
+        _to_document(channel) | extra if cli.json else None,
         f"channel {channel.name} of topic {channel.topic.name} {outcome}",
     )
 
 
-def _document(channel: jjq.Channel) -> dict[str, Any]:
+def _to_document(channel: jjq.Channel) -> dict[str, Any]:
     info = output.with_instants(channel.describe(), "created_at")
     counts = info.pop("counts")
     consumers = info.pop("consumers")
-    return {**info, **counts, "consumers": [output.with_instants(each, "started_at") for each in consumers]}
+    return {**info, **counts, "consumers": [output.with_instants(consumer, "started_at") for consumer in consumers]}
 
 
-def _state(info: dict[str, Any]) -> str:
+def _describe_state(info: dict[str, Any]) -> str:
     return "paused" if info["paused"] else "topic paused" if info["topic_paused"] else "open"
 
 
-def _backlog(channel: jjq.Channel) -> str:
+def _describe_backlog(channel: jjq.Channel) -> str:
     counts = channel.counts()
     return output.count(counts.depth + counts.in_flight + counts.deferred, "record")

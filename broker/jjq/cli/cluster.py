@@ -23,17 +23,17 @@ def status(cli: Invocation) -> None:
         brokers = store.brokers()
     rows = [
         {
-            "FLIGHT": each.flight,
-            "HTTP": each.http,
-            "VERSION": each.version,
-            "STARTED": output.ago(each.started_at),
-            "CLIENTS": each.clients,
-            "CACHE": output.size(each.cache_bytes),
+            "FLIGHT": broker.flight,
+            "HTTP": broker.http,
+            "VERSION": broker.version,
+            "STARTED": output.ago(broker.started_at),
+            "CLIENTS": broker.clients,
+            "CACHE": output.size(broker.cache_bytes),
         }
-        for each in brokers
+        for broker in brokers
     ]
     cli.show(
-        [output.with_instants(asdict(each), "started_at") for each in brokers],
+        [output.with_instants(asdict(broker), "started_at") for broker in brokers],
         output.Table(rows, "no registered brokers; `jjq serve --store postgresql://HOST/DATABASE` starts one"),
     )
 
@@ -56,11 +56,11 @@ def migrate(cli: Invocation, directory: str, url: str, data: str | None) -> None
         raise UsageError("say where the records go, as in --data s3://bucket/prefix")
     with progress_bar("migrate", quiet=cli.json) as progress:
         report = migration.migrate(directory, url, data=data, progress=progress)
-    earlier = f", and {report.skipped:,} had been copied before" if report.skipped else ""
+    skipped_text = f", and {report.skipped:,} had been copied before" if report.skipped else ""
     cli.show(
         asdict(report),
         f"migrated {output.count(report.topics, 'topic')} to {report.store}; "
-        f"copied {output.count(report.copied, 'file')} ({output.size(report.copied_bytes)}){earlier}",
+        f"copied {output.count(report.copied, 'file')} ({output.size(report.copied_bytes)}){skipped_text}",
     )
 
 
@@ -76,6 +76,10 @@ def upgrade(cli: Invocation, yes: bool) -> None:
 
     if isinstance(url := cli.store_path(), str):
         confirm(yes, "jjq 0.3.0 and earlier will no longer open this store, and this cannot be undone.")
-    before, after = migration.upgrade(url)
-    text = f"the store already has format {after}" if before == after else f"raised the format from {before} to {after}"
-    cli.show({"previous_format": before, "format": after}, text)
+    old_format, new_format = migration.upgrade(url)
+    text = (
+        f"the store already has format {new_format}"
+        if old_format == new_format
+        else f"raised the format from {old_format} to {new_format}"
+    )
+    cli.show({"previous_format": old_format, "format": new_format}, text)

@@ -16,12 +16,14 @@ from jjq.errors import InvalidArgument
 
 group = Group("cold", "Keep history in object storage.")
 _NOT_SET = "no cold store is set; run `jjq cold set URL`"
-_adopt = option("--adopt", "Take the objects over from another copy of the store, which must no longer be in use.")
+_adopt_option = option(
+    "--adopt", "Take the objects over from another copy of the store, which must no longer be in use."
+)
 
 
 @group.command("set", local_only=True, examples=["jjq cold set s3://bucket/prefix", "jjq cold set /mnt/archive"])
 @click.argument("url")
-@_adopt
+@_adopt_option
 def set_url(cli: Invocation, url: str, adopt: bool) -> int:
     """Check access to a URL and archive sealed segments there.
 
@@ -33,14 +35,14 @@ def set_url(cli: Invocation, url: str, adopt: bool) -> int:
     check_url(url)  # before creating a store
     with cli.open(create=True) as store:
         store.set_cold_store(url, adopt=adopt)
-        return _show(cli, store.cold_status())
+        return _show_status(cli, store.cold_status())
 
 
 @group.command(examples=["jjq cold status --json"])
 def status(cli: Invocation) -> int:
     """Show local and cold bytes and the upload backlog."""
     with cli.open() as store:
-        return _show(cli, store.cold_status())
+        return _show_status(cli, store.cold_status())
 
 
 @group.command(local_only=True, examples=["jjq cold grace 8d"])
@@ -53,7 +55,7 @@ def grace(cli: Invocation, period: str) -> int:
     """
     with cli.open() as store:
         store.set_cold_grace(period)
-        return _show(cli, store.cold_status())
+        return _show_status(cli, store.cold_status())
 
 
 @group.command(local_only=True, examples=["jjq cold adopt --store /srv/jjq"])
@@ -66,12 +68,12 @@ def adopt(cli: Invocation) -> int:
         if (url := store.cold_status()["url"]) is None:
             raise InvalidArgument(_NOT_SET)
         store.set_cold_store(url, adopt=True)
-        return _show(cli, store.cold_status())
+        return _show_status(cli, store.cold_status())
 
 
 @group.command(local_only=True, examples=["jjq cold restore s3://bucket/prefix --store /srv/jjq --adopt"])
 @click.argument("url")
-@_adopt
+@_adopt_option
 def restore(cli: Invocation, url: str, adopt: bool) -> int:
     """Rebuild a store's archived history in an empty directory.
 
@@ -88,26 +90,26 @@ def restore(cli: Invocation, url: str, adopt: bool) -> int:
     return DAMAGE if report.lost or report.skipped else OK
 
 
-def _show(cli: Invocation, found: dict[str, Any]) -> int:
-    if found["url"] is None:
-        cli.show(found, _NOT_SET)
+def _show_status(cli: Invocation, cold_status: dict[str, Any]) -> int:
+    if cold_status["url"] is None:
+        cli.show(cold_status, _NOT_SET)
         return OK
     summary = {
-        "cold store": found["url"],
-        "state": found["warning"] or "ok",
-        "local": output.size(found["local_bytes"]),
-        "cold": output.size(found["cold_bytes"]),
-        "backlog": f"{output.size(found['backlog_bytes'])} in {output.count(found['backlog_files'], 'file')}",
-        "awaiting deletion": output.size(found["dead_bytes"]),
+        "cold store": cold_status["url"],
+        "state": cold_status["warning"] or "ok",
+        "local": output.size(cold_status["local_bytes"]),
+        "cold": output.size(cold_status["cold_bytes"]),
+        "backlog": f"{output.size(cold_status['backlog_bytes'])} in {output.count(cold_status['backlog_files'], 'file')}",
+        "awaiting deletion": output.size(cold_status["dead_bytes"]),
     }
-    if "grace_us" in found:  # older brokers do not report it
-        summary["grace period"] = format_duration(found["grace_us"])
+    if "grace_us" in cold_status:  # older brokers do not report it
+        summary["grace period"] = format_duration(cold_status["grace_us"])
     rows = [
         {
-            "TOPIC": each["name"],
-            **{name.upper(): output.size(each[f"{name}_bytes"]) for name in ("local", "cold", "backlog")},
+            "TOPIC": topic["name"],
+            **{name.upper(): output.size(topic[f"{name}_bytes"]) for name in ("local", "cold", "backlog")},
         }
-        for each in found["topics"]
+        for topic in cold_status["topics"]
     ]
-    cli.show(found, output.pairs(summary), output.Table(rows, "no topics"))
-    return ERROR if found["warning"] else OK
+    cli.show(cold_status, output.pairs(summary), output.Table(rows, "no topics"))
+    return ERROR if cold_status["warning"] else OK

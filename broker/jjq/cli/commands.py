@@ -81,11 +81,11 @@ class _Root(Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for title, commands in SECTIONS.items():
             with formatter.section(title):
-                formatter.write_dl([(f"{each.name:11}", each.get_short_help_str(100)) for each in commands])
+                formatter.write_dl([(f"{command.name:11}", command.get_short_help_str(100)) for command in commands])
 
 
-def _print_version(context: click.Context, _: click.Parameter, given: bool) -> None:
-    if given and not context.resilient_parsing:
+def _print_version(context: click.Context, _: click.Parameter, is_requested: bool) -> None:
+    if is_requested and not context.resilient_parsing:
         print(f"jjq {jjq.__version__}")
         context.exit()
 
@@ -93,7 +93,7 @@ def _print_version(context: click.Context, _: click.Parameter, given: bool) -> N
 root = _Root(
     "jjq",
     "A message log with a replayable history that is also a table.",
-    commands=[each for commands in SECTIONS.values() for each in commands],
+    commands=[command for commands in SECTIONS.values() for command in commands],
     params=[
         *global_options(),
         click.Option(["--version"], is_flag=True, is_eager=True, callback=_print_version, help="Print the version."),

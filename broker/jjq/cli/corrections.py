@@ -36,18 +36,18 @@ _name = click.argument("topic")
 
 
 @contextlib.contextmanager
-def _correcting(cli: Invocation, topic: str) -> Iterator[Correction]:
+def _open_correction(cli: Invocation, topic: str) -> Iterator[Correction]:
     """The topic is read as it is now, so that rows written during the question are never removed."""
     with interrupt_on_sigterm(), cli.open() as store:
         yield Correction(store, store.topic(check_name(topic, "topic")))
 
 
-def _count(cli: Invocation, correction: Correction, where: Filter) -> int:
+def _count_matches(cli: Invocation, correction: Correction, where: Filter) -> int:
     with progress_bar("count", quiet=cli.json, in_bytes=False) as report:
         return correction.count(where, report)
 
 
-def _ask(action: str, *, replaces: bool) -> None:
+def _confirm_action(action: str, *, replaces: bool) -> None:
     if replaces:
         action += " The topic is replaced, so its streams must start again."
     confirm(False, action)
@@ -62,13 +62,13 @@ def delete_rows(cli: Invocation, topic: str, where: str, yes: bool) -> None:
 
     A keyed topic gets deletes. Any other topic continues as a copy of its remaining records.
     """
-    with _correcting(cli, topic) as correction:
-        chosen = correction.parse(where)
+    with _open_correction(cli, topic) as correction:
+        row_filter = correction.parse(where)
         handle = correction.topic
-        if not yes and (rows := _count(cli, correction, chosen)):
-            _ask(f"This deletes {output.count(rows, 'row')} of topic {topic}.", replaces=not handle.key)
+        if not yes and (rows := _count_matches(cli, correction, row_filter)):
+            _confirm_action(f"This deletes {output.count(rows, 'row')} of topic {topic}.", replaces=not handle.key)
         with progress_bar(f"delete-rows {topic}", quiet=cli.json, in_bytes=False) as report:
-            rows = correction.delete(chosen, report)
+            rows = correction.delete(row_filter, report)
     cli.show({"topic": topic, "deleted": rows}, f"{output.count(rows, 'row')} deleted from {topic}")
 
 
@@ -101,34 +101,41 @@ def overwrite(
     round_trip = RoundTripCheck(raw=raw, reads_nulls=bool(reading.null))
 
     def tables() -> Iterator[pa.Table]:
-        blank = set(without_deleted(handle.select(None)).names)
+        blank_columns = set(without_deleted(handle.select(None)).names)
         for table, column in load.tables():
-            blank -= {name for name in table.schema.names if table[name].null_count < len(table)}
+            blank_columns -= {name for name in table.schema.names if table[name].null_count < len(table)}
             if load.source.file_format == "csv":
                 round_trip.note(table, handle.select(None).names)
             yield table.append_column("_key", table[column]) if column and handle.schema is None else table
             load.advance(len(table))
         if not load.records:  # probably the output of a failed export
             raise UsageError("the input has no rows, so nothing was changed; `jjq topic delete-rows` only deletes")
-        stored = Records(handle, dict(enumerate(correction.point.places)), bool(handle.key))
-        round_trip.check(lambda names: stored.matching(chosen, names))
-        if blank and any(source.file_format == "json" for source in sources):  # its reader fills in missing fields
+        stored_records = Records(handle, dict(enumerate(correction.point.places)), bool(handle.key))
+        round_trip.check(lambda names: stored_records.matching(row_filter, names))
+        if blank_columns and any(
+            source.file_format == "json" for source in sources
+        ):  # its reader fills in missing fields
             output.warn(
-                f"the input has no value for {', '.join(map(short_repr, sorted(blank)))}, so the new rows get nulls; "
+                f"the input has no value for {', '.join(map(short_repr, sorted(blank_columns)))}, so the new rows get nulls; "
                 "`jjq topic restore` undoes the overwrite"
             )
 
-    with _correcting(cli, topic) as correction, open_sources(files, reading, notifier(as_json=cli.json)) as sources:
-        chosen = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True)
+    with (
+        _open_correction(cli, topic) as correction,
+        open_sources(files, reading, notifier(as_json=cli.json)) as sources,
+    ):
+        row_filter = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True)
         handle = correction.topic.pinned()  # a load of other rows may replace it
         if not yes:
-            count = _count(cli, correction, chosen)
+            count = _count_matches(cli, correction, row_filter)
             only_appends = bool(handle.key) or (where is not None and not count)
-            _ask(f"This overwrites {output.count(count, 'row')} of topic {topic}.", replaces=not only_appends)
+            _confirm_action(
+                f"This overwrites {output.count(count, 'row')} of topic {topic}.", replaces=not only_appends
+            )
         with progress_bar(f"overwrite {topic}", quiet=cli.json, in_bytes=False) as report:
             load = Load(handle, sources, Conventions(sources), report, key, None, None, (), False)
             is_piped = any(source.size is None for source in sources)
-            correction.overwrite(tables(), chosen, None if handle.schema is None else key, report, is_lazy=is_piped)
+            correction.overwrite(tables(), row_filter, None if handle.schema is None else key, report, is_lazy=is_piped)
     cli.show(
         {"topic": topic, "written": load.records}, f"topic {topic} overwritten with {output.count(load.records, 'row')}"
     )
@@ -146,14 +153,18 @@ def restore(cli: Invocation, topic: str, time: Any, version: int | None, yes: bo
     """
     if (time is None) == (version is None):
         raise UsageError("give either TIME or --version")
-    with _correcting(cli, topic) as correction:
+    with _open_correction(cli, topic) as correction:
         plan = Restore(correction, time, version)
         handle = correction.topic
         if not (yes or plan.changes_nothing):
-            later = output.count(sum(correction.point.ends.values()) - sum(plan.ends.values()), "record")
-            undone = f"the last {later}" if plan.source is handle else "every later write and replacement"
-            lowered = plan.shortened_retention and f" It lowers {plan.shortened_retention}."
-            _ask(f"This undoes {undone} of topic {topic}.{lowered}", replaces=plan.replaces_topic)
+            later_records = output.count(sum(correction.point.ends.values()) - sum(plan.ends.values()), "record")
+            undone_writes = (
+                f"the last {later_records}" if plan.source is handle else "every later write and replacement"
+            )
+            retention_warning = plan.shortened_retention and f" It lowers {plan.shortened_retention}."
+            _confirm_action(
+                f"This undoes {undone_writes} of topic {topic}.{retention_warning}", replaces=plan.replaces_topic
+            )
         with progress_bar(f"restore {topic}", quiet=cli.json, in_bytes=False) as report:
             plan.run(report)
     outcome = "has not changed since then" if plan.changes_nothing else "restored"
@@ -182,15 +193,15 @@ def redact(cli: Invocation, topic: str, where: str, columns: str | None, yes: bo
     request = check_request(topic, where, None if columns is None else [name.strip() for name in columns.split(",")])
     with interrupt_on_sigterm(), cli.open() as store:
         if not yes:
-            found = run("count", only_count=True)
-            erased = f"{columns or 'all values'} of {output.count(found.records, 'record')} of topic {topic}"
-            effects = "".join(f" Also, {effect}." for effect in describe_effects(found.copies or ()))
-            confirm(False, f"This erases {erased}, and cannot be undone.{effects}")
-        result = run(f"redact {topic}", only_count=False)
-    text = f"{output.count(result.records, 'record')} of {topic} redacted"
+            preview = run("count", only_count=True)
+            erased_values = f"{columns or 'all values'} of {output.count(preview.records, 'record')} of topic {topic}"
+            effects = "".join(f" Also, {effect}." for effect in describe_effects(preview.copies or ()))
+            confirm(False, f"This erases {erased_values}, and cannot be undone.{effects}")
+        redaction = run(f"redact {topic}", only_count=False)
+    text = f"{output.count(redaction.records, 'record')} of {topic} redacted"
     cli.show(
-        {"topic": topic, "redacted": result.records, "copies": result.copies},
-        f"{text}; {describe_copies(result.copies)}" if result.copies else text,
+        {"topic": topic, "redacted": redaction.records, "copies": redaction.copies},
+        f"{text}; {describe_copies(redaction.copies)}" if redaction.copies else text,
     )
 
 

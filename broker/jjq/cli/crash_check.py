@@ -58,14 +58,14 @@ class CheckReport:
         return {"ok": self.ok, **asdict(self)}
 
     def __str__(self) -> str:
-        did = (
+        activity = (
             f"{counted(self.producers, 'producer')} pushed {counted(self.records, 'record')}, "
             f"{counted(self.consumers, 'consumer')} read "
             f"{self.read:,}, {counted(self.kills, 'kill')}, {self.seconds:.1f} s"
         )
         if self.ok:
-            return f"ok: in order, intact, without duplicates. {did}"
-        return "\n".join([f"NOT OK: {counted(len(self.problems), 'problem')}. {did}", *self.problems])
+            return f"ok: in order, intact, without duplicates. {activity}"
+        return "\n".join([f"NOT OK: {counted(len(self.problems), 'problem')}. {activity}", *self.problems])
 
 
 class OffsetTracker:
@@ -77,13 +77,13 @@ class OffsetTracker:
         self.problems: list[str] = []
 
     def read(self, partition: int, first: int, count: int) -> None:
-        expected = self.next.get(partition, 0)
-        if first != expected:
-            fault = "duplicate" if first < expected else "gap"
+        expected_offset = self.next.get(partition, 0)
+        if first != expected_offset:
+            fault = "duplicate" if first < expected_offset else "gap"
             self.problems.append(
-                f"{self.name}: partition {partition}: {fault}: got offset {first}, expected {expected}"
+                f"{self.name}: partition {partition}: {fault}: got offset {first}, expected {expected_offset}"
             )
-        self.next[partition] = max(expected, first + count)
+        self.next[partition] = max(expected_offset, first + count)
 
 
 def value(number: int) -> bytes:
@@ -93,9 +93,9 @@ def value(number: int) -> bytes:
 def mismatches(records: Iterator[Record] | list[Record]) -> list[str]:
     """Describe each record whose value does not match its offset."""
     return [
-        f"partition {each.partition}: offset {each.offset} holds {each.value[:120]!r}"
-        for each in records
-        if each.value != value(each.offset)
+        f"partition {record.partition}: offset {record.offset} holds {record.value[:120]!r}"
+        for record in records
+        if record.value != value(record.offset)
     ]
 
 
@@ -110,7 +110,7 @@ def check(
 ) -> CheckReport:
     """Run the test on a temporary topic, for about `seconds` after all workers have started."""
     report = CheckReport(producers, consumers)
-    began = time.monotonic()
+    started_at = time.monotonic()
     with open_store(path) as store:
         name = f"jjq-check-{os.getpid()}-{time.time_ns()}"
         topic = store.create_topic(name, partitions=producers, segment_bytes=_SEGMENT_BYTES, compression="lz4")
@@ -119,64 +119,64 @@ def check(
             _verify_log(store, topic, report)
         finally:
             store.delete_topic(topic.name)
-    report.seconds = time.monotonic() - began
+    report.seconds = time.monotonic() - started_at
     return report
 
 
 def _run(
     location: str, store: Store, topic: Topic, report: CheckReport, seconds: float, rng: random.Random | None
 ) -> None:
-    pushing = [_Producer(location, topic.name, partition) for partition in range(report.producers)]
-    reading = []
+    producers = [_Producer(location, topic.name, partition) for partition in range(report.producers)]
+    consumers = []
     for number in range(report.consumers):
         name = f"{topic.name}-{number}"
         store.create_subscriber(topic.name, name)
-        reading.append(_Consumer(location, name))
-    workers: list[_Worker] = [*pushing, *reading]
+        consumers.append(_Consumer(location, name))
+    workers: list[_Worker] = [*producers, *consumers]
     try:
-        latest = time.monotonic() + _STALL_S
-        while not all(each.running or each.failed for each in workers) and time.monotonic() < latest:
+        start_deadline = time.monotonic() + _STALL_S
+        while not all(worker.running or worker.failed for worker in workers) and time.monotonic() < start_deadline:
             time.sleep(_POLL_S)
-        until = time.monotonic() + seconds
-        while time.monotonic() < until and not any(each.failed for each in workers):
+        stop_at = time.monotonic() + seconds
+        while time.monotonic() < stop_at and not any(worker.failed for worker in workers):
             if rng is None:
                 time.sleep(_POLL_S)
                 continue
             time.sleep(rng.uniform(*_BETWEEN_KILLS_S))
-            working = [each for each in workers if each.running]
-            if working:
-                report.kills += rng.choice(working).kill()
+            running_workers = [worker for worker in workers if worker.running]
+            if running_workers:
+                report.kills += rng.choice(running_workers).kill()
             if rng.random() < 0.2:
                 store.maintain(grace_us=0)
-        for producer in pushing:
+        for producer in producers:
             producer.stop()
-        ends = {bounds.partition: bounds.end for bounds in topic.offsets()}
-        seen = None
+        end_offsets = {bounds.partition: bounds.end for bounds in topic.offsets()}
+        last_positions = None
         deadline = 0.0
-        while any(each.has_lag(ends) for each in reading) and not any(each.failed for each in workers):
-            positions = [dict(each.offsets.next) for each in reading]
-            if positions != seen:
-                seen, deadline = positions, time.monotonic() + _STALL_S
+        while any(worker.has_lag(end_offsets) for worker in consumers) and not any(worker.failed for worker in workers):
+            positions = [dict(consumer.offsets.next) for consumer in consumers]
+            if positions != last_positions:
+                last_positions, deadline = positions, time.monotonic() + _STALL_S
             if time.monotonic() > deadline:
                 report.problems += [
-                    f"{each.offsets.name} is stuck at {each.offsets.next}; the end offsets are {ends}"
-                    for each in reading
-                    if each.has_lag(ends)
+                    f"{consumer.offsets.name} is stuck at {consumer.offsets.next}; the end offsets are {end_offsets}"
+                    for consumer in consumers
+                    if consumer.has_lag(end_offsets)
                 ]
                 break
             time.sleep(_POLL_S)
     finally:
-        for each in workers:
-            each.stop()
+        for worker in workers:
+            worker.stop()
     for worker in workers:
         report.problems += worker.problems()
-    report.acknowledged = sum(each.acknowledged for each in pushing)
-    report.read = sum(sum(each.offsets.next.values()) for each in reading)
+    report.acknowledged = sum(producer.acknowledged for producer in producers)
+    report.read = sum(sum(consumer.offsets.next.values()) for consumer in consumers)
     report.problems += [
-        f"producer {each.partition}: {counted(each.acknowledged, 'record was', 'records were')} acknowledged, "
-        f"{ends[each.partition]:,} are stored"
-        for each in pushing
-        if ends[each.partition] < each.acknowledged
+        f"producer {producer.partition}: {counted(producer.acknowledged, 'record was', 'records were')} acknowledged, "
+        f"{end_offsets[producer.partition]:,} are stored"
+        for producer in producers
+        if end_offsets[producer.partition] < producer.acknowledged
     ]
 
 
@@ -184,8 +184,8 @@ def _verify_log(store: Store, topic: Topic, report: CheckReport) -> None:
     for bounds in topic.offsets():
         report.records += bounds.end
         column = topic.read(partitions=[bounds.partition], columns=["value"], metadata=()).read_all().column("value")
-        expected = pa.array([value(number) for number in range(bounds.end)], pa.binary())
-        if not column.combine_chunks().equals(expected):
+        expected_values = pa.array([value(number) for number in range(bounds.end)], pa.binary())
+        if not column.combine_chunks().equals(expected_values):
             report.problems.append(f"partition {bounds.partition}: the log differs from the pushed records")
     report.problems += [problem.message for problem in store.verify().problems]
 
@@ -288,8 +288,8 @@ class _Consumer(_Worker):
         else:
             self.offsets.read(*report)
 
-    def has_lag(self, ends: Mapping[int, int]) -> bool:
-        return any(self.offsets.next.get(partition, 0) < end for partition, end in ends.items())
+    def has_lag(self, end_offsets: Mapping[int, int]) -> bool:
+        return any(self.offsets.next.get(partition, 0) < end for partition, end in end_offsets.items())
 
     def problems(self) -> list[str]:
         return [*self._errors, *self.offsets.problems]
@@ -300,7 +300,7 @@ def work() -> None:
     task = json.loads(sys.argv[1])
     parent = os.getppid()
     with open_store(os.environ["JJQ_STORE"], create=False, maintenance=False) as store:
-        reports: Iterator[Any] = _push(store, task) if task["do"] == "push" else _read(store, task)
+        reports: Iterator[Any] = _push_forever(store, task) if task["do"] == "push" else _read_forever(store, task)
         for report in reports:
             if os.getppid() != parent:
                 return
@@ -308,7 +308,7 @@ def work() -> None:
                 os.write(sys.stdout.fileno(), json.dumps(report).encode() + b"\n")
 
 
-def _push(store: Store, task: Mapping[str, Any]) -> Iterator[int | None]:
+def _push_forever(store: Store, task: Mapping[str, Any]) -> Iterator[int | None]:
     """Push forever, yielding the number of acknowledged records."""
     topic = store.topic(task["topic"])
     partition = task["partition"]
@@ -334,16 +334,16 @@ def _push(store: Store, task: Mapping[str, Any]) -> Iterator[int | None]:
         yield number
 
 
-def _read(store: Store, task: Mapping[str, Any]) -> Iterator[list[int] | str | None]:
+def _read_forever(store: Store, task: Mapping[str, Any]) -> Iterator[list[int] | str | None]:
     """Poll forever, yielding [partition, first offset, count], a problem, or None after an empty poll."""
     while True:
         with contextlib.suppress(SubscriberBusy):  # in a shared store, a killed consumer's lock has to expire
-            yield from _poll(store, task)
+            yield from _poll_subscriber(store, task)
         time.sleep(_POLL_S)
         yield None
 
 
-def _poll(store: Store, task: Mapping[str, Any]) -> Iterator[list[int] | str | None]:
+def _poll_subscriber(store: Store, task: Mapping[str, Any]) -> Iterator[list[int] | str | None]:
     with store.subscriber(task["subscriber"]) as subscriber:
         if task["from"]:
             subscriber.seek({int(partition): offset for partition, offset in task["from"].items()})
@@ -352,10 +352,10 @@ def _poll(store: Store, task: Mapping[str, Any]) -> Iterator[list[int] | str | N
             if not records:
                 yield None
             yield from mismatches(records)
-            for partition in sorted({each.partition for each in records}):
-                offsets = [each.offset for each in records if each.partition == partition]
-                first = offsets[0]
-                if offsets != list(range(first, first + len(offsets))):
+            for partition in sorted({record.partition for record in records}):
+                offsets = [record.offset for record in records if record.partition == partition]
+                first_offset = offsets[0]
+                if offsets != list(range(first_offset, first_offset + len(offsets))):
                     yield f"partition {partition}: one poll gave the offsets {offsets[:50]}"
-                yield [partition, first, len(offsets)]
+                yield [partition, first_offset, len(offsets)]
             subscriber.commit()

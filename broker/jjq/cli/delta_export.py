@@ -15,7 +15,7 @@ from jjq.cli.invocation import Invocation
 from jjq.cli.progress import Report, progress_bar
 from jjq.reports import DeltaExport
 
-_NOTE_EVERY_S = 30.0
+_REPORT_EVERY_S = 30.0
 
 
 class _Progress:
@@ -26,18 +26,18 @@ class _Progress:
         self._as_json = as_json
         self._stack = contextlib.ExitStack()
         self._bar: Report | None = None
-        self._noted_at = 0.0
+        self._reported_at = 0.0
 
     def __call__(self, done: int, total: int, step: str) -> None:
         now = time.monotonic()
         detail = f"{step}, {output.count(done, 'row')}"
         if self._bar is None:
             self._bar = self._stack.enter_context(progress_bar(self._title, quiet=self._as_json, in_bytes=False))
-            self._noted_at = now
+            self._reported_at = now
         self._bar(done, total, detail)
-        if now - self._noted_at >= _NOTE_EVERY_S and (self._as_json or not sys.stderr.isatty()):
+        if now - self._reported_at >= _REPORT_EVERY_S and (self._as_json or not sys.stderr.isatty()):
             notifier(as_json=self._as_json)(f"{self._title}: {detail}")
-            self._noted_at = now
+            self._reported_at = now
 
     def close(self) -> None:
         self._stack.close()
@@ -60,20 +60,20 @@ def export_delta(cli: Invocation, topic: str, location: str, *, follow: bool, **
             else [store.export_delta(topic, location, **options)]
         )
         is_behind = False
-        for number, result in enumerate(runs):
+        for number, run in enumerate(runs):
             progress.close()
-            has_caught_up = is_behind and not result.lag_seconds
-            if number == 0 or has_caught_up or result.action != "none":
-                cli.show({"format": "delta", **dataclasses.asdict(result)}, _summary(result, with_lag=follow))
+            has_caught_up = is_behind and not run.lag_seconds
+            if number == 0 or has_caught_up or run.action != "none":
+                cli.show({"format": "delta", **dataclasses.asdict(run)}, _summarize_run(run, with_lag=follow))
                 sys.stdout.flush()
-            is_behind = result.lag_seconds > 0
+            is_behind = run.lag_seconds > 0
 
 
-def _summary(result: DeltaExport, *, with_lag: bool) -> str:
-    text = f"{result.location} is up to date at version {result.version}"
-    if result.action != "none":
+def _summarize_run(run: DeltaExport, *, with_lag: bool) -> str:
+    text = f"{run.location} is up to date at version {run.version}"
+    if run.action != "none":
         text = (
-            f"{output.count(result.records, 'row')} {'appended' if result.action == 'append' else 'written'} to "
-            f"{result.location} in {output.span(result.seconds)} (version {result.version})"
+            f"{output.count(run.records, 'row')} {'appended' if run.action == 'append' else 'written'} to "
+            f"{run.location} in {output.span(run.seconds)} (version {run.version})"
         )
-    return f"{text}; lag {output.count(result.lag_records, 'record')}, {result.lag_seconds:.1f} s" if with_lag else text
+    return f"{text}; lag {output.count(run.lag_records, 'record')}, {run.lag_seconds:.1f} s" if with_lag else text

@@ -18,7 +18,7 @@ from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Command, option
 
 
-def _duration(text: str) -> float:
+def _parse_duration(text: str) -> float:
     return arguments.seconds(text, 0.01, 86_400)
 
 
@@ -40,7 +40,7 @@ def _test_store(cli: Invocation) -> Iterator[Path | str]:
     local_only=True,
     examples=["jjq check --seconds 60 --producers 4 --consumers 4", "jjq check --store /srv/jjq --no-kills"],
 )
-@option("--seconds SECONDS", "Duration of the test.", _duration, default="10")
+@option("--seconds SECONDS", "Duration of the test.", _parse_duration, default="10")
 @option("--producers N", "Number of producer processes.", arguments.positive, default=2)
 @option("--consumers N", "Number of consumer processes.", arguments.positive, default=2)
 @option("--no-kills", "Do not kill the processes.")
@@ -60,7 +60,7 @@ def check(cli: Invocation, no_kills: bool, **options: Any) -> int:
 
 @click.command(cls=Command, local_only=True, examples=["jjq bench --size 1KB --seconds 3"])
 @option("--size value_bytes SIZE", "Record size in bytes.", size, default=100)
-@option("--seconds SECONDS", "Duration of each measurement.", _duration, default="1")
+@option("--seconds SECONDS", "Duration of each measurement.", _parse_duration, default="1")
 def bench(cli: Invocation, **options: Any) -> None:
     """Measure throughput and latency on this machine.
 
@@ -72,12 +72,12 @@ def bench(cli: Invocation, **options: Any) -> None:
         figures = list(measure(path, **options))
     rows = [
         {
-            "TEST": each.what,
-            "RESULT": output.amount(each.value, each.unit),
-            "BASELINE": each.peer and output.amount(each.peer, each.unit),
-            "RATIO": each.peer and f"{each.value / each.peer:.2f}",
-            "BASELINE METHOD": each.peer_is,
+            "TEST": figure.what,
+            "RESULT": output.amount(figure.value, figure.unit),
+            "BASELINE": figure.peer and output.amount(figure.peer, figure.unit),
+            "RATIO": figure.peer and f"{figure.value / figure.peer:.2f}",
+            "BASELINE METHOD": figure.peer_is,
         }
-        for each in figures
+        for figure in figures
     ]
-    cli.show([each.to_dict() for each in figures], output.Table(rows))
+    cli.show([figure.to_dict() for figure in figures], output.Table(rows))

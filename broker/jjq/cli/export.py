@@ -34,12 +34,14 @@ _ROW_GROUP_BYTES = 32 << 20
 _TEXT_ROWS = 10_000  # converted to Python objects at a time
 
 
-def _names(text: str) -> list[str]:
+def _parse_names(text: str) -> list[str]:
     return [name.strip() for name in text.split(",")]
 
 
-def _metadata(text: str) -> list[str]:
-    return {"all": list(METADATA_TYPES), "none": []}.get(text, [f"_{name.removeprefix('_')}" for name in _names(text)])
+def _parse_metadata(text: str) -> list[str]:
+    return {"all": list(METADATA_TYPES), "none": []}.get(
+        text, [f"_{name.removeprefix('_')}" for name in _parse_names(text)]
+    )
 
 
 @click.command(
@@ -62,12 +64,12 @@ def _metadata(text: str) -> list[str]:
 )
 @arguments.start_option
 @option("--end END", "Where to stop (exclusive), in the same forms.", arguments.position, default="latest")
-@option("--columns NAMES", "Comma-separated columns to write.", _names)
+@option("--columns NAMES", "Comma-separated columns to write.", _parse_names)
 @option(
     "--metadata NAMES",
     "Columns to add: all, none, or some of topic, partition, offset, timestamp, key and headers.  "
     "[default: none, or partition, offset, timestamp and key for a topic without a schema; a Delta table keeps its own]",
-    _metadata,
+    _parse_metadata,
 )
 @option("--where SQL", "Write only the rows that match this predicate.")
 @option("--latest-by-key", "Write the table as of --end: the latest record of each key, without deleted keys.")
@@ -104,18 +106,18 @@ def export(
     With --format delta, FILE is a folder or a bucket's URL, and each run brings it up to the topic's current rows.
     """
     if file_format == "delta":
-        _refuse("does not apply to --format delta, which copies all the topic's current rows", *_FILE_OPTIONS)
+        _refuse_options("does not apply to --format delta, which copies all the topic's current rows", *_FILE_OPTIONS)
         if file is None or file == "-":
             raise UsageError("--format delta needs a folder or a bucket's URL after the topic")
         if not follow:
-            _refuse("needs --follow", "interval")
+            _refuse_options("needs --follow", "interval")
         options: dict[str, Any] = {"partition_by": partition_by, "overwrite": overwrite, "grace_hours": grace_hours}
         options["metadata"] = selection["metadata"]
         if interval is not None:
             options |= {"interval_s": interval, "paced": False}
         export_delta(cli, topic, file, follow=follow, on_data_loss=selection["on_data_loss"], **options)
         return
-    _refuse("needs --format delta", "follow", "interval", "partition_by", "grace_hours")
+    _refuse_options("needs --format delta", "follow", "interval", "partition_by", "grace_hours")
     target = Export(None if file is None else Path(file), file_format, raw=raw, overwrite=overwrite)
     with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:
         source = store.topic(topic)
@@ -128,11 +130,11 @@ def export(
             )
 
 
-def _refuse(why: str, *names: str) -> None:
+def _refuse_options(reason: str, *names: str) -> None:
     """Raise UsageError if one of these options was given."""
     for name in names:
         if click.get_current_context().get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
-            raise UsageError(f"--{name.replace('_', '-')} {why}")
+            raise UsageError(f"--{name.replace('_', '-')} {reason}")
 
 
 class Export:
@@ -159,14 +161,14 @@ class Export:
         file = self._file
         file_format = self._format
         encoder = self._encoder
-        with reader, _destination(file) as stream:
+        with reader, _open_destination(file) as stream:
             if file_format == "parquet":
                 records = _write_parquet(reader, stream)
             else:
                 records = 0
                 if file_format == "csv":
                     output.write_data(stream, encoder.header(reader.schema.names))
-                for batch in _slices(reader):
+                for batch in _slice_batches(reader):
                     output.write_data(
                         stream, encoder.rows(batch) if file_format == "csv" else _json_lines(batch, integers)
                     )
@@ -178,12 +180,12 @@ class Export:
             nulls = output.count(encoder.emptied, "null")
             notifier(as_json=cli.json)(f"wrote {nulls} of the only column as empty text; --raw writes blank lines")
         if file is not None:
-            result = {**reported, "file": str(file), "format": file_format, "records": records}
-            cli.show(result, f"{output.count(records, 'record')} exported to {file}")
+            summary = {**reported, "file": str(file), "format": file_format, "records": records}
+            cli.show(summary, f"{output.count(records, 'record')} exported to {file}")
 
 
 @contextlib.contextmanager
-def _destination(path: Path | None) -> Iterator[IO[bytes]]:
+def _open_destination(path: Path | None) -> Iterator[IO[bytes]]:
     """Open the output. A regular file appears only when it is complete."""
     if path is None:
         yield sys.stdout.buffer
@@ -196,14 +198,14 @@ def _destination(path: Path | None) -> Iterator[IO[bytes]]:
         if not path.parent.is_dir():
             raise UsageError(f"cannot write {path}: directory {path.parent} does not exist")
         with tempfile.TemporaryDirectory(dir=path.parent, prefix=".jjq-export-") as directory:
-            partial = Path(directory, "partial")
-            with partial.open("wb") as file, pa.CompressedOutputStream(file, codec) if codec else file as stream:
+            partial_path = Path(directory, "partial")
+            with partial_path.open("wb") as file, pa.CompressedOutputStream(file, codec) if codec else file as stream:
                 yield stream
-            with partial.open("r+b") as written:
-                os.fsync(written.fileno())
+            with partial_path.open("r+b") as written_file:
+                os.fsync(written_file.fileno())
             if path.exists():
-                partial.chmod(path.stat().st_mode)
-            partial.replace(path)
+                partial_path.chmod(path.stat().st_mode)
+            partial_path.replace(path)
 
 
 def _write_parquet(reader: pa.RecordBatchReader, stream: IO[bytes]) -> int:
@@ -213,26 +215,26 @@ def _write_parquet(reader: pa.RecordBatchReader, stream: IO[bytes]) -> int:
         raise UsageError("Parquet cannot be written to a terminal; name a file or redirect the output")
     records = 0
     size = 0
-    group = []
+    row_group = []
     with parquet.ParquetWriter(stream, reader.schema, compression="zstd") as writer:
         for batch in reader:
-            group.append(batch)
+            row_group.append(batch)
             records = records + len(batch)
             size = size + batch.nbytes
             if size >= _ROW_GROUP_BYTES:
-                writer.write_table(pa.Table.from_batches(group))
+                writer.write_table(pa.Table.from_batches(row_group))
                 size = 0
-                group = []
-        if group:
-            writer.write_table(pa.Table.from_batches(group))
+                row_group = []
+        if row_group:
+            writer.write_table(pa.Table.from_batches(row_group))
     return records
 
 
-def _slices(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _slice_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     return (batch.slice(start, _TEXT_ROWS) for batch in batches for start in range(0, len(batch), _TEXT_ROWS))
 
 
-def _values(column: pa.Array) -> list[Any]:
+def _to_python_values(column: pa.Array) -> list[Any]:
     try:
         return list(column.to_pylist())
     except OverflowError:
@@ -241,7 +243,7 @@ def _values(column: pa.Array) -> list[Any]:
 
 def rows_of(batch: pa.RecordBatch) -> Iterator[dict[str, Any]]:
     names = batch.schema.names
-    return (dict(zip(names, row, strict=True)) for row in zip(*map(_values, batch.columns), strict=True))
+    return (dict(zip(names, row, strict=True)) for row in zip(*map(_to_python_values, batch.columns), strict=True))
 
 
 def _json_lines(batch: pa.RecordBatch, integers: Sequence[str]) -> bytes:
@@ -266,7 +268,7 @@ class _CsvEncoder:
     def rows(self, batch: pa.RecordBatch) -> bytes:
         from pyarrow import csv
 
-        columns = [self._cells(column) for column in batch.columns]
+        columns = [self._encode_column(column) for column in batch.columns]
         if len(columns) == 1 and columns[0].null_count:
             # Most readers skip a blank line, but in a text column only that can tell null from empty text.
             is_text = batch.schema.types[0] in (pa.string(), pa.binary())
@@ -278,15 +280,15 @@ class _CsvEncoder:
         csv.write_csv(pa.record_batch(columns, batch.schema.names), buffer, options)
         return bytes(buffer.getvalue())
 
-    def _cells(self, column: pa.Array) -> pa.Array:
-        kind = column.type
-        if pa.types.is_duration(kind):
+    def _encode_column(self, column: pa.Array) -> pa.Array:
+        column_type = column.type
+        if pa.types.is_duration(column_type):
             return column.cast(pa.int64())
-        if pa.types.is_primitive(kind) or pa.types.is_decimal(kind):
+        if pa.types.is_primitive(column_type) or pa.types.is_decimal(column_type):
             return column
-        if not pa.types.is_string(kind):
-            values = map(output.jsonable, _values(column))
-            texts = [each if each is None or isinstance(each, str) else output.to_json(each) for each in values]
+        if not pa.types.is_string(column_type):
+            values = map(output.jsonable, _to_python_values(column))
+            texts = [value if value is None or isinstance(value, str) else output.to_json(value) for value in values]
             column = pa.array(texts, pa.string())
         if self._raw:
             return column

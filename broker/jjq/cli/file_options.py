@@ -25,7 +25,7 @@ from jjq.loading.delta_folder import TableFolder
 from jjq.loading.sources import Notify, Source, find_inputs
 
 
-def _delimiter(text: str) -> str:
+def _parse_delimiter(text: str) -> str:
     if len(delimiter := loading.parse_delimiter(text)) != 1:
         raise UsageError(f"must be one character, not {text!r}")
     return delimiter
@@ -36,7 +36,7 @@ _OPTIONS = [
         "--format file_format", "Input format.  [default: by file extension or content, or else lines]", loading.FORMATS
     ),
     option("--encoding NAME", "Text encoding, such as cp1250.  [default: detected]", loading.parse_encoding),
-    option("--delimiter CHAR", "CSV separator; \\t is a tab.  [default: detected]", _delimiter),
+    option("--delimiter CHAR", "CSV separator; \\t is a tab.  [default: detected]", _parse_delimiter),
     option(
         "--quoting",
         "How CSV escapes quotes; none makes them ordinary characters.  [default: detected]",
@@ -71,17 +71,17 @@ def file_options(handler: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options to a command, whose handler receives them as `reading: ReadOptions`."""
 
     @functools.wraps(handler)
-    def collect(*arguments: Any, **given: Any) -> Any:
+    def collect(*arguments: Any, **options: Any) -> Any:
         # max_record_bytes is a topic setting, not one of these options.
         names = {field.name for field in dataclasses.fields(loading.ReadOptions)} - {"max_record_bytes"}
-        values = {name: given.pop(name) for name in names & given.keys()}
+        values = {name: options.pop(name) for name in names & options.keys()}
         values["rename"] = dict(values["rename"])
-        return handler(*arguments, reading=loading.ReadOptions(**values), **given)
+        return handler(*arguments, reading=loading.ReadOptions(**values), **options)
 
-    decorated: Callable[..., Any] = collect
-    for add in reversed(_OPTIONS):
-        decorated = add(decorated)
-    return decorated
+    command: Callable[..., Any] = collect
+    for add_option in reversed(_OPTIONS):
+        command = add_option(command)
+    return command
 
 
 def notifier(*, as_json: bool) -> Notify:
@@ -112,16 +112,16 @@ def open_sources(paths: Sequence[Path | str], reading: loading.ReadOptions, noti
         raise UsageError("--no-header and --header-line cannot be used together; use --skip-rows")
     if reading.keep_empty_rows and reading.skip_empty_rows:
         raise UsageError("--keep-empty-rows and --skip-empty-rows cannot be used together")
-    located = [path if isinstance(path, Path) else _delta_table_at(path) for path in paths]
+    locations = [path if isinstance(path, Path) else _delta_table_at(path) for path in paths]
     try:
-        inputs = find_inputs(located, reading.file_format, notify)
+        inputs = find_inputs(locations, reading.file_format, notify)
     except loading.InputError as error:
         hint = location_hint(*map(str, paths))
         if not hint and isinstance(error.__cause__, FileNotFoundError) and _could_be_a_value(paths[0]):
             hint = "; to push a value instead of a file, use standard input: echo VALUE | jjq push TOPIC"
         raise loading.InputError(error.message + hint) from error
     with contextlib.ExitStack() as cleanup:
-        yield [cleanup.enter_context(contextlib.closing(Source(each, reading, notify))) for each in inputs]
+        yield [cleanup.enter_context(contextlib.closing(Source(file, reading, notify))) for file in inputs]
 
 
 def _could_be_a_value(path: Path | str) -> bool:
@@ -146,9 +146,9 @@ def schema_for(
     sources: Sequence[Source], columns: Sequence[pa.Field], notify: Notify, conventions: Conventions | None = None
 ) -> pa.Schema | None:
     """Combine the inferred columns with those of --column."""
-    names = [each.name for each in columns]
-    if repeated := [name for name in names if names.count(name) > 1]:
-        raise UsageError(f"--column names column {repeated[0]!r} twice; rename one")
+    names = [column.name for column in columns]
+    if repeated_names := [name for name in names if names.count(name) > 1]:
+        raise UsageError(f"--column names column {repeated_names[0]!r} twice; rename one")
     if not sources:
         return pa.schema(columns) if columns else None
     from jjq.loading.inference import infer_schema

@@ -20,21 +20,23 @@ _name = click.argument("name", metavar="GROUP")
 def list_groups(cli: Invocation, topic: str | None) -> None:
     """List groups with their members and lag."""
     with cli.open() as store:
-        found = store.groups(topic)
+        groups = store.groups(topic)
     rows = [
         {
-            "GROUP": each.name,
-            "STATE": each.state,
-            "MEMBERS": len(each.members),
-            "TOPICS": _topics(each),
-            "LAG": output.number(each.records),
-            "LOST": output.number(each.lost),
-            "USED": _used(each),
-            "PROTOCOL": each.protocol,
+            "GROUP": info.name,
+            "STATE": info.state,
+            "MEMBERS": len(info.members),
+            "TOPICS": _format_topics(info),
+            "LAG": output.number(info.records),
+            "LOST": output.number(info.lost),
+            "USED": _format_last_use(info),
+            "PROTOCOL": info.protocol,
         }
-        for each in found
+        for info in groups
     ]
-    cli.show(list(map(_document, found)), output.Table(rows, "no groups; Kafka consumers create them with group.id"))
+    cli.show(
+        list(map(_to_document, groups)), output.Table(rows, "no groups; Kafka consumers create them with group.id")
+    )
 
 
 @group.command(examples=["jjq group show billing"])
@@ -46,38 +48,38 @@ def show(cli: Invocation, name: str) -> None:
     deleted before the group committed them.
     """
     with cli.open() as store:
-        found = store.group(name)
+        info = store.group(name)
     summary = {
-        "group": found.name,
-        "state": found.state,
-        "protocol": found.protocol,
-        "used": _used(found),
-        "topics": _topics(found),
-        "lag": output.count(found.records, "record"),
+        "group": info.name,
+        "state": info.state,
+        "protocol": info.protocol,
+        "used": _format_last_use(info),
+        "topics": _format_topics(info),
+        "lag": output.count(info.records, "record"),
     }
     members = [
         {
-            "MEMBER": each.id,
-            "INSTANCE": each.instance_id,
-            "CLIENT": each.client_id,
-            "HOST": each.host,
-            "PARTITIONS": sum(map(len, each.partitions.values())),
+            "MEMBER": member.id,
+            "INSTANCE": member.instance_id,
+            "CLIENT": member.client_id,
+            "HOST": member.host,
+            "PARTITIONS": sum(map(len, member.partitions.values())),
         }
-        for each in found.members
+        for member in info.members
     ]
     partitions = [
         {
-            "TOPIC": each.topic,
-            "PARTITION": each.partition,
-            "POSITION": each.position,
-            "END": each.end,
-            "LAG": output.number(each.records),
-            "LOST": output.number(each.lost),
-            "MEMBER": each.member,
+            "TOPIC": partition.topic,
+            "PARTITION": partition.partition,
+            "POSITION": partition.position,
+            "END": partition.end,
+            "LAG": output.number(partition.records),
+            "LOST": output.number(partition.lost),
+            "MEMBER": partition.member,
         }
-        for each in found.partitions
+        for partition in info.partitions
     ]
-    cli.show(_document(found), output.pairs(summary), output.Table(members), output.Table(partitions))
+    cli.show(_to_document(info), output.pairs(summary), output.Table(members), output.Table(partitions))
 
 
 @group.command(
@@ -90,8 +92,8 @@ def show(cli: Invocation, name: str) -> None:
 @option("--create", "Create the group if it does not exist; needs --topic.")
 def reset(cli: Invocation, name: str, start: Any, topic: str | None, create: bool) -> None:
     with cli.open() as store:
-        found = store.reset_group(name, start, topic=topic, create=create)
-    cli.show(_document(found), f"group {output.plain(name)} reset; {output.count(found.records, 'record')} to read")
+        info = store.reset_group(name, start, topic=topic, create=create)
+    cli.show(_to_document(info), f"group {output.plain(name)} reset; {output.count(info.records, 'record')} to read")
 
 
 @group.command(examples=["jjq group delete billing --yes", "jjq group delete billing --topic orders --yes"])
@@ -102,19 +104,19 @@ def delete(cli: Invocation, name: str, topic: str | None, yes: bool) -> None:
     """Delete a group whose consumers have stopped; the topics keep their records."""
     subject = output.plain(f"group {name}" if topic is None else f"offsets of group {name} in topic {topic}")
     with cli.open() as store:
-        found = store.group(name)
+        info = store.group(name)
         confirm(yes, f"This deletes the {subject}.")
         store.delete_group(name, topic=topic)
-    cli.show(_document(found if topic is None else found.limited_to([topic])), f"{subject} deleted")
+    cli.show(_to_document(info if topic is None else info.limited_to([topic])), f"{subject} deleted")
 
 
-def _document(found: jjq.GroupInfo) -> dict[str, Any]:
-    return output.with_instants(found.to_dict(), "used_at")
+def _to_document(info: jjq.GroupInfo) -> dict[str, Any]:
+    return output.with_instants(info.to_dict(), "used_at")
 
 
-def _topics(found: jjq.GroupInfo) -> str | None:
-    return ", ".join(each + " (damaged)" * (each in found.damaged) for each in found.topics) or None
+def _format_topics(info: jjq.GroupInfo) -> str | None:
+    return ", ".join(topic + " (damaged)" * (topic in info.damaged) for topic in info.topics) or None
 
 
-def _used(found: jjq.GroupInfo) -> str | None:
-    return "now" if found.members else None if found.used_at is None else output.ago(found.used_at)
+def _format_last_use(info: jjq.GroupInfo) -> str | None:
+    return "now" if info.members else None if info.used_at is None else output.ago(info.used_at)

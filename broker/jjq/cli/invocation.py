@@ -45,8 +45,8 @@ class Invocation:
             raise UsageError(NEEDS_DIRECTORY)
         from jjq.directory.root import directory_of  # a broker's clients do not load the backends
 
-        given = self.store or os.environ.get("JJQ_STORE") or DEFAULT_STORE
-        return given if is_database_url(given) else directory_of(given)
+        location = self.store or os.environ.get("JJQ_STORE") or DEFAULT_STORE
+        return location if is_database_url(location) else directory_of(location)
 
     def open(
         self,

@@ -17,11 +17,11 @@ def job_document(job: Job) -> Job:
 
 def job_blocks(jobs: Sequence[Job]) -> list[output.Block]:
     """Lay out a table of queries, a table of exports, and their warnings."""
-    ordered = sorted(jobs, key=lambda job: (job["name"], job["id"]))
+    sorted_jobs = sorted(jobs, key=lambda job: (job["name"], job["id"]))
     return [
-        output.Table([_query_row(job) for job in ordered if job["kind"] == "query"]),
-        output.Table([_export_row(job) for job in ordered if job["kind"] == "export"]),
-        job_warnings(ordered),
+        output.Table([_query_row(job) for job in sorted_jobs if job["kind"] == "query"]),
+        output.Table([_export_row(job) for job in sorted_jobs if job["kind"] == "export"]),
+        job_warnings(sorted_jobs),
     ]
 
 
@@ -31,8 +31,8 @@ def reader_blocks(readers: Sequence[Reader], empty: str) -> list[output.Block]:
         {
             "NAME": reader["name"],
             "KIND": reader["kind"],
-            "SOURCES": _listed([source_name(source) for source in reader["sources"]]),
-            "TARGETS": _listed(reader["targets"]),
+            "SOURCES": _join_names([source_name(source) for source in reader["sources"]]),
+            "TARGETS": _join_names(reader["targets"]),
             "LAG": output.number(reader["lag"]),
             "WAITING": output.span(reader["waiting_seconds"]) if reader["waiting_seconds"] else None,
             "STATE": reader["state"],
@@ -51,8 +51,8 @@ def job_warnings(jobs: Sequence[Job]) -> str:
     lines = []
     for job in jobs:
         if job["lost"]:
-            lost = output.count(job["lost"], "record was", "records were")
-            lines.append(f"warning: {lost} deleted before query {job['name']} read them")
+            lost_records = output.count(job["lost"], "record was", "records were")
+            lines.append(f"warning: {lost_records} deleted before query {job['name']} read them")
         if job["outdated"]:
             lines.append(f"warning: {job['location']} has rows that were since corrected or erased; export it again")
     return "\n".join(map(output.plain, lines))
@@ -69,8 +69,8 @@ def source_name(source: Mapping[str, Any]) -> str:
 def _query_row(job: Job) -> dict[str, object]:
     return {
         "SPARK QUERY": job["name"],
-        "SOURCES": _listed([source_name(source) for source in job["sources"]]),
-        "TARGETS": _listed(job["targets"]),
+        "SOURCES": _join_names([source_name(source) for source in job["sources"]]),
+        "TARGETS": _join_names(job["targets"]),
         "LAG": output.number(job["lag"]),
         "DEAD": output.number(job["dead"]),
         "COMMITTED": f"{output.span(job['seconds'])} ago",
@@ -91,8 +91,8 @@ def _export_row(job: Job) -> dict[str, object]:
     }
 
 
-def _listed(names: Sequence[str]) -> str | None:
-    shown = ", ".join(names[:_MAX_NAMES])
+def _join_names(names: Sequence[str]) -> str | None:
+    first_names = ", ".join(names[:_MAX_NAMES])
     if len(names) > _MAX_NAMES:
-        return f"{shown} and {len(names) - _MAX_NAMES:,} more"
-    return shown or None
+        return f"{first_names} and {len(names) - _MAX_NAMES:,} more"
+    return first_names or None

@@ -19,7 +19,7 @@ from jjq.columns.records import METADATA, to_records
 )
 @click.argument("topic")
 @click.argument("keys", nargs=-1, required=True, metavar="KEY...")
-@option("--columns NAMES", "Comma-separated columns to print.", lambda text: [each.strip() for each in text.split(",")])
+@option("--columns NAMES", "Comma-separated columns to print.", lambda text: [name.strip() for name in text.split(",")])
 @option("--on-data-loss", "What to do if records have expired or are damaged.", ("error", "skip"), default="error")
 @output_option
 def get(
@@ -32,7 +32,7 @@ def get(
     print_records = record_printer(cli, layout)
     with cli.open() as store:
         handle = store.topic(topic)
-        wanted = [from_text(handle, each) for each in keys]
-        rows = handle.get_many(wanted, columns=columns, metadata=METADATA, on_data_loss=on_data_loss)
-    print_records(each for batch in rows.to_batches() for each in to_records(topic, batch, handle.schema is None))
+        parsed_keys = [from_text(handle, key) for key in keys]
+        rows = handle.get_many(parsed_keys, columns=columns, metadata=METADATA, on_data_loss=on_data_loss)
+    print_records(row for batch in rows.to_batches() for row in to_records(topic, batch, handle.schema is None))
     return OK if len(rows) else NOTHING

@@ -87,7 +87,7 @@ def repair(cli: Invocation) -> int:
     return DAMAGE if report.lost or report.gone else OK
 
 
-def _grace_us(text: str) -> int | None:
+def _parse_grace_us(text: str) -> int | None:
     return 0 if re.fullmatch(r"0 ?s?", text) else parse_duration(text, "the grace period")
 
 
@@ -95,7 +95,7 @@ def _grace_us(text: str) -> int | None:
 @option(
     "--grace DURATION",
     "Delete files that have been obsolete for this long, such as 5min or 0, even if a backup of the catalog needs them.",
-    _grace_us,
+    _parse_grace_us,
 )
 @option("-f --follow", "Keep running as a service, until interrupted.")
 @option("--metrics-port N", "With --follow, serve Prometheus metrics, without TLS or tokens.", arguments.non_negative)
@@ -128,12 +128,12 @@ def maintain(cli: Invocation, grace: int | None, follow: bool, metrics_port: int
         (f"{count(report.objects, 'object')} removed", report.objects),
         (f"{count(report.reaped, 'ephemeral topic')} deleted", report.reaped),
     ]
-    done = "; ".join(text for text, number in work if number)
+    summary = "; ".join(text for text, number in work if number)
     if report.busy:
-        done = f"another process is maintaining this store; {done or 'nothing was done'}"
+        summary = f"another process is maintaining this store; {summary or 'nothing was done'}"
     lines = [
-        done or "nothing was due",
-        *(f"retention of {each}" for each in report.waiting),
+        summary or "nothing was due",
+        *(f"retention of {reason}" for reason in report.waiting),
         *(f"failed: {error}" for error in report.errors),
         *(f"left alone: {path}" for path in report.kept),
     ]
@@ -144,12 +144,12 @@ def maintain(cli: Invocation, grace: int | None, follow: bool, metrics_port: int
 def _maintain_fully(store: Store, progress: Progress | None, grace_us: int) -> MaintenanceReport:
     """Repeats a run that leaves work to another process, which would not apply this grace period."""
     report = store.maintain(progress, grace_us=grace_us)
-    until = time.monotonic() + _BUSY_WAIT_S
-    while report.busy and not report.errors and time.monotonic() < until:
+    deadline = time.monotonic() + _BUSY_WAIT_S
+    while report.busy and not report.errors and time.monotonic() < deadline:
         time.sleep(0.5)
-        earlier = report
+        previous_report = report
         report = store.maintain(progress, grace_us=grace_us)
-        for name, value in earlier.to_dict().items():
+        for name, value in previous_report.to_dict().items():
             if type(value) is int:
                 setattr(report, name, getattr(report, name) + value)
     if report.busy:

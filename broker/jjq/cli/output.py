@@ -17,7 +17,6 @@ from jjq.columns.json_values import jsonable as jsonable
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-# Characters that move the cursor, start an escape sequence or reorder text. Tabs and line feeds are harmless.
 _AGES = ((86_400 * 2, 86_400, "d"), (3_600 * 2, 3_600, "h"), (60 * 2, 60, "min"))
 
 
@@ -45,8 +44,8 @@ def span(seconds: float | None) -> str:
     """Format a duration in a suitable unit: `3 min`."""
     if seconds is None:
         return "-"
-    for least, unit, name in _AGES:
-        if seconds >= least:
+    for min_seconds, unit, name in _AGES:
+        if seconds >= min_seconds:
             return f"{seconds / unit:.0f} {name}"
     if seconds >= 10:
         return f"{seconds:.0f} s"
@@ -71,8 +70,8 @@ def with_instants(document: Mapping[str, Any], *names: str) -> dict[str, Any]:
 
 def plain(text: object) -> str:
     """Escape control characters, so that the text is safe to print on a terminal."""
-    shown = str(text)
-    return shown if shown.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in shown)
+    string = str(text)
+    return string if string.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in string)
 
 
 def write_data(stream: IO[bytes], data: bytes) -> None:
@@ -95,10 +94,10 @@ def warn(message: str) -> None:
 def pairs(values: Mapping[str, object]) -> str:
     """Format one aligned name and value per line."""
     width = max(len(plain(name)) for name in values)
-    return "\n".join(f"{plain(name):{width}}  {_cell(value)}" for name, value in values.items())
+    return "\n".join(f"{plain(name):{width}}  {_format_cell(value)}" for name, value in values.items())
 
 
-def _cell(value: object) -> str:
+def _format_cell(value: object) -> str:
     return "-" if value is None else plain(value)
 
 
@@ -115,14 +114,14 @@ class Table:
     def _columns(self) -> Iterator[tuple[list[str], bool]]:
         """Yield each column's heading and cells, and whether it is numeric."""
         for heading in self.rows[0]:
-            cells = [_cell(row[heading]) for row in self.rows]
+            cells = [_format_cell(row[heading]) for row in self.rows]
             yield [plain(heading), *cells], all(cell[:1].isdigit() or cell == "-" for cell in cells)
 
     def __str__(self) -> str:
         columns = []
-        for cells, numeric in self._columns():
+        for cells, is_numeric in self._columns():
             width = max(map(len, cells))
-            columns.append([cell.rjust(width) if numeric else cell.ljust(width) for cell in cells])
+            columns.append([cell.rjust(width) if is_numeric else cell.ljust(width) for cell in cells])
         return "\n".join("  ".join(row).rstrip() for row in zip(*columns, strict=True))
 
     def __rich__(self) -> RenderableType:
@@ -132,10 +131,10 @@ class Table:
         headings = [
             table.Column(text.Text(cells[0]), justify="right" if numeric else "left") for cells, numeric in columns
         ]
-        rendered = table.Table(*headings, box=None, pad_edge=False, header_style="bold cyan")
+        rich_table = table.Table(*headings, box=None, pad_edge=False, header_style="bold cyan")
         for row in zip(*(cells[1:] for cells, _ in columns), strict=True):
-            rendered.add_row(*map(text.Text, row))  # Text is never parsed as markup
-        return rendered
+            rich_table.add_row(*map(text.Text, row))  # Text is never parsed as markup
+        return rich_table
 
 
 Block = str | Table
@@ -143,19 +142,21 @@ Block = str | Table
 
 def render(blocks: Iterable[Block]) -> str:
     """Join the non-empty blocks with blank lines. Tables are styled if standard output is a terminal."""
-    styled = sys.stdout.isatty()
+    is_terminal = sys.stdout.isatty()
     return "\n\n".join(
-        _styled(each) if styled and isinstance(each, Table) else safe(str(each)) for each in blocks if each
+        _render_styled(block) if is_terminal and isinstance(block, Table) else safe(str(block))
+        for block in blocks
+        if block
     )
 
 
-def _styled(table: Table) -> str:
+def _render_styled(table: Table) -> str:
     from rich.console import Console
 
     console = Console(width=1_000_000, height=1)  # rich would shorten IDs and numbers to fit the real width
-    with console.capture() as captured:
+    with console.capture() as capture:
         console.print(table)
-    return captured.get().rstrip()
+    return capture.get().rstrip()
 
 
 def show(*blocks: Block) -> None:
@@ -165,13 +166,13 @@ def show(*blocks: Block) -> None:
         print(blocks[0].empty, file=sys.stderr)
 
 
-def describe_damage(item: Mapping[str, Any]) -> str:
-    topic = "" if item["what"] == "topic" else f" of topic {item['topic']}"
-    return plain(f"{item['what']} {item['name']}{topic} is left out: {item['error']}")
+def describe_damage(damage: Mapping[str, Any]) -> str:
+    topic = "" if damage["what"] == "topic" else f" of topic {damage['topic']}"
+    return plain(f"{damage['what']} {damage['name']}{topic} is left out: {damage['error']}")
 
 
 def report_damage(damaged: Sequence[Mapping[str, Any]], *, as_json: bool) -> int:
     """Report the items omitted because their files are damaged, and return the exit code."""
-    for item in damaged:
-        print(json.dumps({"damaged": item}) if as_json else f"jjq: {describe_damage(item)}", file=sys.stderr)
+    for damage in damaged:
+        print(json.dumps({"damaged": damage}) if as_json else f"jjq: {describe_damage(damage)}", file=sys.stderr)
     return DAMAGE if damaged else OK

@@ -25,36 +25,36 @@ def with_rates(now: Stats, before: Stats | None) -> dict[str, Any]:
     if before is None or seconds <= 0:
         return dict(now)
 
-    def rated(kind: str, keys: Sequence[str], counts: Mapping[str, Any]) -> list[dict[str, Any]]:
-        known = {tuple(each[key] for key in keys): each for each in before[kind]}
-        result = []
-        for each in now[kind]:
-            old = known.get(tuple(each[key] for key in keys))
+    def add_rates(kind: str, keys: Sequence[str], counts: Mapping[str, Any]) -> list[dict[str, Any]]:
+        old_rows = {tuple(row[key] for key in keys): row for row in before[kind]}
+        rows = []
+        for row in now[kind]:
+            old_row = old_rows.get(tuple(row[key] for key in keys))
             rates = {
-                name: None if old is None else max(0.0, (count(each) - count(old)) / seconds)
+                name: None if old_row is None else max(0.0, (count(row) - count(old_row)) / seconds)
                 for name, count in counts.items()
             }
-            result.append({**each, **rates})
-        return result
+            rows.append({**row, **rates})
+        return rows
 
     return {
         **now,
         "interval_s": seconds,
-        "topics": rated(
+        "topics": add_rates(
             "topics",
             ["id"],
             {
-                "records_per_s": lambda each: each["pushed_records"],
-                "bytes_per_s": lambda each: each["pushed_bytes"],
+                "records_per_s": lambda topic: topic["pushed_records"],
+                "bytes_per_s": lambda topic: topic["pushed_bytes"],
             },
         ),
-        "subscribers": rated("subscribers", ["id"], {"read_per_s": lambda each: sum(each["positions"].values())}),
-        "channels": rated(
+        "subscribers": add_rates("subscribers", ["id"], {"read_per_s": lambda row: sum(row["positions"].values())}),
+        "channels": add_rates(
             "channels",
             ["topic", "name"],
             {
-                "delivered_per_s": lambda each: each["delivered"],
-                "acked_per_s": lambda each: each["acked"],
+                "delivered_per_s": lambda channel: channel["delivered"],
+                "acked_per_s": lambda channel: channel["acked"],
             },
         ),
     }
@@ -67,27 +67,27 @@ def blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Block]:
     channels = stats["channels"]
     groups = stats.get("groups", [])  # older brokers have none
     if busiest_first:
-        groups = sorted(groups, key=lambda each: -each["records"])
-        topics = sorted(topics, key=lambda each: -(each["records_per_s"] or 0))
-        subscribers = sorted(subscribers, key=lambda each: -each["records"])
-        channels = sorted(channels, key=lambda each: -each["depth"])
-    subscriptions = [", ".join([*each["names"], *each["patterns"]]) for each in stats["subscriptions"]]
+        groups = sorted(groups, key=lambda group: -group["records"])
+        topics = sorted(topics, key=lambda topic: -(topic["records_per_s"] or 0))
+        subscribers = sorted(subscribers, key=lambda subscriber: -subscriber["records"])
+        channels = sorted(channels, key=lambda channel: -channel["depth"])
+    subscriptions = [", ".join([*client["names"], *client["patterns"]]) for client in stats["subscriptions"]]
     return [
-        "\n".join(_head(stats)),
-        output.Table([_topic_row(each) for each in topics]),
-        output.Table([_hidden_row(hidden) for hidden in (*stats.get("hidden", []), *stats.get("retired", []))]),
-        output.Table([_subscriber_row(each) for each in subscribers]),
-        output.Table([_channel_row(each) for each in channels]),
-        output.Table([_group_row(each) for each in groups]),
+        "\n".join(_heading_lines(stats)),
+        output.Table([_topic_row(topic) for topic in topics]),
+        output.Table([_hidden_row(topic) for topic in (*stats.get("hidden", []), *stats.get("retired", []))]),
+        output.Table([_subscriber_row(subscriber) for subscriber in subscribers]),
+        output.Table([_channel_row(channel) for channel in channels]),
+        output.Table([_group_row(group) for group in groups]),
         output.Table(list(map(_transaction_row, stats.get("transactions", [])))),
         *pipe_blocks(stats.get("pipes", [])),
         *job_blocks(stats.get("jobs", [])),
-        "\n".join(f"subscribed: {output.plain(each)}" for each in subscriptions),
-        _hot_store(stats["hot"]),
+        "\n".join(f"subscribed: {output.plain(names)}" for names in subscriptions),
+        _describe_hot_store(stats["hot"]),
     ]
 
 
-def _remedies(pipe: str) -> str:
+def _restart_advice(pipe: str) -> str:
     """The ways to restart a stopped pipe."""
     return (
         f"to restart {pipe}, remove the cause, for example with `jjq pipe alter {pipe}`, and run `jjq pipe resume {pipe}`; "
@@ -99,20 +99,20 @@ def _remedies(pipe: str) -> str:
 def pipe_blocks(pipes: Sequence[Stats], empty: str = "") -> list[output.Block]:
     """A table of pipes, and the reason for each one that is stopped or delayed."""
     rows = [
-        {"PIPE": each["name"], **{name.upper(): each[name] for name in ("source", "target", "format", "state")}}
-        | {name.upper(): output.number(each.get(name, 0)) for name in ("lag", "rows", "dead", "rescued")}
-        for each in pipes
+        {"PIPE": pipe["name"], **{name.upper(): pipe[name] for name in ("source", "target", "format", "state")}}
+        | {name.upper(): output.number(pipe.get(name, 0)) for name in ("lag", "rows", "dead", "rescued")}
+        for pipe in pipes
     ]
-    problems = [f"pipe {each['name']} is {each['state']}: {each['problem']}" for each in pipes if each["problem"]]
-    problems += [_remedies(pipe["name"]) for pipe in pipes if pipe["state"] == "stopped"]
-    problems += [f"warning: pipe {each['name']}: {text}" for each in pipes for text in each.get("warnings", ())]
-    for name, rebuild in ((each["name"], each["rebuild"]) for each in pipes if each.get("rebuild")):
+    problems = [f"pipe {pipe['name']} is {pipe['state']}: {pipe['problem']}" for pipe in pipes if pipe["problem"]]
+    problems += [_restart_advice(pipe["name"]) for pipe in pipes if pipe["state"] == "stopped"]
+    problems += [f"warning: pipe {pipe['name']}: {text}" for pipe in pipes for text in pipe.get("warnings", ())]
+    for name, rebuild in ((pipe["name"], pipe["rebuild"]) for pipe in pipes if pipe.get("rebuild")):
         detail = rebuild["problem"] or f"its lag is {output.number(rebuild['lag'])}"
         problems.append(f"the rebuild of pipe {name} is {rebuild['state']}: {detail}")
     return [output.Table(rows, empty), "\n".join(map(output.plain, problems))]
 
 
-def _head(stats: Stats) -> list[str]:
+def _heading_lines(stats: Stats) -> list[str]:
     """Return the overview's opening lines: the store's size, its warnings and the last maintenance."""
     size = output.size(sum(topic["bytes"] for topic in stats["topics"]))
     store = stats["store"]
@@ -124,37 +124,39 @@ def _head(stats: Stats) -> list[str]:
         lines.append(f"cold store {cold['url'].partition('?')[0]}: {sizes}")
         if cold["warning"]:
             lines.append(f"warning: {cold['warning']}")
-    small = ", ".join(topic["name"] for topic in stats["topics"] if topic.get("small_batches_per_s"))
-    if small:
-        lines.append(f"warning: small batches keep a broker busy; raise linger.ms in the Kafka producers of {small}")
-    last = stats["maintenance"]
-    if last is None:
+    topic_names = ", ".join(topic["name"] for topic in stats["topics"] if topic.get("small_batches_per_s"))
+    if topic_names:
+        lines.append(
+            f"warning: small batches keep a broker busy; raise linger.ms in the Kafka producers of {topic_names}"
+        )
+    last_run = stats["maintenance"]
+    if last_run is None:
         lines.append("background maintenance has not run yet")
     else:
-        did = ", ".join(f"{name.replace('_', ' ')} {_short(value)}" for name, value in last["did"].items())
+        work = ", ".join(f"{name.replace('_', ' ')} {_format_count(value)}" for name, value in last_run["did"].items())
         lines.append(
-            f"maintenance {output.ago(last['at'])} by {last['host']}:{last['pid']}, "
-            f"{output.span(last['took_us'] / 1_000_000)}: {did or 'nothing was due'}"
+            f"maintenance {output.ago(last_run['at'])} by {last_run['host']}:{last_run['pid']}, "
+            f"{output.span(last_run['took_us'] / 1_000_000)}: {work or 'nothing was due'}"
         )
-        waiting = last["did"].get("waiting", [])
-        lines += [f"retention of {reason}" for reason in waiting]
+        wait_reasons = last_run["did"].get("waiting", [])
+        lines += [f"retention of {reason}" for reason in wait_reasons]
     return [output.plain(line) for line in lines]
 
 
 def _free_space(store: Stats) -> str:
-    free = output.size(store["disk_free_bytes"])
+    free_size = output.size(store["disk_free_bytes"])
     is_shared = store.get("bucket") and not store.get("disk")
     if is_shared:
-        return f"room for {free} of recent records in the database"
-    return f"{free} free on the disk"
+        return f"room for {free_size} of recent records in the database"
+    return f"{free_size} free on the disk"
 
 
 def _used_space(store: Stats, medium: str) -> str:
-    parts = ", ".join(f"{output.size(store[medium][key])} {use}" for key, use in _USES.items())
-    return f"{medium}: {output.size(store[f'{medium}_bytes'])} used; {parts}"
+    uses = ", ".join(f"{output.size(store[medium][key])} {use}" for key, use in _USES.items())
+    return f"{medium}: {output.size(store[f'{medium}_bytes'])} used; {uses}"
 
 
-def _short(value: Any) -> str:
+def _format_count(value: Any) -> str:
     return str(len(value)) if isinstance(value, list) else output.number(value)
 
 
@@ -184,11 +186,11 @@ def _topic_row(topic: Stats) -> dict[str, object]:
         "PUSHED": output.number(topic["pushed_records"]),
         "PUSHED SIZE": output.size(topic["pushed_bytes"]),
         **{state.upper(): topic["segments"][state] for state in ("active", "rolled", "sealed")},
-        "NOTE": _note(topic),
+        "NOTE": _describe_condition(topic),
     }
 
 
-def _note(topic: Stats) -> str:
+def _describe_condition(topic: Stats) -> str:
     notes = ["paused"] if topic["paused"] else []
     if topic["ephemeral"]:
         notes.append(f"ephemeral, {output.number(topic['dropped'])} dropped")
@@ -245,20 +247,20 @@ def _channel_row(channel: Stats) -> dict[str, object]:
     }
 
 
-def _hot_store(hot: Stats) -> str:
+def _describe_hot_store(hot: Stats) -> str:
     """Describe the hot store of the process that took the snapshot, if it has been used."""
     if not hot["hits"] + hot["misses"]:
         return ""
     rows = [
         {
-            "SEGMENT": each["id"][:8],
-            "TOPIC": each["topic"],
-            "STATE": each["state"],
-            "FROM": each["start"],
-            "SIZE": output.size(each["bytes"]),
-            "FOR": ", ".join(each["for"]),
+            "SEGMENT": segment["id"][:8],
+            "TOPIC": segment["topic"],
+            "STATE": segment["state"],
+            "FROM": segment["start"],
+            "SIZE": output.size(segment["bytes"]),
+            "FOR": ", ".join(segment["for"]),
         }
-        for each in hot["segments"]
+        for segment in hot["segments"]
     ]
     return (
         f"hot store: {output.size(hot['bytes'])} of {output.size(hot['budget_bytes'])}, "

@@ -57,8 +57,8 @@ def option(spec: str, text: str, parse: Any = None, **attributes: Any) -> Decora
         parse = Choice(parse)
     elif parse is not None and not isinstance(parse, click.ParamType):
         parse = Parsed(parse)
-    kind: dict[str, Any] = {"metavar": metavar, "type": parse} if metavar or parse else {"is_flag": True}
-    return click.option(*names, help=text, show_default="default" in attributes, **kind, **attributes)
+    type_attributes: dict[str, Any] = {"metavar": metavar, "type": parse} if metavar or parse else {"is_flag": True}
+    return click.option(*names, help=text, show_default="default" in attributes, **type_attributes, **attributes)
 
 
 def settings(rows: Sequence[tuple[str, str, Any, str]], *, show_defaults: bool = True) -> Decorator:
@@ -97,18 +97,20 @@ def global_options(*, local_only: bool = False) -> list[click.Parameter]:
     ]
 
 
-def _split(context: click.Context, args: list[str]) -> tuple[list[str], list[str]]:
+def _split_arguments(context: click.Context, args: list[str]) -> tuple[list[str], list[str]]:
     """Separate options from positional arguments, with three rules that click lacks.
 
     Words such as `-5`, `-1h` and `- some text` are values. `-n=2` means `-n 2`. An option is never taken as the value
     of another, so `--store --json` is an error instead of a store named "--json".
     """
-    declared = [each for each in context.command.params if isinstance(each, click.Option)]
-    takes_value = {name for each in declared if not each.is_flag for name in each.opts}
-    short_flags = "".join(name[1] for each in declared if each.is_flag for name in each.opts if len(name) == 2)
+    declared_options = [param for param in context.command.params if isinstance(param, click.Option)]
+    value_options = {name for param in declared_options if not param.is_flag for name in param.opts}
+    short_flags = "".join(
+        name[1] for param in declared_options if param.is_flag for name in param.opts if len(name) == 2
+    )
 
     def is_option(word: str) -> bool:
-        return bool({word[:2], word.partition("=")[0]} & takes_value or re.fullmatch(r"-[^\d ][^ ]*", word))
+        return bool({word[:2], word.partition("=")[0]} & value_options or re.fullmatch(r"-[^\d ][^ ]*", word))
 
     options: list[str] = []
     positionals: list[str] = []
@@ -118,9 +120,9 @@ def _split(context: click.Context, args: list[str]) -> tuple[list[str], list[str
             positionals += words
         elif not is_option(word):
             positionals += [word] if context.allow_interspersed_args else [word, *words]
-        elif word[:2] in takes_value and word[2:3] == "=":
+        elif word[:2] in value_options and word[2:3] == "=":
             options += [word[:2], word[3:]]
-        elif "-" + word[1:].lstrip(short_flags) in takes_value:
+        elif "-" + word[1:].lstrip(short_flags) in value_options:
             value = next(words, None)
             if value is None or is_option(value):
                 context.fail(f"option {word} requires a value")
@@ -143,17 +145,17 @@ class Command(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if ctx.resilient_parsing:  # shell completion
             return super().parse_args(ctx, args)
-        options, ctx.obj.positionals = _split(ctx, args)
-        if extra := super().parse_args(ctx, [*options, "--", *ctx.obj.positionals]):
+        options, ctx.obj.positionals = _split_arguments(ctx, args)
+        if extra_words := super().parse_args(ctx, [*options, "--", *ctx.obj.positionals]):
             hint = location_hint(*ctx.obj.positionals) or f"; usage: {synopsis(ctx)}"
-            previous = args[args.index(extra[0]) - 1].rpartition("=")[2]
-            if is_unit(extra[0]) and previous[-1:].isdigit():
-                hint = f"; quote a time that contains a space: '{previous} {extra[0]}'"
-            ctx.fail(f"unrecognized arguments: {' '.join(extra)}{hint}")
+            previous_word = args[args.index(extra_words[0]) - 1].rpartition("=")[2]
+            if is_unit(extra_words[0]) and previous_word[-1:].isdigit():
+                hint = f"; quote a time that contains a space: '{previous_word} {extra_words[0]}'"
+            ctx.fail(f"unrecognized arguments: {' '.join(extra_words)}{hint}")
         return []
 
     def invoke(self, ctx: click.Context) -> Any:
-        for name in (str(each.name) for each in self.params if isinstance(each, Setting)):
+        for name in (str(param.name) for param in self.params if isinstance(param, Setting)):
             if ctx.get_parameter_source(name) is not ParameterSource.COMMANDLINE:
                 del ctx.params[name]
         assert self.callback is not None
@@ -179,7 +181,7 @@ class Group(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if ctx.resilient_parsing:
             return super().parse_args(ctx, args)
-        options, ctx.obj.positionals = _split(ctx, args)
+        options, ctx.obj.positionals = _split_arguments(ctx, args)
         return super().parse_args(ctx, [*options, "--", *ctx.obj.positionals])
 
     def invoke(self, ctx: click.Context) -> Any:

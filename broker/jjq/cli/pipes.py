@@ -56,30 +56,32 @@ _OPTIONS = [
     ),
     option("--decimals", "For Debezium without schemas: how the connector writes decimals.", DECIMALS),
 ]
-_dead_letter = option("--dead-letter TOPIC", "Topic for the records that do not fit.  [default: NAME.dead]")
-_unset = option("--unset SETTING", "Restore a setting's default, as in --unset epoch-unit; repeatable.", multiple=True)
+_dead_letter_option = option("--dead-letter TOPIC", "Topic for the records that do not fit.  [default: NAME.dead]")
+_unset_option = option(
+    "--unset SETTING", "Restore a setting's default, as in --unset epoch-unit; repeatable.", multiple=True
+)
 
 
-def _settings(handler: Any) -> Any:
+def _setting_options(handler: Any) -> Any:
     return functools.reduce(lambda inner, add: add(inner), reversed(_OPTIONS), handler)
 
 
-def _given(
-    column: Sequence[pa.Field], on_error: str | None, unset: Sequence[str] = (), **others: Any
+def _to_settings(
+    column: Sequence[pa.Field], on_error: str | None, unset: Sequence[str] = (), **options: Any
 ) -> dict[str, Any]:
     """The settings that the options name, as the library takes them."""
-    others |= {"schema": pa.schema(column) if column else None, "on_error": on_error and on_error.replace("-", "_")}
-    others |= {name: others[name] or None for name in ("allow_new_columns", "proto_path")}
+    options |= {"schema": pa.schema(column) if column else None, "on_error": on_error and on_error.replace("-", "_")}
+    options |= {name: options[name] or None for name in ("allow_new_columns", "proto_path")}
     defaults = dict.fromkeys("schema" if name == "column" else name.replace("-", "_") for name in unset)
-    return defaults | {name: value for name, value in others.items() if value is not None}
+    return defaults | {name: value for name, value in options.items() if value is not None}
 
 
-def _document(pipe: jjq.PipeInfo) -> dict[str, Any]:
+def _to_document(pipe: jjq.PipeInfo) -> dict[str, Any]:
     return output.with_instants(pipe.to_dict(), "created_at")
 
 
-def _show_all(cli: Invocation, pipes: Sequence[jjq.PipeInfo]) -> None:
-    documents: list[Mapping[str, Any]] = [_document(each) for each in pipes]
+def _show_pipes(cli: Invocation, pipes: Sequence[jjq.PipeInfo]) -> None:
+    documents: list[Mapping[str, Any]] = [_to_document(pipe) for pipe in pipes]
     cli.show(documents, *pipe_blocks(documents, "no pipes; create one with `jjq pipe create SOURCE TARGET`"))
 
 
@@ -93,46 +95,46 @@ def _show_all(cli: Invocation, pipes: Sequence[jjq.PipeInfo]) -> None:
 )
 @click.argument("source")
 @click.argument("target")
-@_settings
-@_dead_letter
+@_setting_options
+@_dead_letter_option
 @option("--name NAME", "Name of the pipe.  [default: the target's]")
 @arguments.start_option
 @arguments.exist_ok_option
-def create(cli: Invocation, source: str, target: str, **given: Any) -> None:
+def create(cli: Invocation, source: str, target: str, **options: Any) -> None:
     """Create a pipe from a topic without a schema to a table.
 
     A missing target is created with the first rows. Brokers run pipes; without one, use `jjq pipe run`.
     """
     with cli.open() as store:
-        pipe = store.create_pipe(source, target, **_given(**given))
+        pipe = store.create_pipe(source, target, **_to_settings(**options))
     advice = "" if cli.broker_url() else "; a broker runs it, or else `jjq pipe run`"
-    cli.show(_document(pipe), f"pipe {pipe.name} decodes {pipe.source} into {pipe.target}{advice}")
+    cli.show(_to_document(pipe), f"pipe {pipe.name} decodes {pipe.source} into {pipe.target}{advice}")
 
 
 @group.command(examples=["jjq pipe alter orders-table --on-error rescue --epoch-unit ms"])
 @_pipe
-@_settings
-@_dead_letter
-@_unset
-def alter(cli: Invocation, pipe: str, **given: Any) -> None:
+@_setting_options
+@_dead_letter_option
+@_unset_option
+def alter(cli: Invocation, pipe: str, **options: Any) -> None:
     """Change a pipe's settings for the records that follow.
 
     The pipe keeps its position, and the settings that you leave out. `--unset warnings` clears its warnings.
     """
     with cli.open() as store:
-        found = store.alter_pipe(pipe, **_given(**given))
-    advice = f"; it is {found.state} until `jjq pipe resume {pipe}`" if found.state in ("stopped", "paused") else ""
-    cli.show(_document(found), f"pipe {pipe} altered{advice}")
+        info = store.alter_pipe(pipe, **_to_settings(**options))
+    advice = f"; it is {info.state} until `jjq pipe resume {pipe}`" if info.state in ("stopped", "paused") else ""
+    cli.show(_to_document(info), f"pipe {pipe} altered{advice}")
 
 
 @group.command(examples=["jjq pipe rebuild orders-table --column at:timestamp --epoch-unit ms"])
 @_pipe
-@_settings
-@_unset
+@_setting_options
+@_unset_option
 @option("--accept-loss", "Rebuild even if that removes, changes or brings back rows, or removes columns.")
 @option("--no-wait", "Only start the rebuild. A broker or `jjq pipe run` completes it.")
 @option("--cancel", "Discard an unfinished rebuild instead.")
-def rebuild(cli: Invocation, pipe: str, accept_loss: bool, no_wait: bool, cancel: bool, **given: Any) -> None:
+def rebuild(cli: Invocation, pipe: str, accept_loss: bool, no_wait: bool, cancel: bool, **options: Any) -> None:
     """Decode the source again, and replace the table and its dead letters.
 
     The present table stays in use until the new one has caught up. Settings that you leave out are kept.
@@ -140,18 +142,20 @@ def rebuild(cli: Invocation, pipe: str, accept_loss: bool, no_wait: bool, cancel
     with interrupt_on_sigterm(), cli.open(wait_s=None) as store:
         if cancel:
             store.cancel_rebuild(pipe)
-            cli.show(_document(store.pipe(pipe)), f"pipe {pipe} is not being rebuilt")
+            cli.show(_to_document(store.pipe(pipe)), f"pipe {pipe} is not being rebuilt")
             return
-        found = _document(store.rebuild_pipe(pipe, accept_loss=accept_loss, wait=not no_wait, **_given(**given)))
-    report = describe_rebuild(found["rebuilt"]) if found["rebuilt"] and not found["rebuild"] else ""
-    cli.show(found, *pipe_blocks([found]), report)
+        info = _to_document(
+            store.rebuild_pipe(pipe, accept_loss=accept_loss, wait=not no_wait, **_to_settings(**options))
+        )
+    report = describe_rebuild(info["rebuilt"]) if info["rebuilt"] and not info["rebuild"] else ""
+    cli.show(info, *pipe_blocks([info]), report)
 
 
 @group.command("list", examples=["jjq pipe list --json"])
 def list_pipes(cli: Invocation) -> None:
     """List pipes with their lag, dead letters and problems."""
     with cli.open() as store:
-        _show_all(cli, store.pipes())
+        _show_pipes(cli, store.pipes())
 
 
 @group.command(examples=["jjq pipe run", "jjq pipe run orders-table --follow"])
@@ -164,8 +168,8 @@ def run(cli: Invocation, pipe: Sequence[str], follow: bool) -> int:
     """
     with interrupt_on_sigterm(), cli.open(maintenance=follow, wait_s=None) as store:
         pipes = store.run_pipes(pipe or None, follow=follow)
-    _show_all(cli, pipes)
-    return ERROR if any(each.problem or (each.rebuild or {}).get("problem") for each in pipes) else OK
+    _show_pipes(cli, pipes)
+    return ERROR if any(info.problem or (info.rebuild or {}).get("problem") for info in pipes) else OK
 
 
 @group.command(examples=["jjq pipe pause orders-table"])
@@ -174,7 +178,7 @@ def pause(cli: Invocation, pipe: str) -> None:
     """Pause a pipe; its source keeps the records that it has not read."""
     with cli.open() as store:
         store.pause_pipe(pipe)
-        cli.show(_document(store.pipe(pipe)), f"pipe {pipe} paused")
+        cli.show(_to_document(store.pipe(pipe)), f"pipe {pipe} paused")
 
 
 @group.command(examples=["jjq pipe resume orders-table", "jjq pipe resume orders-table --skip"])
@@ -184,7 +188,7 @@ def resume(cli: Invocation, pipe: str, skip: bool) -> None:
     """Resume a paused or stopped pipe."""
     with cli.open() as store:
         store.resume_pipe(pipe, skip=skip)
-        cli.show(_document(store.pipe(pipe)), f"pipe {pipe} resumed")
+        cli.show(_to_document(store.pipe(pipe)), f"pipe {pipe} resumed")
 
 
 @group.command(examples=["jjq pipe delete orders-table --yes"])
@@ -193,11 +197,11 @@ def resume(cli: Invocation, pipe: str, skip: bool) -> None:
 def delete(cli: Invocation, pipe: str, yes: bool) -> None:
     """Delete a pipe; its topics stay."""
     with cli.open() as store:
-        found = store.pipe(pipe)
+        info = store.pipe(pipe)
         confirm(
             yes,
-            f"This deletes pipe {found.name}, so {found.target} gets no more rows from {found.source}. "
-            f"Retention may then remove the records that it has not read, now {found.lag:,}.",
+            f"This deletes pipe {info.name}, so {info.target} gets no more rows from {info.source}. "
+            f"Retention may then remove the records that it has not read, now {info.lag:,}.",
         )
         store.delete_pipe(pipe)
-    cli.show(_document(found), f"pipe {pipe} deleted")
+    cli.show(_to_document(info), f"pipe {pipe} deleted")

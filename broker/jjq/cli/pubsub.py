@@ -31,8 +31,8 @@ def publish(cli: Invocation, name: str, value: str | None) -> None:
     )
     with cli.open(create_topics=True) as store:
         for message in messages:
-            reached = store.publish(name, message)
-            print(json.dumps({"name": name, "reached": reached}) if cli.json else reached, flush=True)
+            subscriptions = store.publish(name, message)
+            print(json.dumps({"name": name, "reached": subscriptions}) if cli.json else subscriptions, flush=True)
 
 
 @click.command(
@@ -53,19 +53,19 @@ def subscribe(
     """Print published messages as they arrive."""
     if not names and not pattern:
         raise UsageError("give a NAME or a --pattern; --pattern '*' matches every name")
-    received = 0
+    message_count = 0
     with cli.open(wait_s=timeout) as store, store.pubsub(ignore_subscribe_messages=True) as subscription:
         if names:
             subscription.subscribe(*names)
         if pattern:
             subscription.psubscribe(*pattern)
-        while received != count and (message := subscription.get_message(timeout=timeout)):
-            received += 1
-            print(output.to_json(message) if cli.json else _line(message), flush=True)
-    return OK if received else NOTHING
+        while message_count != count and (message := subscription.get_message(timeout=timeout)):
+            message_count += 1
+            print(output.to_json(message) if cli.json else _format_message(message), flush=True)
+    return OK if message_count else NOTHING
 
 
-def _line(message: dict[str, Any]) -> str:
-    data = message["data"]
-    text = data.decode(errors="backslashreplace") if isinstance(data, bytes) else data
+def _format_message(message: dict[str, Any]) -> str:
+    payload = message["data"]
+    text = payload.decode(errors="backslashreplace") if isinstance(payload, bytes) else payload
     return output.plain(f"{message['channel'].decode()}  {text}")

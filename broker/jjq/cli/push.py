@@ -38,7 +38,7 @@ _MIN_RECORDS_FOR_RATE = 1000  # below this, a rate mostly measures start-up time
 Header = tuple[str, bytes | None]
 
 
-def _header(text: str) -> Header:
+def _parse_header(text: str) -> Header:
     name, separator, value = text.partition("=")
     if not separator or not name:
         raise InvalidArgument(f"invalid header {text!r}; use NAME=VALUE, for example source=web")
@@ -74,7 +74,7 @@ def _header(text: str) -> Header:
 @option(
     "-H --header headers NAME=VALUE",
     "Header for every record; repeatable. Requires --atomic if the topic has a schema.",
-    _header,
+    _parse_header,
     multiple=True,
 )
 @option("--batch-bytes SIZE", "Amount of input per batch.", size, default="4MB")
@@ -118,7 +118,7 @@ def push(
             creation: dict[str, Any] = {"created": target is None} if create else {}
             if target is None:
                 target = _create_topic(store, topic, conventions, column, notify, metadata)
-                types = {each.name: str(each.type) for each in target.schema or ()}
+                types = {arrow_field.name: str(arrow_field.type) for arrow_field in target.schema or ()}
                 creation["schema"] = types or None
                 if not cli.json:
                     rows = [{"COLUMN": name, "TYPE": kind} for name, kind in types.items()]
@@ -135,24 +135,24 @@ def push(
                 if create and target.schema is not None:
                     source.detect_format()  # as in the run that created the topic
             # The bar would overwrite input that is being typed.
-            typed = os.isatty(0) and any(each.origin.path is None for each in sources)
-            with progress_bar(f"push {target.name}", quiet=cli.json or typed) as report:
+            is_interactive = os.isatty(0) and any(source.origin.path is None for source in sources)
+            with progress_bar(f"push {target.name}", quiet=cli.json or is_interactive) as report:
                 load = Load(target, sources, conventions, report, **metadata)
-                result = load.commit(store, writer, batch) if atomic or writer is not None else load.stream()
-            if unused := unused_names(sources):
-                notify(unused)
-    duplicate = f"batch {batch} of writer {writer} was pushed before; nothing was pushed"
-    cli.show(result | creation, duplicate if result["duplicate"] else _summary(result))
+                totals = load.commit(store, writer, batch) if atomic or writer is not None else load.stream()
+            if warning := unused_names(sources):
+                notify(warning)
+    duplicate_text = f"batch {batch} of writer {writer} was pushed before; nothing was pushed"
+    cli.show(totals | creation, duplicate_text if totals["duplicate"] else _summarize_load(totals))
 
 
-def _summary(result: dict[str, Any]) -> str:
-    records = result["records"]
-    seconds = result["seconds"]
+def _summarize_load(totals: dict[str, Any]) -> str:
+    records = totals["records"]
+    seconds = totals["seconds"]
     rate = f"{records / max(seconds, 0.001):,.0f}/s, " if records >= _MIN_RECORDS_FOR_RATE else ""
-    dropped = f", which is full and dropped {result['dropped']:,}," if result["dropped"] else ""
+    dropped_text = f", which is full and dropped {totals['dropped']:,}," if totals["dropped"] else ""
     return (
-        f"{output.count(records, 'record')} pushed to {result['topic']}{dropped} in "
-        f"{output.span(seconds)} ({rate}{output.size(result['bytes'])})"
+        f"{output.count(records, 'record')} pushed to {totals['topic']}{dropped_text} in "
+        f"{output.span(seconds)} ({rate}{output.size(totals['bytes'])})"
     )
 
 
@@ -169,10 +169,10 @@ def _create_topic(
     if sources[0].options.from_export:
         return store.create_topic(name, timestamps=timestamps, exist_ok=True)
     if not columns and all(
-        each.detect_format() == "lines" and not each.consumed and each.file_format is None for each in sources
+        source.detect_format() == "lines" and not source.consumed and source.file_format is None for source in sources
     ):
         raise EmptyInput(f"{sources[0].name} is empty; use --column NAME:TYPE, or --format lines for plain values")
-    has_columns = any(each.detect_format() != "lines" for each in sources)
+    has_columns = any(source.detect_format() != "lines" for source in sources)
     schema = schema_for(sources if has_columns else [], columns, notify, conventions)
     for flag in ("key", "timestamp"):
         if metadata[flag] is not None and (schema is None or metadata[flag] not in schema.names):
@@ -185,12 +185,12 @@ def _find_topic(store: jjq.Store, name: str, files: Sequence[Path | str], *, cre
     try:
         return store.topic(name)
     except (jjq.InvalidName, jjq.TopicNotFound) as error:
-        swapped = os.path.isfile(name) and not (
-            files and all(str(each) == "-" or os.path.exists(each) for each in files)
+        are_swapped = os.path.isfile(name) and not (
+            files and all(str(file) == "-" or os.path.exists(file) for file in files)
         )
-        if create and not swapped and isinstance(error, jjq.TopicNotFound):
+        if create and not are_swapped and isinstance(error, jjq.TopicNotFound):
             return None
-        if swapped:
+        if are_swapped:
             hint = f"{name} is a file, and the topic comes before it: jjq push {files[0] if files else 'TOPIC'} {name}"
         elif isinstance(error, jjq.TopicNotFound):
             hint = f"{command_line('topic create', name)} or --create creates it"
@@ -230,7 +230,7 @@ class Load:
 
     @cached_property
     def total_bytes(self) -> int | None:
-        sizes = [each.size for each in self.sources if each.size is not None]
+        sizes = [source.size for source in self.sources if source.size is not None]
         return sum(sizes) if len(sizes) == len(self.sources) else None
 
     def tables(self) -> Iterator[tuple[pa.Table, str | None]]:
@@ -243,20 +243,20 @@ class Load:
         for source in self.sources:
             self.files.append({"file": source.name, "records": 0, "complete": False})
             delta = source.origin.delta
-            repeats = None if delta is None else RepeatedKeys(delta.order)
+            repeated_keys = None if delta is None else RepeatedKeys(delta.order)
             try:
-                for table in read_tables(source, self._columns(source), self.key, self.conventions):
+                for table in read_tables(source, self._input_schema(source), self.key, self.conventions):
                     key = self.key
                     if schema is None:
-                        table, key = self._plain(table)
-                    if delta and repeats and (columns := self._replacing_key(table, key)):
-                        repeats.add(table.select(columns), delta.current_file)
-                    yield self._deletes(table, key) if self.delete else (table, key)
+                        table, key = self._to_plain_records(table)
+                    if delta and repeated_keys and (columns := self._replacing_key(table, key)):
+                        repeated_keys.add(table.select(columns), delta.current_file)
+                    yield self._to_deletes(table, key) if self.delete else (table, key)
             except EmptyInput:
                 if len(self.sources) == 1:
                     raise
                 source.note("skipped because it is empty")
-            if repeats and (warning := repeats.warning()):
+            if repeated_keys and (warning := repeated_keys.warning()):
                 source.note(warning)
             self.files[-1]["complete"] = True
             self.finished_bytes += source.consumed
@@ -272,7 +272,7 @@ class Load:
             return [key]
         return []
 
-    def _plain(self, table: pa.Table) -> tuple[pa.Table, str | None]:
+    def _to_plain_records(self, table: pa.Table) -> tuple[pa.Table, str | None]:
         """A batch for a topic without a schema, and its key column. Records with keys are partitioned by them."""
         from jjq.loading import exported
 
@@ -285,7 +285,7 @@ class Load:
             key = None  # the reader has put the field into the column `key`
         return table, key or ("key" if "key" in table.column_names else None)
 
-    def _columns(self, source: Source) -> pa.Schema | None:
+    def _input_schema(self, source: Source) -> pa.Schema | None:
         """The columns that an input can fill. Lines and fields without a header have no name, so never `_deleted`."""
         schema = self.topic.schema
         key = self.topic.key
@@ -297,7 +297,7 @@ class Load:
             return self.topic.select(key)
         return without_deleted(schema) if source.options.no_header or source.detect_format() == "lines" else schema
 
-    def _deletes(self, table: pa.Table, key: str | None) -> tuple[pa.Table, str | None]:
+    def _to_deletes(self, table: pa.Table, key: str | None) -> tuple[pa.Table, str | None]:
         if self.topic.key:
             return table.select(without_deleted(table.schema).names).append_column(
                 DELETED, pa.repeat(True, len(table))
@@ -305,8 +305,8 @@ class Load:
         column = key or ("key" if "key" in table.column_names else "value")
         if column not in table.column_names or table[column].null_count:
             raise UsageError(f"--delete needs a key in every record of {self.source.name}")
-        rest = table.drop_columns([name for name in ("key", "value") if name in table.column_names])
-        return rest.append_column("key", table[column]).append_column("value", pa.nulls(len(table))), "key"
+        metadata = table.drop_columns([name for name in ("key", "value") if name in table.column_names])
+        return metadata.append_column("key", table[column]).append_column("value", pa.nulls(len(table))), "key"
 
     def _progress_by_file(self) -> str:
         if len(self.sources) == 1 or not self.records:
@@ -320,25 +320,25 @@ class Load:
         """Push each table as soon as it is read."""
         if self.headers and self.topic.schema is not None:
             raise UsageError(f"topic {self.topic.name} has a schema, so --header needs an atomic push: add --atomic")
-        in_flight = 0
-        written: list[PositionRange] = []
+        rows_in_flight = 0
+        written_ranges: list[PositionRange] = []
         try:
             for table, key in self.tables():
-                in_flight = len(table)
+                rows_in_flight = len(table)
                 if self.headers:
                     table = table.append_column("headers", self._header_column(table))
-                pushed = self.topic.push_table(
+                receipt = self.topic.push_table(
                     table, key=key, partition=self._next_partition(key), timestamp=self.timestamp
                 )
-                outcomes.extend(written, pushed.ranges)
-                for each in pushed.ranges:
-                    self._add_range(each.partition, each.start, each.end)
+                outcomes.extend(written_ranges, receipt.ranges)
+                for offsets in receipt.ranges:
+                    self._add_range(offsets.partition, offsets.start, offsets.end)
                 self.advance(len(table))
-                in_flight = 0
+                rows_in_flight = 0
         except KeyboardInterrupt:
-            uncertain = f", perhaps {in_flight:,} more" if in_flight else ""
+            caveat = f", perhaps {rows_in_flight:,} more" if rows_in_flight else ""
             output.warn(
-                f"stopped; {output.count(self.records - self.dropped, 'record')} written{uncertain}{self._progress_by_file()}"
+                f"stopped; {output.count(self.records - self.dropped, 'record')} written{caveat}{self._progress_by_file()}"
             )
             raise
         except JjqError as error:
@@ -346,13 +346,13 @@ class Load:
             error.details["files"] = self.files
             if not error.outcome:
                 error.message += self._progress_by_file() if self.records else "; nothing was written"
-            raise outcomes.partial(error, written)  # noqa: B904 - it sets the cause
-        return self._result()
+            raise outcomes.partial(error, written_ranges)  # noqa: B904 - it sets the cause
+        return self._build_totals()
 
     def commit(self, store: jjq.Store, writer: str | None, batch: int | None) -> dict[str, Any]:
         """Stage all tables and commit them atomically."""
         outcome = "nothing written"
-        staged = None
+        staged_files = None
         try:
             with store.stage(owner=None if writer is None or batch is None else (writer, batch)) as stage:
                 for table, key in self.tables():
@@ -367,26 +367,29 @@ class Load:
                         timestamps=None if self.timestamp is None else table.column(self.timestamp),
                     )
                     self.advance(len(table))
-                staged = stage.finish()
+                staged_files = stage.finish()
                 outcome = f"either all {output.count(self.records, 'record')} written or none"
-                committed = store.commit(staged, writer_id=writer, batch_id=batch)
+                receipt = store.commit(staged_files, writer_id=writer, batch_id=batch)
         except KeyboardInterrupt:
             output.warn(f"stopped; {outcome}")
             raise
         except JjqError as error:
-            if staged is None and not error.outcome:
+            if staged_files is None and not error.outcome:
                 error.message += "; nothing was written"
             raise
-        for partition, (start, end) in committed.positions.get(self.topic.name, {}).items():
+        for partition, (start, end) in receipt.positions.get(self.topic.name, {}).items():
             self._add_range(partition, start, end)
-        return self._result(duplicate=committed.duplicate)
+        return self._build_totals(duplicate=receipt.duplicate)
 
     def _next_partition(self, key: str | None) -> int | None:
         if self.partition is not None or key is not None or self.topic.key or self.delete:
             return self.partition
         # Break ties at random, or every command that pushes a single record would choose partition 0.
         count = self.topic.partitions
-        return min(random.sample(range(count), count), key=lambda each: self.partitions.get(each, {}).get("records", 0))
+        return min(
+            random.sample(range(count), count),
+            key=lambda partition: self.partitions.get(partition, {}).get("records", 0),
+        )
 
     def _header_column(self, table: pa.Table) -> pa.Array:
         if self.topic.schema is None and "headers" in table.schema.names:
@@ -405,7 +408,7 @@ class Load:
             totals = self.partitions.setdefault(partition, {"records": 0, "first": start})
             totals.update(records=totals["records"] + end - start, last=end - 1)
 
-    def _result(self, *, duplicate: bool = False) -> dict[str, Any]:
+    def _build_totals(self, *, duplicate: bool = False) -> dict[str, Any]:
         return {
             "topic": self.topic.name,
             "records": 0 if duplicate else self.records,

@@ -32,7 +32,7 @@ def record_printer(cli: Invocation, layout: str | None) -> Callable[[Iterable[Re
 
     def print_lines(records: Iterable[Record]) -> None:
         for record in records:
-            value = _document(record) if with_metadata else record.value
+            value = _to_document(record) if with_metadata else record.value
             if isinstance(value, dict):
                 value = output.to_json(value, separators=(",", ":")).encode()
             sys.stdout.buffer.write(encode(value or b"") + b"\n")
@@ -41,7 +41,7 @@ def record_printer(cli: Invocation, layout: str | None) -> Callable[[Iterable[Re
     return print_lines
 
 
-def _document(record: Record) -> dict[str, Any]:
+def _to_document(record: Record) -> dict[str, Any]:
     return {
         "topic": record.topic,
         "partition": record.partition,
@@ -75,7 +75,7 @@ class _TablePrinter:
                     record.key,
                     *values.values(),
                 ]
-                self._rows.append([_cell(each) for each in cells])
+                self._rows.append([_format_cell(cell) for cell in cells])
                 if len(self._rows) > _TABLE_CHUNK_ROWS:
                     self._flush()
         finally:
@@ -91,9 +91,9 @@ class _TablePrinter:
         sys.stdout.flush()
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if value is None:
         return "-"
-    encoded = output.jsonable(value)
-    text = output.plain(encoded if isinstance(encoded, str) else json.dumps(encoded, ensure_ascii=False))
+    json_value = output.jsonable(value)
+    text = output.plain(json_value if isinstance(json_value, str) else json.dumps(json_value, ensure_ascii=False))
     return text if len(text) <= _MAX_CELL_CHARS else text[: _MAX_CELL_CHARS - 1] + "…"

@@ -14,10 +14,10 @@ from jjq.errors import DataLoss, Forbidden
 from jjq.loading.csv_syntax import FORMULA_START
 from jjq.loading.exported import BASE64_CELL
 
-_RAW = "add --raw to both `jjq export` and this command"
+_RAW_ADVICE = "add --raw to both `jjq export` and this command"
 
 
-class _Change(NamedTuple):
+class _CellChange(NamedTuple):
     """A kind of cell that a round trip changes, with tests for its `stored` form and its `loaded` form."""
 
     types: tuple[pa.DataType, ...]
@@ -26,34 +26,34 @@ class _Change(NamedTuple):
     problem: str
 
 
-def _matching(pattern: str) -> Callable[[pa.Array], pa.Array]:
+def _regex_test(pattern: str) -> Callable[[pa.Array], pa.Array]:
     return lambda cells: pc.match_substring_regex(cells.cast(pa.string(), safe=False), pattern)
 
 
 _TEXT = (pa.string(), pa.binary())
-_BYTES = _Change(
+_BYTES = _CellChange(
     (pa.binary(),),
-    lambda cells: pc.invert(_matching(BASE64_CELL)(cells)),
-    _matching(BASE64_CELL),
+    lambda cells: pc.invert(_regex_test(BASE64_CELL)(cells)),
+    _regex_test(BASE64_CELL),
     "store bytes as base64 text; export to Parquet or JSON instead",
 )
-_FORMULA = _Change(
+_FORMULA = _CellChange(
     _TEXT,
-    _matching(f"^{FORMULA_START}"),
-    _matching(f"^'{FORMULA_START}"),
-    f"keep the ' that an export puts before text such as +47; {_RAW}",
+    _regex_test(f"^{FORMULA_START}"),
+    _regex_test(f"^'{FORMULA_START}"),
+    f"keep the ' that an export puts before text such as +47; {_RAW_ADVICE}",
 )
-_NULL = _Change(
+_NULL = _CellChange(
     _TEXT,
     lambda cells: cells.is_null(),
     lambda cells: pc.and_(pc.equal(pc.binary_length(cells), 0), not cells.null_count),
-    f'turn nulls into empty text; {_RAW}, which then reads an empty field as null and "" as empty text',
+    f'turn nulls into empty text; {_RAW_ADVICE}, which then reads an empty field as null and "" as empty text',
 )
-_NAN = _Change(
+_NAN = _CellChange(
     (pa.float32(), pa.float64()),
     lambda cells: cells.is_nan(),
     lambda cells: cells.is_null(),
-    f"turn NaN into null; {_RAW}",
+    f"turn NaN into null; {_RAW_ADVICE}",
 )
 
 
@@ -62,7 +62,7 @@ class RoundTripCheck:
 
     def __init__(self, *, raw: bool, reads_nulls: bool) -> None:
         self._changes = [_BYTES] + ([] if raw else [_FORMULA]) + ([] if reads_nulls else [_NULL, _NAN])
-        self._suspects: dict[tuple[str, _Change], None] = {}
+        self._suspects: dict[tuple[str, _CellChange], None] = {}
 
     def note(self, loaded: pa.Table, names: Iterable[str]) -> None:
         for name in filter(loaded.schema.names.__contains__, names):

@@ -29,25 +29,25 @@ def list_segments(cli: Invocation, topic: str, partition: int | None) -> None:
     """List a topic's segments by partition and offset."""
     with cli.open() as store:
         segments = store.topic(topic).segments(partition)
-    archived = any(each.cold_path for each in segments)
+    has_cold_files = any(segment.cold_path for segment in segments)
     rows = [
         {
-            "PARTITION": each.partition,
-            "SEGMENT": each.id,
-            "STATE": each.state,
-            **({"STORED": _tiers(each)} if archived else {}),
-            "START": each.start,
-            "END": each.end,
-            "RECORDS": output.number(each.rows),
-            "SIZE": output.size(each.bytes),
-            "FROM": output.instant(each.min_timestamp),
-            "TO": output.instant(each.max_timestamp),
-            "APPENDED": output.ago(each.appended_at or None),
+            "PARTITION": segment.partition,
+            "SEGMENT": segment.id,
+            "STATE": segment.state,
+            **({"STORED": _format_tiers(segment)} if has_cold_files else {}),
+            "START": segment.start,
+            "END": segment.end,
+            "RECORDS": output.number(segment.rows),
+            "SIZE": output.size(segment.bytes),
+            "FROM": output.instant(segment.min_timestamp),
+            "TO": output.instant(segment.max_timestamp),
+            "APPENDED": output.ago(segment.appended_at or None),
         }
-        for each in segments
+        for segment in segments
     ]
     cli.show(
-        [_document(each) for each in segments],
+        [_to_document(segment) for segment in segments],
         output.Table(rows, f"no segments; {command_line('push', topic)} creates one"),
     )
 
@@ -59,15 +59,15 @@ def show(cli: Invocation, segment: str, topic: str | None) -> int:
     """Describe a segment, given its ID or a prefix of it."""
     damaged: Damaged = []
     with cli.open() as store:
-        by_topic = describe_existing(
-            [store.topic(topic)] if topic else store.topics(), lambda each: each.segments(), damaged
+        segment_lists = describe_existing(
+            [store.topic(topic)] if topic else store.topics(), lambda handle: handle.segments(), damaged
         )
-    matches = [each for segments in by_topic for each in segments if each.id.startswith(segment)]
+    matches = [info for segments in segment_lists for info in segments if info.id.startswith(segment)]
     code = output.report_damage(damaged, as_json=cli.json)
     if not matches:
         raise SegmentNotFound(f"no segment begins with {segment!r}; see `jjq segment list TOPIC`")
     if len(matches) > 1:
-        examples = ", ".join(each.id for each in matches[:3])
+        examples = ", ".join(match.id for match in matches[:3])
         raise UsageError(f"{len(matches)} segments begin with {segment!r} ({examples}, ...); use a longer prefix")
     info = matches[0]
     summary = {
@@ -84,18 +84,18 @@ def show(cli: Invocation, segment: str, topic: str | None) -> int:
         "schema version": info.schema_version,
         "checksum": info.checksum,
         "path": info.path,
-        **({"stored": _tiers(info), "cold path": info.cold_path} if info.cold_path else {}),
+        **({"stored": _format_tiers(info), "cold path": info.cold_path} if info.cold_path else {}),
         "previous": info.previous,
         "next": info.next,
     }
-    cli.show(_document(info), output.pairs(summary))
+    cli.show(_to_document(info), output.pairs(summary))
     return code
 
 
-def _tiers(segment: SegmentInfo) -> str:
+def _format_tiers(segment: SegmentInfo) -> str:
     return "+".join(name for name, used in (("local", segment.local), ("cold", segment.cold_path)) if used) or "-"
 
 
-def _document(segment: SegmentInfo) -> dict[str, Any]:
+def _to_document(segment: SegmentInfo) -> dict[str, Any]:
     info = {**segment.to_dict(), "appended_at": segment.appended_at or None}
     return output.with_instants(info, "min_timestamp", "max_timestamp", "appended_at")

@@ -31,18 +31,18 @@ def shown_default(default: Any) -> str:
     return f"{default:g}" if isinstance(default, float) else str(default)
 
 
-def _setting(name: str) -> tuple[str, str, Any, str]:
+def _describe_setting(name: str) -> tuple[str, str, Any, str]:
     """Describe a broker setting as an option. Its value stays text, which `load` parses."""
-    declared = FIELDS[name]
+    field = FIELDS[name]
     flag = name.replace("_", "-")
-    kind = str(declared.type).removesuffix(" | None")
-    about = declared.metadata["about"]
-    metavar = "SIZE" if is_size(name) else _METAVARS.get(kind, "LIST")
+    type_name = str(field.type).removesuffix(" | None")
+    description = field.metadata["about"]
+    metavar = "SIZE" if is_size(name) else _METAVARS.get(type_name, "LIST")
     return (
-        f"--{flag}/--no-{flag}" if kind == "bool" else f"--{flag} {metavar}",
-        f"{about[0].upper()}{about[1:].rstrip('.')}.",
-        click.Path(readable=False) if kind == "Path" else None,
-        shown_default(declared.default),
+        f"--{flag}/--no-{flag}" if type_name == "bool" else f"--{flag} {metavar}",
+        f"{description[0].upper()}{description[1:].rstrip('.')}.",
+        click.Path(readable=False) if type_name == "Path" else None,
+        shown_default(field.default),
     )
 
 
@@ -66,7 +66,7 @@ def load_settings(cli: Invocation, config: Path | None, **flags: Any) -> ServerS
     ],
 )
 @config_option
-@settings([_setting(name) for name in FIELDS if name != "store"])
+@settings([_describe_setting(name) for name in FIELDS if name != "store"])
 def serve(cli: Invocation, **flags: Any) -> None:
     """Serve a store over Arrow Flight, HTTP and any other protocol that is given a port.
 

@@ -61,10 +61,12 @@ def sql(
     with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:
         relation = store.sql(query, on_data_loss=on_data_loss)
         names = relation.columns
-        if repeated := [name for name in names if names.count(name) > 1]:
-            raise UsageError(f"the result has several columns named {repeated[0]!r}; rename them with AS")
+        if repeated_names := [name for name in names if names.count(name) > 1]:
+            raise UsageError(f"the result has several columns named {repeated_names[0]!r}; rename them with AS")
         if any(map(_needs_text, relation.types)):
-            casts = (f"#{at}::text" if _needs_text(kind) else f"#{at}" for at, kind in enumerate(relation.types, 1))
+            casts = (
+                f"#{index}::text" if _needs_text(kind) else f"#{index}" for index, kind in enumerate(relation.types, 1)
+            )
             relation = relation.project(
                 ", ".join(f"{cast} AS {quoted(name)}" for cast, name in zip(casts, names, strict=True))
             )
@@ -87,10 +89,12 @@ def sql(
             raise JjqError(_without_traceback(error)) from error
 
 
-def _needs_text(kind: Any) -> bool:
-    if kind.id in ("list", "array", "map", "struct", "tuple"):
-        return any(_needs_text(child) for _, child in kind.children if not isinstance(child, int))  # an array's size
-    return kind.id in _TEXT_TYPES
+def _needs_text(sql_type: Any) -> bool:
+    if sql_type.id in ("list", "array", "map", "struct", "tuple"):
+        return any(
+            _needs_text(child) for _, child in sql_type.children if not isinstance(child, int)
+        )  # an array's size
+    return sql_type.id in _TEXT_TYPES
 
 
 def _without_traceback(error: Exception) -> str:
@@ -98,13 +102,15 @@ def _without_traceback(error: Exception) -> str:
 
 
 def _print_table(batches: Iterator[pa.RecordBatch]) -> None:
-    found = (row for batch in batches for row in rows_of(batch[: _TABLE_ROWS + 1]))
-    rows = [{name: _cell(value) for name, value in row.items()} for row in itertools.islice(found, _TABLE_ROWS)]
+    all_rows = (row for batch in batches for row in rows_of(batch[: _TABLE_ROWS + 1]))
+    rows = [
+        {name: _format_cell(value) for name, value in row.items()} for row in itertools.islice(all_rows, _TABLE_ROWS)
+    ]
     output.show(output.Table(rows, empty="no rows"))
-    if next(found, None) is not None:
+    if next(all_rows, None) is not None:
         output.warn(f"these are the first {_TABLE_ROWS:,} rows; add --format csv for all of them")
 
 
-def _cell(value: object) -> str:
-    shown = output.jsonable(value)
-    return shown if isinstance(shown, str) else output.to_json(shown)
+def _format_cell(value: object) -> str:
+    json_value = output.jsonable(value)
+    return json_value if isinstance(json_value, str) else output.to_json(json_value)

@@ -26,7 +26,7 @@ def stats(cli: Invocation, topic: str | None) -> int:
     """Print statistics for topics, consumers and maintenance."""
     with cli.open() as store:
         snapshot = store.stats(topic)
-    cli.show(_document(snapshot), *blocks(snapshot))
+    cli.show(_to_document(snapshot), *blocks(snapshot))
     return output.report_damage(snapshot["damaged"], as_json=cli.json)
 
 
@@ -38,15 +38,15 @@ def top(cli: Invocation, topic: str | None, interval: float, once: bool) -> int:
     """Show live statistics and rates; press q to quit."""
     interactive = sys.stdin.isatty() and sys.stdout.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
     with cli.open(wait_s=0 if once else None, quiet=True) as store:
-        snapshots = _snapshots(store, topic)
+        snapshots = _take_snapshots(store, topic)
         if interactive and posix.AVAILABLE and not (once or cli.json):
-            return output.report_damage(_watch(snapshots, interval)["damaged"], as_json=False)
+            return output.report_damage(_draw_until_quit(snapshots, interval)["damaged"], as_json=False)
         next(snapshots)  # the first snapshot has no rates
         while True:
             time.sleep(interval)
             snapshot = next(snapshots)
             if cli.json:
-                print(output.to_json(_document(snapshot)), flush=True)
+                print(output.to_json(_to_document(snapshot)), flush=True)
             else:
                 print(output.render(blocks(snapshot, busiest_first=True)), end="\n" if once else "\n\n", flush=True)
             code = output.report_damage(snapshot["damaged"], as_json=cli.json)
@@ -54,21 +54,21 @@ def top(cli: Invocation, topic: str | None, interval: float, once: bool) -> int:
                 return code
 
 
-def _document(snapshot: Stats) -> Stats:
+def _to_document(snapshot: Stats) -> Stats:
     hidden = [output.with_instants(topic, "at") for topic in snapshot.get("hidden", [])]
     jobs = [job_document(job) for job in snapshot.get("jobs", [])]
     return output.with_instants(snapshot, "at") | {"hidden": hidden, "jobs": jobs}
 
 
-def _snapshots(store: jjq.Store, topic: str | None) -> Iterator[Stats]:
-    before = None
+def _take_snapshots(store: jjq.Store, topic: str | None) -> Iterator[Stats]:
+    previous_snapshot = None
     while True:
-        now = store.stats(topic)
-        yield with_rates(now, before)
-        before = now
+        snapshot = store.stats(topic)
+        yield with_rates(snapshot, previous_snapshot)
+        previous_snapshot = snapshot
 
 
-def _watch(snapshots: Iterator[Stats], interval: float) -> Stats:
+def _draw_until_quit(snapshots: Iterator[Stats], interval: float) -> Stats:
     """Draw snapshots on the alternate screen until the user quits. Returns the last one."""
     import termios
     import tty
@@ -87,6 +87,6 @@ def _watch(snapshots: Iterator[Stats], interval: float) -> Stats:
             frame = output.render(["\n".join(heading), *blocks(snapshot, busiest_first=True)])
             live.update(Text.from_ansi(frame, no_wrap=True, overflow="ellipsis"), refresh=True)
             deadline = time.monotonic() + interval
-            while (remaining := deadline - time.monotonic()) > 0 and select.select([sys.stdin], [], [], remaining)[0]:
+            while (wait_s := deadline - time.monotonic()) > 0 and select.select([sys.stdin], [], [], wait_s)[0]:
                 if os.read(sys.stdin.fileno(), 1) in (b"q", b"Q", b""):  # empty: the terminal was closed
                     return snapshot

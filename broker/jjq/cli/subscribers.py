@@ -72,17 +72,17 @@ def peek(cli: Invocation, subscriber: str, timeout: float | None, layout: str | 
     ("error", "skip"),
 )
 @arguments.exist_ok_option
-def create(cli: Invocation, topic: str, name: str | None, start: Any, **given: Any) -> None:
+def create(cli: Invocation, topic: str, name: str | None, start: Any, **options: Any) -> None:
     """Create a subscriber, generating a name if none is given."""
     if name is not None and isinstance(start, int) and is_unit(name):
         raise UsageError(
             f"the name {name!r} looks like part of --start; quote a time that contains a space: '{start} {name}'"
         )
     with cli.open() as store:
-        created = store.create_subscriber(topic, name, start=start, **given)
+        subscriber = store.create_subscriber(topic, name, start=start, **options)
         cli.show(
-            _document(created) if cli.json else None,
-            created.name if name is None else f"subscriber {created.name} of topic {created.topic.name}",
+            _to_document(subscriber) if cli.json else None,
+            subscriber.name if name is None else f"subscriber {subscriber.name} of topic {subscriber.topic.name}",
         )
 
 
@@ -92,10 +92,10 @@ def list_subscribers(cli: Invocation, topic: str | None) -> int:
     """List subscribers and their lag."""
     damaged: Damaged = []
     with cli.open() as store:
-        subscribers = describe_existing(store.subscribers(topic), _document, damaged)
+        subscribers = describe_existing(store.subscribers(topic), _to_document, damaged)
     rows = [
-        {"SUBSCRIBER": each["name"], "TOPIC": each["topic"], **lag_columns(each), "CREATED": each["created_at"]}
-        for each in subscribers
+        {"SUBSCRIBER": info["name"], "TOPIC": info["topic"], **lag_columns(info), "CREATED": info["created_at"]}
+        for info in subscribers
     ]
     advice = f"no subscribers; create one with {command_line('subscriber create', topic or 'TOPIC', 'NAME')}"
     cli.show(subscribers, output.Table(rows, "" if damaged else advice))
@@ -110,7 +110,7 @@ def show(cli: Invocation, subscriber: str) -> None:
     LOST counts deleted records that the subscriber has not yet skipped.
     """
     with cli.open() as store:
-        info = _document(store.subscriber(subscriber))
+        info = _to_document(store.subscriber(subscriber))
     summary = {
         "subscriber": info["name"],
         "id": info["id"],
@@ -120,8 +120,8 @@ def show(cli: Invocation, subscriber: str) -> None:
         "lag": output.count(info["records"], "record"),
     }
     rows = [
-        {"PARTITION": each["partition"], "POSITION": each["position"], "END": each["end"], **lag_columns(each)}
-        for each in info["partitions"]
+        {"PARTITION": lag["partition"], "POSITION": lag["position"], "END": lag["end"], **lag_columns(lag)}
+        for lag in info["partitions"]
     ]
     cli.show(info, output.pairs(summary), output.Table(rows))
 
@@ -135,7 +135,7 @@ def show(cli: Invocation, subscriber: str) -> None:
 def seek(cli: Invocation, subscriber: str, start: Any) -> None:
     with cli.open() as store, store.subscriber(subscriber) as handle:
         handle.seek(start)
-        info = _document(handle)
+        info = _to_document(handle)
     cli.show(info, f"subscriber {info['name']} moved; {output.count(info['records'], 'record')} to read")
 
 
@@ -151,6 +151,6 @@ def delete(cli: Invocation, subscriber: str, yes: bool) -> None:
     cli.show({"name": handle.name, "id": handle.id, "topic": handle.topic.name}, f"subscriber {handle.name} deleted")
 
 
-def _document(subscriber: jjq.Subscriber) -> dict[str, Any]:
+def _to_document(subscriber: jjq.Subscriber) -> dict[str, Any]:
     info = output.with_instants(subscriber.describe(), "created_at")
     return {key: value for key, value in info.items() if key != "positions"}

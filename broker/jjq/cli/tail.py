@@ -34,7 +34,7 @@ from jjq.scans.planning import warn_of_omitted_base
 from jjq.start import check_order
 
 _DEFAULT_COUNT = 10
-_CHUNK = 1000
+_CHUNK_RECORDS = 1000
 
 
 @click.command(
@@ -67,22 +67,22 @@ _CHUNK = 1000
 @output_option
 def tail(cli: Invocation, topic: str, layout: str | None, **options: Any) -> None:
     """Print the last records of a topic, a range, or new records."""
-    query = _Query(**options)
+    query = _TailQuery(**options)
     if query.follow and query.end is not None:
         raise UsageError("--follow and --end cannot be used together")
     if query.count == 0 and (not query.follow or query.start is not None):
         raise UsageError("-n 0 is for --follow without --start, where it prints only new records")
     limit = None if query.start is None else query.count
     print_records = record_printer(cli, layout)
-    seen = 0
+    records_read = 0
     with warnings_to(notifier(as_json=cli.json)), cli.open(maintenance=query.follow) as store:
-        for records in _chunks(query, store, store.topic(topic)):
-            shown = records if limit is None else records[: limit - seen]
-            print_records(shown)
-            seen += len(records)
-            if limit is not None and seen >= limit:
+        for records in _read_chunks(query, store, store.topic(topic)):
+            records_to_print = records if limit is None else records[: limit - records_read]
+            print_records(records_to_print)
+            records_read += len(records)
+            if limit is not None and records_read >= limit:
                 break
-    if seen or query.follow or cli.json or layout == "json":
+    if records_read or query.follow or cli.json or layout == "json":
         return
     scope = "" if query.partition is None else f" in partition {query.partition}"
     if query.start is not None or query.end is not None:
@@ -93,7 +93,7 @@ def tail(cli: Invocation, topic: str, layout: str | None, **options: Any) -> Non
 
 
 @dataclass(frozen=True)
-class _Query:
+class _TailQuery:
     start: Any
     end: Any
     count: int | None
@@ -103,60 +103,65 @@ class _Query:
     on_data_loss: str
 
 
-def _chunks(query: _Query, store: jjq.Store, topic: jjq.Topic) -> Iterator[list[Record]]:
+def _read_chunks(query: _TailQuery, store: jjq.Store, topic: jjq.Topic) -> Iterator[list[Record]]:
     """Yield the stored records, and then new ones if the query follows the topic."""
     topic.select(query.columns)  # rejects unknown columns even if the topic is empty
-    chosen = range(topic.partitions) if query.partition is None else [topic.check_partition(query.partition)]
+    partitions = range(topic.partitions) if query.partition is None else [topic.check_partition(query.partition)]
     if query.start is not None and query.end is not None:
-        check_order(query.start, query.end, topic.partitions, chosen)
+        check_order(query.start, query.end, topic.partitions, partitions)
     resolver = topic.resolve if query.on_data_loss == "error" else functools.partial(resolve_skipping_loss, topic)
-    resolve = functools.partial(resolver, partitions=chosen)
+    resolve = functools.partial(resolver, partitions=partitions)
     # offsets() fails on a damaged active segment, so call it only when following requires it.
     lineages = {bounds.partition: bounds.lineage for bounds in topic.offsets()} if query.follow else {}
-    ends = resolve("latest" if query.end is None else query.end, end=True)
+    end_offsets = resolve("latest" if query.end is None else query.end, end=True)
     count = _DEFAULT_COUNT if query.count is None else query.count
-    earliest = resolve("earliest")
-    starts = resolve(query.start) if query.start is not None else None
-    if starts is not None:
-        warn_of_omitted_base(topic, query.start, chosen)
-    elif sum(ends[partition] - earliest[partition] for partition in chosen) < count:
-        warn_of_omitted_base(topic, "earliest", chosen)
-    firsts = earliest if starts is None else starts
-    ranges = {partition: (firsts[partition], max(firsts[partition], ends[partition])) for partition in chosen}
+    earliest_offsets = resolve("earliest")
+    requested_starts = resolve(query.start) if query.start is not None else None
+    if requested_starts is not None:
+        warn_of_omitted_base(topic, query.start, partitions)
+    elif sum(end_offsets[partition] - earliest_offsets[partition] for partition in partitions) < count:
+        warn_of_omitted_base(topic, "earliest", partitions)
+    start_offsets = earliest_offsets if requested_starts is None else requested_starts
+    ranges = {
+        partition: (start_offsets[partition], max(start_offsets[partition], end_offsets[partition]))
+        for partition in partitions
+    }
     skip = query.on_data_loss != "error"
-    by_time = spans_by_time(topic, query.start or "earliest", query.end or "latest", ranges, skip=skip)
+    ranges_by_time = spans_by_time(topic, query.start or "earliest", query.end or "latest", ranges, skip=skip)
     streams = []
-    for partition in chosen:
-        spans = by_time.get(partition, [ranges[partition]])
-        if starts is None:
-            spans = _last_offsets(spans, count)
-        reads = [_read(store, topic, query.columns, partition, *span, query.on_data_loss) for span in spans]
+    for partition in partitions:
+        offset_ranges = ranges_by_time.get(partition, [ranges[partition]])
+        if requested_starts is None:
+            offset_ranges = _last_offsets(offset_ranges, count)
+        reads = [
+            _read_range(store, topic, query.columns, partition, *bounds, query.on_data_loss) for bounds in offset_ranges
+        ]
         streams.append(itertools.chain(*reads))
     # Each partition keeps its order; partitions are interleaved by timestamp.
-    merged = heapq.merge(*streams, key=lambda record: (record.timestamp, record.partition, record.offset))
-    if starts is None:
-        last_records = deque(merged, maxlen=count)
+    records = heapq.merge(*streams, key=lambda record: (record.timestamp, record.partition, record.offset))
+    if requested_starts is None:
+        last_records = deque(records, maxlen=count)
         yield from _in_chunks(last_records)
     else:
-        yield from _in_chunks(merged)
+        yield from _in_chunks(records)
     if query.follow:
-        positions = {partition: (ends[partition], lineages[partition]) for partition in chosen}
+        positions = {partition: (end_offsets[partition], lineages[partition]) for partition in partitions}
         yield from store.follow(topic, positions, query.columns, new_partitions=query.partition is None)
 
 
-def _last_offsets(spans: list[Span], count: int) -> list[Span]:
-    """Return the last `count` offsets of ordered spans."""
-    kept: list[Span] = []
-    for start, end in reversed(spans):
-        first = max(start, end - count)
-        kept.insert(0, (first, end))
-        count -= end - first
+def _last_offsets(offset_ranges: list[Span], count: int) -> list[Span]:
+    """Return the last `count` offsets of ordered ranges."""
+    last_ranges: list[Span] = []
+    for start, end in reversed(offset_ranges):
+        first_offset = max(start, end - count)
+        last_ranges.insert(0, (first_offset, end))
+        count -= end - first_offset
         if not count:
             break
-    return kept
+    return last_ranges
 
 
-def _read(
+def _read_range(
     store: jjq.Store,
     topic: jjq.Topic,
     columns: list[str] | None,
@@ -166,16 +171,16 @@ def _read(
     on_data_loss: str,
 ) -> Iterator[Record]:
     read = functools.partial(store.read_slices, columns=topic._with_deleted(columns), metadata=METADATA)
-    lost = None
+    loss_error = None
     if on_data_loss == "error":
-        slices, lost = plan_before_loss(topic, partition, start, end)
+        slices, loss_error = plan_before_loss(topic, partition, start, end)
         batches = read(slices)
     else:
         batches = read_skipping_loss(topic, plan_skipping_loss(topic, partition, start, end), read)
     for batch in batches:
         yield from to_records(topic.name, batch, raw=topic.schema is None and columns is None)
-    if lost is not None:
-        raise lost
+    if loss_error is not None:
+        raise loss_error
 
 
 def _in_chunks(records: Iterable[Record]) -> Iterator[list[Record]]:
@@ -183,7 +188,7 @@ def _in_chunks(records: Iterable[Record]) -> Iterator[list[Record]]:
     try:
         for record in records:
             chunk.append(record)
-            if len(chunk) == _CHUNK:
+            if len(chunk) == _CHUNK_RECORDS:
                 yield chunk
                 chunk = []
     except jjq.JjqError:

@@ -47,7 +47,7 @@ def create(cli: Invocation, name: str, tokens: str | None, config: Path | None, 
     The secret is printed once and cannot be shown again.
     """
     secret, token = _token_file(cli, tokens, config, create_store=True).create(name, **grants)
-    cli.show({"token": secret, **_document(token)}, secret)
+    cli.show({"token": secret, **_to_document(token)}, secret)
 
 
 @group.command("list", local_only=True, examples=["jjq token list"])
@@ -60,18 +60,18 @@ def list_tokens(cli: Invocation, **location: Any) -> None:
     now = file.now_us()
     rows = [
         {
-            "TOKEN": each.name,
-            **{action.upper(): " ".join(getattr(each, action)) or None for action in ACTIONS},
-            "RECORDS/S": output.number(each.records_per_s),
-            "BYTES/S": output.size(each.bytes_per_s),
-            "CREATED": output.instant(each.created_at),
-            "EXPIRES": output.instant(each.expires_at),
-            "OLD SECRET EXPIRES": output.instant(each.previous_until if each.previous_until > now else None),
+            "TOKEN": token.name,
+            **{action.upper(): " ".join(getattr(token, action)) or None for action in ACTIONS},
+            "RECORDS/S": output.number(token.records_per_s),
+            "BYTES/S": output.size(token.bytes_per_s),
+            "CREATED": output.instant(token.created_at),
+            "EXPIRES": output.instant(token.expires_at),
+            "OLD SECRET EXPIRES": output.instant(token.previous_until if token.previous_until > now else None),
         }
-        for each in tokens
+        for token in tokens
     ]
     cli.show(
-        [_document(each) for each in tokens],
+        [_to_document(token) for token in tokens],
         output.Table(rows, "no tokens; create one with `jjq token create NAME --read '*'`"),
     )
 
@@ -84,7 +84,7 @@ def list_tokens(cli: Invocation, **location: Any) -> None:
 def rotate(cli: Invocation, name: str, keep: int | None, **location: Any) -> None:
     """Replace a token's secret and print the new one."""
     secret, token = _token_file(cli, **location).rotate(name, keep_us=keep or 0)
-    cli.show({"token": secret, **_document(token)}, secret)
+    cli.show({"token": secret, **_to_document(token)}, secret)
 
 
 @group.command(local_only=True, examples=["jjq token revoke loader --yes"])
@@ -96,7 +96,7 @@ def revoke(cli: Invocation, name: str, yes: bool, **location: Any) -> None:
     """Revoke a token immediately."""
     file = _token_file(cli, **location)
     confirm(yes, f"This revokes token {name} immediately.")
-    cli.show(_document(file.revoke(name)), f"token {name} revoked")
+    cli.show(_to_document(file.revoke(name)), f"token {name} revoked")
 
 
 def _token_file(cli: Invocation, tokens: str | None, config: Path | None, *, create_store: bool = False) -> TokenFile:
@@ -110,6 +110,6 @@ def _token_file(cli: Invocation, tokens: str | None, config: Path | None, *, cre
     return TokenFile(server.tokens_file)
 
 
-def _document(token: Token) -> dict[str, Any]:
+def _to_document(token: Token) -> dict[str, Any]:
     info = {**token.to_dict(), "previous_until": token.previous_until or None}
     return output.with_instants(info, "created_at", "expires_at", "rotated_at", "previous_until")

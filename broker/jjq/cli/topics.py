@@ -27,7 +27,7 @@ group = Group("topic", "Create, inspect, change and delete topics.")
 _name = click.argument("topic")
 
 
-def _consumer_names(text: str) -> bool | list[str]:
+def _parse_consumer_names(text: str) -> bool | list[str]:
     return {"all": True, "none": False}.get(text.strip().lower(), [name.strip() for name in text.split(",")])
 
 
@@ -59,7 +59,7 @@ _SETTINGS = (
     (
         "--retention-waits NAMES",
         "Keep records until these consumers have read them: comma-separated names, all (but Kafka groups) or none.",
-        _consumer_names,
+        _parse_consumer_names,
         "none",
     ),
     (
@@ -87,8 +87,8 @@ _SETTINGS = (
 )
 
 
-def _config(given: dict[str, Any]) -> dict[str, Any]:
-    return given | {"compression": None} if given.get("compression") == "none" else given
+def _to_config(options: dict[str, Any]) -> dict[str, Any]:
+    return options | {"compression": None} if options.get("compression") == "none" else options
 
 
 @group.command(
@@ -130,23 +130,23 @@ def create(
     schema_from: Path | str | None,
     reading: ReadOptions,
     exist_ok: bool,
-    **given: Any,
+    **options: Any,
 ) -> None:
     """Create a topic, and the store if needed.
 
     A topic without columns stores plain values.
     """
-    config = _config(given) | {"schema": _schema(cli, column, schema_from, reading)}
+    config = _to_config(options) | {"schema": _build_schema(cli, column, schema_from, reading)}
     with cli.open(create=True) as store:
         try:
-            _summarize(cli, store.create_topic(topic, **config), "created")
+            _show_outcome(cli, store.create_topic(topic, **config), "created")
         except jjq.TopicExists:
             if not exist_ok:
                 raise
-            _summarize(cli, store.create_topic(topic, exist_ok=True, **config), "already exists")
+            _show_outcome(cli, store.create_topic(topic, exist_ok=True, **config), "already exists")
 
 
-def _schema(
+def _build_schema(
     cli: Invocation, columns: Sequence[pa.Field], path: Path | str | None, reading: ReadOptions
 ) -> pa.Schema | None:
     notify = notifier(as_json=cli.json)
@@ -163,18 +163,18 @@ def list_topics(cli: Invocation) -> int:
     """List topics with their sizes and retention."""
     damaged: Damaged = []
     with cli.open() as store:
-        topics = describe_existing(store.topics(), _document, damaged)
+        topics = describe_existing(store.topics(), _to_document, damaged)
     rows = [
         {
-            "TOPIC": each["name"],
-            "PARTITIONS": len(each["partitions"]),
-            "RECORDS": output.number(each["records"]),
-            "SIZE": output.size(each["bytes"]),
-            "COLUMNS": each["schema"] and len(each["schema"]),
-            "SYNC": each["config"]["sync"],
-            "RETENTION": _retention(each["config"]),
+            "TOPIC": topic["name"],
+            "PARTITIONS": len(topic["partitions"]),
+            "RECORDS": output.number(topic["records"]),
+            "SIZE": output.size(topic["bytes"]),
+            "COLUMNS": topic["schema"] and len(topic["schema"]),
+            "SYNC": topic["config"]["sync"],
+            "RETENTION": _format_retention(topic["config"]),
         }
-        for each in topics
+        for topic in topics
     ]
     cli.show(topics, output.Table(rows, "" if damaged else "no topics; create one with `jjq topic create TOPIC`"))
     return output.report_damage(damaged, as_json=cli.json)
@@ -185,7 +185,7 @@ def list_topics(cli: Invocation) -> int:
 def describe(cli: Invocation, topic: str) -> None:
     """Show a topic's settings, schema, consumers, jobs and partitions."""
     with cli.open() as store:
-        info = _document(store.topic(topic)) | _consumers(store, topic)
+        info = _to_document(store.topic(topic)) | _list_consumers(store, topic)
         jobs = [] if is_hidden(topic) else store.backend.jobs().all(topic)
     info["jobs"] = [job_document(job) for job in jobs]
     config = info["config"]
@@ -197,13 +197,16 @@ def describe(cli: Invocation, topic: str) -> None:
         "records": output.number(info["records"]),
         "size": output.size(info["bytes"]),
         **({"snapshots": output.size(info["snapshot_bytes"])} if info.get("snapshot_bytes") else {}),
-        **({"replaced topic": _replaced(info["replaced"])} if "replaced" in info else {}),
-        **{f"earlier topic {n}": _replaced(kept) for n, kept in enumerate(info.get("replaced_earlier", ()), 1)},
+        **({"replaced topic": _format_replaced(info["replaced"])} if "replaced" in info else {}),
+        **{
+            f"earlier topic {n}": _format_replaced(old_topic)
+            for n, old_topic in enumerate(info.get("replaced_earlier", ()), 1)
+        },
         **({"comment": config["comment"]} if config.get("comment") else {}),
         **{f"property {name}": value for name, value in config.get("properties", ())},
         "sync": config["sync"] + (f" {config['sync_interval_ms']} ms" if config["sync"] == "interval" else ""),
         "timestamps": config["timestamps"],
-        "retention": _retention(config),
+        "retention": _format_retention(config),
         **_local_retention(config),
         "compression": config["compression"],
         "segments": _segment_limits(config),
@@ -217,16 +220,16 @@ def describe(cli: Invocation, topic: str) -> None:
     }
     rows = [
         {
-            "PARTITION": each["partition"],
-            "START": each["start"],
-            "END": each["end"],
-            "RECORDS": output.number(each["records"]),
-            "SIZE": output.size(each["bytes"]),
-            "SEGMENTS": each["segments"],
-            "TO COMPACT": each["to_compact"],
-            "LINEAGE": each["lineage"],
+            "PARTITION": partition["partition"],
+            "START": partition["start"],
+            "END": partition["end"],
+            "RECORDS": output.number(partition["records"]),
+            "SIZE": output.size(partition["bytes"]),
+            "SEGMENTS": partition["segments"],
+            "TO COMPACT": partition["to_compact"],
+            "LINEAGE": partition["lineage"],
         }
-        for each in info["partitions"]
+        for partition in info["partitions"]
     ]
     drafts = [
         {"DRAFT": draft["name"], "SIZE": output.size(draft["bytes"]), "CREATED": draft["at"]}
@@ -245,18 +248,22 @@ def describe(cli: Invocation, topic: str) -> None:
 @option("--add-column NAME:TYPE", "Append a nullable column; repeatable.", arguments.column, multiple=True)
 @option("--partitions N", "Grow to N partitions. Keys are then spread over all of them.", positive, cls=Setting)
 @settings(_SETTINGS, show_defaults=False)
-def alter(cli: Invocation, topic: str, add_column: Sequence[pa.Field], **given: Any) -> None:
+def alter(cli: Invocation, topic: str, add_column: Sequence[pa.Field], **options: Any) -> None:
     """Change settings, or add columns or partitions.
 
     Omitted settings keep their values. Running clients need no restart.
     """
-    if not given and not add_column:
+    if not options and not add_column:
         raise UsageError("nothing to alter: give a setting, --add-column or --partitions")
     with cli.open() as store:
-        old = store.topic(topic)
-        before = (old.partitions, old.schema, old.config)
-        new = store.alter_topic(topic, add_columns=pa.schema(add_column) if add_column else None, **_config(given))
-        _summarize(cli, new, "unchanged" if (new.partitions, new.schema, new.config) == before else "altered")
+        old_topic = store.topic(topic)
+        old_state = (old_topic.partitions, old_topic.schema, old_topic.config)
+        handle = store.alter_topic(
+            topic, add_columns=pa.schema(add_column) if add_column else None, **_to_config(options)
+        )
+        _show_outcome(
+            cli, handle, "unchanged" if (handle.partitions, handle.schema, handle.config) == old_state else "altered"
+        )
 
 
 @group.command(examples=["jjq topic empty greetings --yes"])
@@ -289,12 +296,16 @@ def trim(cli: Invocation, topic: str, before: Any, yes: bool) -> None:
     with cli.open() as store:
         handle = store.topic(topic)
         offsets = handle.resolve(before)  # once, so that records written during the question are kept
-        records = sum(max(offsets.get(each.partition, 0) - each.start, 0) for each in handle.offsets())
+        records = sum(max(offsets.get(bounds.partition, 0) - bounds.start, 0) for bounds in handle.offsets())
         confirm(yes, f"This discards {output.count(records, 'record')} of topic {handle.name}.")
         starts = handle.trim(offsets)
         with warnings_to(notifier(as_json=cli.json)):
             warn_of_untrimmed(handle, before, starts)
-    document = {"topic": handle.name, "records": records, "starts": {str(each): at for each, at in starts.items()}}
+    document = {
+        "topic": handle.name,
+        "records": records,
+        "starts": {str(partition): offset for partition, offset in starts.items()},
+    }
     cli.show(document, f"topic {handle.name} trimmed by {output.count(records, 'record')}")
 
 
@@ -309,8 +320,8 @@ def delete(cli: Invocation, topic: str, yes: bool) -> None:
     """Delete a topic with its records, subscribers and channels."""
     with cli.open() as store:
         handle = store.topic(topic)
-        records = next(iter(describe_existing([handle], lambda each: each.describe()["records"], [])), None)
-        consumers = _consumers(store, topic)
+        records = next(iter(describe_existing([handle], lambda target: target.describe()["records"], [])), None)
+        consumers = _list_consumers(store, topic)
         contents = (
             f"{'damaged records' if records is None else output.count(records, 'record')}, "
             f"{output.count(len(consumers['subscribers']), 'subscriber')} and "
@@ -329,7 +340,7 @@ def delete(cli: Invocation, topic: str, yes: bool) -> None:
 def rename(cli: Invocation, topic: str, new_name: str) -> None:
     """Rename a topic that has no subscribers, channels, groups or pipes."""
     with cli.open() as store:
-        _summarize(cli, store.rename_topic(topic, new_name), f"renamed from {topic}")
+        _show_outcome(cli, store.rename_topic(topic, new_name), f"renamed from {topic}")
 
 
 @group.command(examples=["jjq topic versions flights --limit 10"])
@@ -341,7 +352,9 @@ def versions(cli: Invocation, topic: str, limit: int | None) -> None:
     To roll back, pass a version to `jjq topic restore`. Recent pushes first get a version, if you may write to the topic.
     """
     with cli.open() as store:
-        found = [output.with_instants(version.to_dict(), "timestamp") for version in store.topic(topic).versions(limit)]
+        history = [
+            output.with_instants(version.to_dict(), "timestamp") for version in store.topic(topic).versions(limit)
+        ]
     rows = [
         {
             "VERSION": str(version["version"]),
@@ -352,9 +365,9 @@ def versions(cli: Invocation, topic: str, limit: int | None) -> None:
             "WRITER": version["writer"],
             "READABLE": "yes" if version["readable"] else "no",
         }
-        for version in found
+        for version in history
     ]
-    cli.show(found, output.Table(rows, "no versions"))
+    cli.show(history, output.Table(rows, "no versions"))
 
 
 @group.command(examples=["jjq topic revert totals"])
@@ -367,7 +380,7 @@ def revert(cli: Invocation, topic: str, force: bool) -> None:
     the topic is replaced by a copy of its earlier records.
     """
     with cli.open() as store:
-        _summarize(cli, store.revert_topic(topic, force=force), "reverted")
+        _show_outcome(cli, store.revert_topic(topic, force=force), "reverted")
 
 
 @group.command("erase-replaced", examples=["jjq topic erase-replaced flights --yes"])
@@ -405,10 +418,10 @@ def unpause(cli: Invocation, topic: str) -> None:
         cli.show({"name": handle.name, "paused": handle.paused}, f"topic {handle.name} unpaused")
 
 
-def _document(topic: jjq.Topic) -> dict[str, Any]:
+def _to_document(topic: jjq.Topic) -> dict[str, Any]:
     info = output.with_instants(topic.describe(), "created_at")
-    for kept in filter(None, (info.get("replaced"), *info.get("replaced_earlier", ()))):
-        kept.update(output.with_instants(kept, "at", "kept_until"))
+    for old_topic in filter(None, (info.get("replaced"), *info.get("replaced_earlier", ()))):
+        old_topic.update(output.with_instants(old_topic, "at", "kept_until"))
     if "redacted_at" in info:
         info = output.with_instants(info, "redacted_at")
     if "drafts" in info:
@@ -416,35 +429,37 @@ def _document(topic: jjq.Topic) -> dict[str, Any]:
     return info
 
 
-def _replaced(kept: dict[str, Any]) -> str:
-    return f"{output.count(kept['records'], 'record')}, {output.size(kept['bytes'])}, kept until {kept['kept_until']}"
-
-
-def _consumers(store: jjq.Store, topic: str) -> dict[str, Any]:
-    if is_hidden(topic):
-        return {"groups": [], "subscribers": [], "channels": []}
-    try:
-        groups = [each.name for each in store.groups(topic)]
-    except jjq.InvalidArgument:  # the broker is of version 0.3.0 or older
-        groups = [each["name"] for each in store.stats(topic).get("groups", ())]
-    return {
-        "groups": groups,
-        "subscribers": [each.name for each in store.subscribers(topic)],
-        "channels": [each.name for each in store.channels(topic)],
-    }
-
-
-def _summarize(cli: Invocation, topic: jjq.Topic, outcome: str) -> None:
-    columns = ", ".join(output.plain(f"{each.name} {each.type}") for each in topic.schema or ()) or "plain values"
-    columns += output.plain(f"; key {', '.join(topic.key)}") if topic.key else ""
-    cli.show(
-        _document(topic) if cli.json else None,  # describing reads every partition
-        f"topic {topic.name} {outcome}: {output.count(topic.partitions, 'partition')}, {columns}; "
-        f"sync {topic.config.sync}, kept {_retention(topic.config.to_dict())}",
+def _format_replaced(topic: dict[str, Any]) -> str:
+    return (
+        f"{output.count(topic['records'], 'record')}, {output.size(topic['bytes'])}, kept until {topic['kept_until']}"
     )
 
 
-def _retention(config: dict[str, Any]) -> str:
+def _list_consumers(store: jjq.Store, topic: str) -> dict[str, Any]:
+    if is_hidden(topic):
+        return {"groups": [], "subscribers": [], "channels": []}
+    try:
+        groups = [info.name for info in store.groups(topic)]
+    except jjq.InvalidArgument:  # the broker is of version 0.3.0 or older
+        groups = [info["name"] for info in store.stats(topic).get("groups", ())]
+    return {
+        "groups": groups,
+        "subscribers": [subscriber.name for subscriber in store.subscribers(topic)],
+        "channels": [channel.name for channel in store.channels(topic)],
+    }
+
+
+def _show_outcome(cli: Invocation, topic: jjq.Topic, outcome: str) -> None:
+    columns = ", ".join(output.plain(f"{field.name} {field.type}") for field in topic.schema or ()) or "plain values"
+    columns += output.plain(f"; key {', '.join(topic.key)}") if topic.key else ""
+    cli.show(
+        _to_document(topic) if cli.json else None,  # describing reads every partition
+        f"topic {topic.name} {outcome}: {output.count(topic.partitions, 'partition')}, {columns}; "
+        f"sync {topic.config.sync}, kept {_format_retention(topic.config.to_dict())}",
+    )
+
+
+def _format_retention(config: dict[str, Any]) -> str:
     limits = []
     if config.get("history_us") is not None:
         limits.append(f"current rows, and {output.span(config['history_us'] / 1_000_000)} of history")
@@ -455,15 +470,15 @@ def _retention(config: dict[str, Any]) -> str:
     if config["retention_segments"] is not None:
         limits.append(f"{output.count(config['retention_segments'], 'segment')} per partition")
     waits = config["retention_waits"]
-    until = f", and until read by {'all' if waits is True else ', '.join(waits)}" if waits and limits else ""
-    return " or ".join(limits) + until or "forever"
+    wait_clause = f", and until read by {'all' if waits is True else ', '.join(waits)}" if waits and limits else ""
+    return " or ".join(limits) + wait_clause or "forever"
 
 
 def _local_retention(config: dict[str, Any]) -> dict[str, str]:
-    age = config.get("local_retention_us")
-    most = config.get("local_retention_bytes")
-    limits = [] if age is None else [output.span(age / 1_000_000)]
-    limits += [] if most is None else [f"{output.size(most)} per partition"]
+    age_us = config.get("local_retention_us")
+    max_bytes = config.get("local_retention_bytes")
+    limits = [] if age_us is None else [output.span(age_us / 1_000_000)]
+    limits += [] if max_bytes is None else [f"{output.size(max_bytes)} per partition"]
     return {"local retention": " or ".join(limits)} if limits else {}
 
 

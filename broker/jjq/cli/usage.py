@@ -33,29 +33,29 @@ def synopsis(context: click.Context) -> str:
     return " ".join([context.command_path, *context.command.collect_usage_pieces(context)[1:]])
 
 
-def _option_hint(context: click.Context, given: str) -> str:
-    names = [name for each in context.command.get_params(context) for name in (*each.opts, *each.secondary_opts)]
-    matches = meant(given, names)
+def _option_hint(context: click.Context, typed_name: str) -> str:
+    names = [name for param in context.command.get_params(context) for name in (*param.opts, *param.secondary_opts)]
+    matches = meant(typed_name, names)
     if matches and not matches[0].startswith("-"):
         return f"; {matches[0].upper()} is a positional argument: {synopsis(context)}"
     # Kafka's tools spell commands as options, as in `topic --create`.
-    commands = meant(given, getattr(context.command, "commands", ()))
+    commands = meant(typed_name, getattr(context.command, "commands", ()))
     matches = matches or [f"{context.command_path} {name}" for name in commands]
-    takes_arguments = any(isinstance(each, click.Argument) for each in context.command.params)
-    if not matches and takes_arguments and not given.startswith("--"):
+    takes_arguments = any(isinstance(param, click.Argument) for param in context.command.params)
+    if not matches and takes_arguments and not typed_name.startswith("--"):
         return "; if it is a name or value, put it after --"
     return f"; did you mean {either(matches)}?" if matches else ""
 
 
-def command_hint(group: click.Group, given: str) -> str:
+def command_hint(group: click.Group, typed_name: str) -> str:
     """Suggest a command of this group or of a nested one, such as `topic list` for `list`."""
-    hint = did_you_mean(given, group.commands)
-    nested = []
+    hint = did_you_mean(typed_name, group.commands)
+    nested_commands = []
     for name, command in group.commands.items():
-        nested += [(name, verb) for verb in getattr(command, "commands", ())]
+        nested_commands += [(name, verb) for verb in getattr(command, "commands", ())]
     # A similar command in this group gives way only to an exact match in a nested one.
-    verbs = [given] if hint else meant(given, [verb for _, verb in nested])
-    matches = [f"{name} {verb}" for name, verb in nested if verb in verbs]
+    verbs = [typed_name] if hint else meant(typed_name, [verb for _, verb in nested_commands])
+    matches = [f"{name} {verb}" for name, verb in nested_commands if verb in verbs]
     if matches:
         return f"did you mean {either(matches)}?"
     return hint or f"choose from {', '.join(group.commands)}"

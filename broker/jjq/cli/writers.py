@@ -44,7 +44,7 @@ def list_writers(cli: Invocation) -> None:
         if writer.id not in jobs_by_id
     ]
     cli.show(
-        [_document(writer, jobs_by_id.get(writer.id)) for writer in writers],
+        [_to_document(writer, jobs_by_id.get(writer.id)) for writer in writers],
         output.Table(rows, "no writers; `jjq push --writer ID --batch N` creates one"),
         *job_blocks(jobs),
     )
@@ -62,14 +62,14 @@ def show(cli: Invocation, writer: str, offsets: bool) -> None:
         writers = store.writers()
         jobs = store.backend.jobs().all(None)
     writer_id = _find_id(writer, writers, jobs)
-    found = next((candidate for candidate in writers if candidate.id == writer_id), None)
+    writer_info = next((candidate for candidate in writers if candidate.id == writer_id), None)
     job = next((candidate for candidate in jobs if candidate["id"] == writer_id), None)
     if offsets:
-        values = _required_offsets(writer, found)
+        values = _required_offsets(writer, writer_info)
         cli.show(values, "\n".join(values))
-    elif found is not None:
-        document = _document(found, job) | {"starting_offsets": _starting_offsets(found)}
-        cli.show(document, *_details(found, job))
+    elif writer_info is not None:
+        document = _to_document(writer_info, job) | {"starting_offsets": _starting_offsets(writer_info)}
+        cli.show(document, *_detail_blocks(writer_info, job))
     else:
         assert job is not None
         cli.show({"id": writer_id, "job": job_document(job)}, *job_blocks([job]))
@@ -125,41 +125,41 @@ def accept(cli: Invocation, writer: str) -> None:
 def reset(cli: Invocation, writer: str, yes: bool) -> None:
     """Forget a writer's commits, so that its batch IDs can restart."""
     with cli.open() as store:
-        writers = {each.id: each for each in store.writers()}
+        writers = {info.id: info for info in store.writers()}
         if writer not in writers:
             raise WriterNotFound(f"there is no writer {writer!r}; {which(writer, sorted(writers)) or 'there are none'}")
-        last = writers[writer].last_batch
-        confirm(yes, f"Writer {writer} has committed up to batch {last}; resent batches will be written twice.")
+        last_batch = writers[writer].last_batch
+        confirm(yes, f"Writer {writer} has committed up to batch {last_batch}; resent batches will be written twice.")
         store.reset_writer(writer)
     cli.show(
         output.with_instants(asdict(writers[writer]), "updated_at"),
-        f"writer {writer} reset; it had committed up to batch {last}",
+        f"writer {writer} reset; it had committed up to batch {last_batch}",
     )
 
 
-def _find_id(given: str, writers: Sequence[WriterInfo], jobs: Sequence[Job]) -> str:
+def _find_id(name: str, writers: Sequence[WriterInfo], jobs: Sequence[Job]) -> str:
     """Return the ID of the only writer or job with this ID or name. A listed job goes before a retired one."""
     ids = {writer.id for writer in writers} | {job["id"] for job in jobs}
-    if given in ids:
-        return given
-    named: list[str] = [job["id"] for job in jobs if job["name"] == given]
-    if not named:
-        named = [writer.id for writer in writers if writer.query is not None and writer.query.name == given]
-    if len(named) > 1:
-        raise InvalidArgument(f"{len(named)} jobs are named {given!r}; give one of their IDs: {', '.join(named)}")
-    if not named:
-        known = sorted(ids | {job["name"] for job in jobs})
-        raise WriterNotFound(f"there is no writer {given!r}; {which(given, known) or 'there are none'}")
-    return named[0]
+    if name in ids:
+        return name
+    matches: list[str] = [job["id"] for job in jobs if job["name"] == name]
+    if not matches:
+        matches = [writer.id for writer in writers if writer.query is not None and writer.query.name == name]
+    if len(matches) > 1:
+        raise InvalidArgument(f"{len(matches)} jobs are named {name!r}; give one of their IDs: {', '.join(matches)}")
+    if not matches:
+        known_names = sorted(ids | {job["name"] for job in jobs})
+        raise WriterNotFound(f"there is no writer {name!r}; {which(name, known_names) or 'there are none'}")
+    return matches[0]
 
 
-def _document(writer: WriterInfo, job: Job | None) -> dict[str, Any]:
+def _to_document(writer: WriterInfo, job: Job | None) -> dict[str, Any]:
     document = output.with_instants(asdict(writer), "updated_at")
     document["job"] = None if job is None else job_document(job)
     return document
 
 
-def _details(writer: WriterInfo, job: Job | None) -> list[output.Block]:
+def _detail_blocks(writer: WriterInfo, job: Job | None) -> list[output.Block]:
     summary: dict[str, object] = {
         "writer": writer.id,
         "query ID": writer.query_id,

@@ -76,7 +76,7 @@ def begin(settings: ServerSettings) -> None:
     if settings.audit_log is not None:
         with files.translated("write", settings.audit_log):
             # Reopens the file after log rotation.
-            to_file = logging.handlers.WatchedFileHandler(settings.audit_log, encoding="utf-8")
-        to_file.setFormatter(JsonLines())
-        audit.handlers[:] = [to_file]
+            file_handler = logging.handlers.WatchedFileHandler(settings.audit_log, encoding="utf-8")
+        file_handler.setFormatter(JsonLines())
+        audit.handlers[:] = [file_handler]
         audit.propagate = False

@@ -27,7 +27,7 @@ def member_of(
     urls = {protocol.name: settings.advertised_url(protocol, port) for protocol, port in ports.items()}
 
     def describe() -> BrokerInfo:
-        clients = sum(each.session_count for each in servers)
+        clients = sum(server.session_count for server in servers)
         return BrokerInfo.serving(
             urls, id=broker_id, version=jjq.__version__, started_at=started_at, clients=clients, cache_bytes=CACHE.bytes
         )

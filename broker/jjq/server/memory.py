@@ -39,8 +39,8 @@ class RequestMemory:
 
     def shortage_s(self) -> float:
         """A clock that runs only while some request waits. Slow clients do no harm at other times."""
-        earlier, since = self._shortage
-        return earlier if since is None else earlier + time.monotonic() - since
+        earlier_s, started_at = self._shortage
+        return earlier_s if started_at is None else earlier_s + time.monotonic() - started_at
 
     def hold(self) -> Hold:
         return Hold(self)
@@ -73,11 +73,11 @@ class RequestMemory:
             if not self._waiting:
                 return
             self._waiting.pop(hold, None)
-            admitted = list(self._waiting) if self.used <= self.limit else []
-            if self._waiting and not admitted and self._overdrawing is None:
+            admitted_holds = list(self._waiting) if self.used <= self.limit else []
+            if self._waiting and not admitted_holds and self._overdrawing is None:
                 self._overdrawing = next(iter(self._waiting))
-                admitted.append(self._overdrawing)
-            wakes = [self._waiting.pop(each) for each in admitted]
+                admitted_holds.append(self._overdrawing)
+            wakes = [self._waiting.pop(waiter) for waiter in admitted_holds]
             if not self._waiting:
                 self._shortage = self.shortage_s(), None
         for wake in wakes:
@@ -115,8 +115,8 @@ class Hold:
         self._due = self._memory.shortage_s() + _SLACK_S
 
     def grow(self, size: int) -> None:
-        latest = self._memory.shortage_s() + _SLACK_S
-        self._due = min(self._due + size / _MIN_BYTES_PER_S, latest) if self.is_large else latest
+        max_due = self._memory.shortage_s() + _SLACK_S
+        self._due = min(self._due + size / _MIN_BYTES_PER_S, max_due) if self.is_large else max_due
         self._memory.charge(self, size)
 
     def settle(self, size: int = 0) -> None:
@@ -130,22 +130,22 @@ class Hold:
 
     def admit(self) -> None:
         """Block until it may continue. Never call this in a thread pool, which the admitted requests need."""
-        if not self.has_room and not self._memory.admit(self, (admitted := threading.Event()).set):
-            admitted.wait()
+        if not self.has_room and not self._memory.admit(self, (admission := threading.Event()).set):
+            admission.wait()
 
     async def admit_async(self) -> None:
         """Wait until it may continue. After a cancellation, call `settle` or `close`."""
         if self.has_room:
             return
         loop = asyncio.get_running_loop()
-        admitted = asyncio.Event()
+        admission = asyncio.Event()
 
         def wake() -> None:
             with contextlib.suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(admitted.set)
+                loop.call_soon_threadsafe(admission.set)
 
         if not self._memory.admit(self, wake):
-            await admitted.wait()
+            await admission.wait()
             self.restart_clock()
 
     def close(self) -> None:

@@ -34,7 +34,7 @@ _MAINTENANCE = {
 class ProcessMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         for field, (name, description) in _BUCKET.items():
-            samples = {operation: counted.totals[field] for operation, counted in activity.BUCKET.items()}
+            samples = {operation: counter.totals[field] for operation, counter in activity.BUCKET.items()}
             yield family(name, description, samples, "operation")
         for field, (name, description) in _SNAPSHOTS.items():
             yield family(name, description, {(): activity.SNAPSHOTS.totals[field]})

@@ -86,8 +86,8 @@ class Protocol:
         """The port to listen on, or None if the protocol is off."""
         return getattr(settings, f"{self.name}_port") if getattr(settings, self.name, True) else None
 
-    def advertised_port(self, settings: ProtocolSettings, bound: int) -> int:
-        return getattr(settings, f"advertise_{self.name}_port", None) or bound
+    def advertised_port(self, settings: ProtocolSettings, bound_port: int) -> int:
+        return getattr(settings, f"advertise_{self.name}_port", None) or bound_port
 
     def url(self, host: str, port: int, *, tls: bool) -> str:
         scheme = self.tls_scheme if tls and self.tls_scheme else self.scheme
@@ -100,12 +100,12 @@ class Protocol:
         try:
             return typing.cast("Callable[..., ProtocolServer]", pkgutil.resolve_name(self.server))
         except ModuleNotFoundError as error:
-            off = f"--no-{self.name}" if hasattr(ProtocolSettings, self.name) else f"--{self.name}-port none"
-            needed = self.requires
+            disable_flag = f"--no-{self.name}" if hasattr(ProtocolSettings, self.name) else f"--{self.name}-port none"
+            requirement = self.requires
             if self.extra is not None:
-                needed = f"the `{self.extra}` extra: {install_advice(self.extra)}"
+                requirement = f"the `{self.extra}` extra: {install_advice(self.extra)}"
             raise InvalidArgument(
-                f"{self.name} needs {needed} ({error.name} is missing); or disable it with {off}"
+                f"{self.name} needs {requirement} ({error.name} is missing); or disable it with {disable_flag}"
             ) from error
 
 
@@ -148,20 +148,20 @@ PROTOCOLS = (
 
 
 def enabled(settings: ProtocolSettings) -> list[Protocol]:
-    return [each for each in PROTOCOLS if each.port(settings) is not None]
+    return [protocol for protocol in PROTOCOLS if protocol.port(settings) is not None]
 
 
 def check_ports(settings: ProtocolSettings) -> None:
     """Raise InvalidArgument unless some protocol is on, and all ports are valid and distinct."""
-    for each in PROTOCOLS:
-        for name, lowest in ((f"{each.name}_port", 0), (f"advertise_{each.name}_port", 1)):
+    for protocol in PROTOCOLS:
+        for name, min_port in ((f"{protocol.name}_port", 0), (f"advertise_{protocol.name}_port", 1)):
             if (port := getattr(settings, name, None)) is not None:
-                check_int(port, name, lowest, 65535)
+                check_int(port, name, min_port, 65535)
     if settings.second_kafka_port is not None and settings.kafka_port is None:
         raise InvalidArgument("second_kafka_port needs kafka_port; set both, or use kafka_port for a single listener")
     if not enabled(settings):
         raise InvalidArgument("there is nothing to serve: every protocol is off")
-    users: dict[int, Protocol] = {}
-    for each in enabled(settings):
-        if (port := each.port(settings)) and (other := users.setdefault(port, each)) is not each:
-            raise InvalidArgument(f"{other.name}_port and {each.name}_port are both {port}; they must differ")
+    port_owners: dict[int, Protocol] = {}
+    for protocol in enabled(settings):
+        if (port := protocol.port(settings)) and (owner := port_owners.setdefault(port, protocol)) is not protocol:
+            raise InvalidArgument(f"{owner.name}_port and {protocol.name}_port are both {port}; they must differ")

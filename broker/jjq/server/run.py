@@ -46,7 +46,7 @@ class Addresses(dict[str, str]):
     """The URLs of the enabled protocols, by name. Any protocol's URL is also an attribute, which is None if it is off."""
 
     def __getattr__(self, name: str) -> str | None:
-        if all(each.name != name for each in PROTOCOLS):
+        if all(protocol.name != name for protocol in PROTOCOLS):
             raise AttributeError(name)
         return self.get(name)
 
@@ -79,7 +79,7 @@ class Broker:
             check_exposure(settings, guard.needs_tokens)
             tls_context(settings)
             warn_if_expiring(settings)
-            classes = {each: each.server_class() for each in enabled(settings)}
+            classes = {protocol: protocol.server_class() for protocol in enabled(settings)}
             self._store = self._open_store()
             internals(self._store).begin_serving()
             internals(self._store).warm()
@@ -94,8 +94,10 @@ class Broker:
         except BaseException:
             self.stop()
             raise
-        found = Addresses({each.name: each.url(settings.host, port, tls=settings.tls) for each, port in ports.items()})
-        urls = {each.name: found.get(each.name) for each in PROTOCOLS}
+        addresses = Addresses(
+            {protocol.name: protocol.url(settings.host, port, tls=settings.tls) for protocol, port in ports.items()}
+        )
+        urls = {protocol.name: addresses.get(protocol.name) for protocol in PROTOCOLS}
         log.info("ready", extra={"fields": urls | {"store": self._store.location, "tokens": guard.needs_tokens}})
         if not settings.on_loopback and not (settings.tls and guard.needs_tokens):
             log.warning("allow_insecure is set: other machines can reach this broker without TLS or without tokens")
@@ -105,7 +107,7 @@ class Broker:
                 "change the owner with chown -R",
                 self._store.location,
             )
-        return found
+        return addresses
 
     def _open_store(self) -> Store:
         settings = self.settings
@@ -118,11 +120,11 @@ class Broker:
     def _start(self, server: ProtocolServer, protocol: Protocol) -> int:
         name = protocol.name
         flag = f"--{name.replace('_', '-')}-port"
-        wanted = protocol.port(self.settings)
+        configured_port = protocol.port(self.settings)
         try:
             port = server.start()
         except OSError as error:
-            why = (error.strerror or str(error)).partition(" (while")[0]  # Python's suffix repeats the address
+            reason = (error.strerror or str(error)).partition(" (while")[0]  # Python's suffix repeats the address
             if isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
                 hint = "--host takes an address of this machine"
             elif error.errno == errno.EACCES:
@@ -130,7 +132,7 @@ class Broker:
             else:
                 hint = f"use another {flag}, or stop the process that listens on it"
             raise InvalidArgument(
-                f"cannot listen on {self.settings.host}:{wanted} for {name}: {why}; {hint}"
+                f"cannot listen on {self.settings.host}:{configured_port} for {name}: {reason}; {hint}"
             ) from error
         self._servers[name] = server
         return port
@@ -138,16 +140,16 @@ class Broker:
     def stop(self) -> None:
         """Finish requests within `stop_grace_s` and close the store. Idempotent."""
         self._membership.close()
-        within = self.settings.stop_grace_s
+        grace_s = self.settings.stop_grace_s
         servers = self._servers.values()
         self._servers = {}
         threads = [
-            threading.Thread(target=_stop, args=(each, within), name="jjq-stop", daemon=True) for each in servers
+            threading.Thread(target=_stop, args=(server, grace_s), name="jjq-stop", daemon=True) for server in servers
         ]
         for thread in threads:
             thread.start()
         for thread in threads:
-            thread.join(within + _STOP_EXTRA_S)
+            thread.join(grace_s + _STOP_EXTRA_S)
             if thread.is_alive():
                 log.error("a protocol server did not stop in time; closing the store anyway")
         store = self._store
@@ -182,23 +184,23 @@ def serve(settings: ServerSettings, ready: Callable[[Addresses], None]) -> None:
         broker = Broker(settings, signals.give_up, has_children=True)
         addresses = broker.start()
         gc.freeze()  # or each full collection would stop all requests while it scans the imported modules
-        caught = None
+        stop_signal = None
         try:
             ready(addresses)
             notify("READY=1")
-            caught = signals.wait(_warn_if_out_of_files)
-            if caught is None:
+            stop_signal = signals.wait(_warn_if_out_of_files)
+            if stop_signal is None:
                 raise JjqError("a protocol server exited unexpectedly; check the log and restart the broker")
-            log.info("stopping", extra={"fields": {"signal": caught.name}})
+            log.info("stopping", extra={"fields": {"signal": stop_signal.name}})
             notify("STOPPING=1")
         finally:
-            within = max(_MIN_EXIT_S, settings.stop_grace_s + _EXIT_EXTRA_S)
-            overdue = threading.Timer(within, _exit_now, [within, int(caught is None)])
-            overdue.start()
+            timeout_s = max(_MIN_EXIT_S, settings.stop_grace_s + _EXIT_EXTRA_S)
+            exit_timer = threading.Timer(timeout_s, _exit_now, [timeout_s, int(stop_signal is None)])
+            exit_timer.start()
             try:
                 broker.stop()
             finally:
-                overdue.cancel()
+                exit_timer.cancel()
         log.info("stopped")
 
 
@@ -210,11 +212,11 @@ def _exit_now(waited_s: float, status: int) -> None:
 
 def raise_file_limit(settings: ServerSettings) -> None:
     """Raise the open-file limit, which often starts at 1024. Each connection takes one descriptor."""
-    soft = platform.raise_open_file_limit(_MAX_FILES)
-    if soft < settings.max_connections + _OTHER_FILES:
+    soft_limit = platform.raise_open_file_limit(_MAX_FILES)
+    if soft_limit < settings.max_connections + _OTHER_FILES:
         log.warning(
             "the open-file limit %d is too low for max_connections (%d) and the segments; raise `ulimit -n`",
-            soft,
+            soft_limit,
             settings.max_connections,
         )
 
@@ -238,8 +240,8 @@ class _Signals:
     def __enter__(self) -> Self:
         self._read, self._write = os.pipe()
         os.set_blocking(self._write, False)
-        self._fd_before = signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
-        self._before = {each: signal.signal(each, lambda *_: None) for each in _STOP_SIGNALS}
+        self._previous_wakeup_fd = signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
+        self._previous_handlers = {number: signal.signal(number, lambda *_: None) for number in _STOP_SIGNALS}
         return self
 
     def wait(self, check: Callable[[], object]) -> signal.Signals | None:
@@ -249,15 +251,15 @@ class _Signals:
         """
         pipe = select.poll()
         pipe.register(self._read, select.POLLIN)
-        caught = -1
-        while caught not in (*_STOP_SIGNALS, _GIVE_UP):
+        signal_number = -1
+        while signal_number not in (*_STOP_SIGNALS, _GIVE_UP):
             if pipe.poll(_CHECK_INTERVAL_MS):
-                caught = os.read(self._read, 1)[0]
+                signal_number = os.read(self._read, 1)[0]
             else:
                 check()
-        for each in _STOP_SIGNALS:
-            signal.signal(each, self._before[signal.SIGTERM])  # avoids KeyboardInterrupt
-        return None if caught == _GIVE_UP else signal.Signals(caught)
+        for number in _STOP_SIGNALS:
+            signal.signal(number, self._previous_handlers[signal.SIGTERM])  # avoids KeyboardInterrupt
+        return None if signal_number == _GIVE_UP else signal.Signals(signal_number)
 
     def give_up(self) -> None:
         """End the wait without a signal. Thread-safe."""
@@ -265,9 +267,9 @@ class _Signals:
             os.write(self._write, bytes([_GIVE_UP]))
 
     def __exit__(self, *_: object) -> None:
-        for each, before in self._before.items():
-            signal.signal(each, before)
-        signal.set_wakeup_fd(self._fd_before)
+        for number, handler in self._previous_handlers.items():
+            signal.signal(number, handler)
+        signal.set_wakeup_fd(self._previous_wakeup_fd)
         os.close(self._read)
         os.close(self._write)
 
@@ -281,14 +283,14 @@ def check_exposure(settings: ServerSettings, has_tokens: bool) -> None:
         )
     if settings.on_loopback or settings.allow_insecure:
         return
-    missing = []
+    problems = []
     if not settings.tls:
-        missing.append("there is no TLS (--tls-cert and --tls-key)")
+        problems.append("there is no TLS (--tls-cert and --tls-key)")
     if not has_tokens:
-        missing.append("there are no tokens (`jjq token create`)")
-    if missing:
+        problems.append("there are no tokens (`jjq token create`)")
+    if problems:
         raise InvalidArgument(
-            f"{settings.host} can be reached from other machines, and {' and '.join(missing)}; configure what is "
+            f"{settings.host} can be reached from other machines, and {' and '.join(problems)}; configure what is "
             "missing, or pass --allow-insecure"
         )
 
@@ -298,6 +300,6 @@ def notify(state: str) -> None:
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as to:
-        to.connect("\0" + address[1:] if address.startswith("@") else address)
-        to.sendall(state.encode())
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        sock.connect("\0" + address[1:] if address.startswith("@") else address)
+        sock.sendall(state.encode())

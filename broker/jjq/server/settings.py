@@ -28,7 +28,7 @@ from jjq.system import files
 
 PREFIX = "JJQ_"
 LOG_LEVELS = ("debug", "info", "warning", "error")
-_OF_TESTS = ("JJQ_BENCH", "JJQ_TEST")
+_TEST_PREFIXES = ("JJQ_BENCH", "JJQ_TEST")
 # Variables that Kubernetes sets for a service named jjq. Its JJQ_PORT is a URL, so JJQ_PORT=8080 is still an error.
 _SERVICE_LINK = re.compile(
     r"JJQ_(.*_)?(SERVICE_(HOST|PORT)(_.*)?=.*|PORT_\d+_(TCP|UDP|SCTP)(_.*)?=.*|PORT=(tcp|udp|sctp)://.*)", re.DOTALL
@@ -90,8 +90,8 @@ class ServerSettings(ProtocolSettings):
         check_int(self.max_transaction_bytes, "max_transaction_bytes", 1024, 1 << 40)
         check_int(self.max_transaction_timeout_s, "max_transaction_timeout_s", 1, 7 * 86_400)
         check_int(self.max_open_transactions, "max_open_transactions", 1, 1_000_000)
-        for each in ("max_request_bytes", "max_record_bytes", "max_object_bytes", "buffer_bytes"):
-            check_int(getattr(self, each), each, 1024, 1 << 40)
+        for name in ("max_request_bytes", "max_record_bytes", "max_object_bytes", "buffer_bytes"):
+            check_int(getattr(self, name), name, 1024, 1 << 40)
         for name in ("advertise_host", "advertise_second_kafka_host"):
             host = getattr(self, name)
             if host is not None and not re.fullmatch(r"[\w.-]+|[\w.]*:[\w.]*:[\w.:]*", host):
@@ -104,11 +104,11 @@ class ServerSettings(ProtocolSettings):
         check_int(self.hot_bytes, "hot_bytes")
         check_int(self.request_memory_bytes, "request_memory_bytes")
         check_int(self.events_segment_bytes, "events_segment_bytes", 4096, 1 << 40)
-        for each in ("max_connections", "max_subscriptions"):
-            check_int(getattr(self, each), each, 1)
-        for each in ("token_records_per_s", "token_bytes_per_s", "events_segments"):
-            if getattr(self, each) is not None:
-                check_int(getattr(self, each), each, 1)
+        for name in ("max_connections", "max_subscriptions"):
+            check_int(getattr(self, name), name, 1)
+        for name in ("token_records_per_s", "token_bytes_per_s", "events_segments"):
+            if getattr(self, name) is not None:
+                check_int(getattr(self, name), name, 1)
         between(self.heartbeat_s, "heartbeat_s", 0.05, 3600)
         between(self.stop_grace_s, "stop_grace_s", 0, 86400)
         check_name(self.events_topic, "topic")
@@ -148,8 +148,8 @@ class ServerSettings(ProtocolSettings):
 
     @property
     def _own_host(self) -> str:
-        everywhere = not self.host.strip("0.:")
-        return socket.gethostname() if everywhere else self.host
+        is_wildcard = not self.host.strip("0.:")
+        return socket.gethostname() if is_wildcard else self.host
 
     @property
     def on_loopback(self) -> bool:
@@ -176,7 +176,7 @@ class ServerSettings(ProtocolSettings):
 _LISTED_FIRST = ("store", "data", "auto_create", "default_partitions", "compact_history", "host")
 FIELDS = {
     field.name: field
-    for field in sorted(dataclasses.fields(ServerSettings), key=lambda each: each.name not in _LISTED_FIRST)
+    for field in sorted(dataclasses.fields(ServerSettings), key=lambda field: field.name not in _LISTED_FIRST)
 }
 
 
@@ -198,85 +198,85 @@ def load(
     store: Path = Path("jjq-data"),
 ) -> ServerSettings:
     """Combine flags, `JJQ_*` variables and a TOML file. `store` is the default directory."""
-    found: dict[str, Any] = {"store": store}
+    values: dict[str, Any] = {"store": store}
     if config is not None:
-        found |= _from_file(config)
-    found |= from_environment(environment)
+        values |= _from_file(config)
+    values |= from_environment(environment)
     for name, value in flags.items():
-        found[name] = parse(name, value, f"--{name.replace('_', '-')}")
-    return ServerSettings(**found)
+        values[name] = parse(name, value, f"--{name.replace('_', '-')}")
+    return ServerSettings(**values)
 
 
 def from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     process_settings(environment)
-    found = {}
+    values = {}
     for variable, value in environment.items():
-        if not variable.startswith(PREFIX) or variable in VARIABLES or variable.startswith(_OF_TESTS):
+        if not variable.startswith(PREFIX) or variable in VARIABLES or variable.startswith(_TEST_PREFIXES):
             continue
         name = variable.removeprefix(PREFIX).lower()
         if name in FIELDS:
-            found[name] = parse(name, value, variable)
+            values[name] = parse(name, value, variable)
         elif not _SERVICE_LINK.fullmatch(f"{variable}={value}"):
-            raise InvalidArgument(f"unknown setting {variable} in the environment{_nearest(name, PREFIX)}")
-    return found
+            raise InvalidArgument(f"unknown setting {variable} in the environment{_spelling_hint(name, PREFIX)}")
+    return values
 
 
 def _from_file(path: Path) -> dict[str, Any]:
     try:
         with files.translated("read", path):
             text = files.read(path).decode("utf-8-sig")
-        given = tomllib.loads(text)
+        document = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise InvalidArgument(f"{path} is not valid TOML: {error}") from error
-    found = {}
-    for name, value in given.items():
+    values = {}
+    for name, value in document.items():
         if name not in FIELDS:
-            raise InvalidArgument(f"unknown setting {name!r} in {path}{_nearest(name)}")
+            raise InvalidArgument(f"unknown setting {name!r} in {path}{_spelling_hint(name)}")
         value = parse(name, value, f"{path}, {name}")
         # Paths are relative to the file, because a service's working directory is arbitrary.
-        found[name] = path.absolute().parent / value if isinstance(value, Path) else value
-    return found
+        values[name] = path.absolute().parent / value if isinstance(value, Path) else value
+    return values
 
 
-def _nearest(name: str, prefix: str = "") -> str:
-    found = [prefix + each.upper() if prefix else each for each in meant(name, FIELDS)]
-    return f"; did you mean {' or '.join(found)}?" if found else "; see `jjq serve --help`"
+def _spelling_hint(name: str, prefix: str = "") -> str:
+    suggestions = [prefix + match.upper() if prefix else match for match in meant(name, FIELDS)]
+    return f"; did you mean {' or '.join(suggestions)}?" if suggestions else "; see `jjq serve --help`"
 
 
 def parse(name: str, value: Any, where: str) -> Any:
     """Parse a setting from text or a TOML value. Errors name the source `where`."""
-    kind = str(FIELDS[name].type)
-    optional = kind.endswith(" | None")
-    if optional and (value is None or value == "none"):
+    type_name = str(FIELDS[name].type)
+    is_optional = type_name.endswith(" | None")
+    if is_optional and (value is None or value == "none"):
         return None
-    kind = kind.removesuffix(" | None")
+    type_name = type_name.removesuffix(" | None")
     try:
-        return _PARSERS["size" if is_size(name) else kind](value)
+        return _PARSERS["size" if is_size(name) else type_name](value)
     except InvalidArgument as error:
         raise InvalidArgument(f"{where}: {error.message}") from error
 
 
-def _path(value: Any) -> Path:
-    return Path(reject_tilde(str(value) if isinstance(value, Path) else _text(value)))
+def _parse_path(value: Any) -> Path:
+    return Path(reject_tilde(str(value) if isinstance(value, Path) else _parse_text(value)))
 
 
-def _store(value: Any) -> Path | str:
+def _parse_store(value: Any) -> Path | str:
     if is_database_url(value):
         return value
-    path = _path(value)
+    path = _parse_path(value)
     from jjq.directory.root import directory_of  # every command imports this module, and few need a backend
 
     directory_of(value)  # rejects other URLs
     return path
 
 
-def _text(value: Any) -> str:
+def _parse_text(value: Any) -> str:
     if not isinstance(value, str) or not value or "\0" in value:
         raise InvalidArgument(f"expected a non-empty string, not {short_repr(value)}")
     return value
 
 
-def _flag(value: Any) -> bool:
+def _parse_flag(value: Any) -> bool:
     if isinstance(value, bool):
         return value
     if isinstance(value, str) and value.lower() in ("true", "yes", "on", "1", "false", "no", "off", "0"):
@@ -284,17 +284,17 @@ def _flag(value: Any) -> bool:
     raise InvalidArgument(f"expected true or false, not {short_repr(value)}")
 
 
-def _integer(value: Any) -> int:
+def _parse_integer(value: Any) -> int:
     if isinstance(value, str) and re.fullmatch(r"\d{1,18}", value):
         value = int(value)
     return check_int(value, "the value", 0, MAX_INT)
 
 
-def _size(value: Any) -> int:
-    return size(value) if isinstance(value, str) else _integer(value)
+def _parse_size(value: Any) -> int:
+    return size(value) if isinstance(value, str) else _parse_integer(value)
 
 
-def _number(value: Any) -> float:
+def _parse_number(value: Any) -> float:
     try:
         value = float(value) if isinstance(value, str) else value
     except ValueError:
@@ -302,22 +302,22 @@ def _number(value: Any) -> float:
     return float(between(value, "the value", 0, math.inf))
 
 
-def _texts(value: Any) -> tuple[str, ...]:
+def _parse_texts(value: Any) -> tuple[str, ...]:
     """Parse a list or a comma-separated string."""
     if isinstance(value, str):
-        return tuple(each.strip() for each in value.split(",") if each.strip())
+        return tuple(word.strip() for word in value.split(",") if word.strip())
     if not isinstance(value, (list, tuple)):
         raise InvalidArgument(f"expected a list, not {short_repr(value)}")
-    return tuple(_text(each) for each in value)
+    return tuple(_parse_text(element) for element in value)
 
 
 _PARSERS = {
-    "Path": _path,
-    "Path | str": _store,
-    "str": _text,
-    "bool": _flag,
-    "int": _integer,
-    "size": _size,
-    "float": _number,
-    "tuple[str, ...]": _texts,
+    "Path": _parse_path,
+    "Path | str": _parse_store,
+    "str": _parse_text,
+    "bool": _parse_flag,
+    "int": _parse_integer,
+    "size": _parse_size,
+    "float": _parse_number,
+    "tuple[str, ...]": _parse_texts,
 }

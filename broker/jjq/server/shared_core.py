@@ -64,26 +64,28 @@ class SharedCore:
         finally:
             self._members.discard(thread)
             if cores := self._cores:
-                _place(thread, cores, is_confined=False)
+                _set_cores(thread, cores, is_confined=False)
 
     def _run(self) -> None:
-        used = time.process_time()
+        cpu_s = time.process_time()
         is_stopped = False
         while not is_stopped:
             is_stopped = self._stop.wait(_TICK_S)
-            before = used
-            used = time.process_time()
+            last_cpu_s = cpu_s
+            cpu_s = time.process_time()
             batches = dict.copy(_batches)
             _batches.clear()
             writers = set(batches) if sum(batches.values()) >= _MIN_BATCHES else set()
-            is_busy = (bool(writers) or len(self._members) >= _MIN_STREAMS) and used - before >= _MIN_LOAD * _TICK_S
+            is_busy = (
+                bool(writers) or len(self._members) >= _MIN_STREAMS
+            ) and cpu_s - last_cpu_s >= _MIN_LOAD * _TICK_S
             if sys.platform == "linux" and (self._cores or (is_busy and _may_schedule())):
                 with contextlib.suppress(OSError):  # a sandbox may forbid it
                     if os.sched_getscheduler(0) != os.SCHED_OTHER:
                         return
-                    self._arrange(os.sched_getaffinity(0), writers, is_busy and not is_stopped)
+                    self._assign_cores(os.sched_getaffinity(0), writers, is_busy and not is_stopped)
 
-    def _arrange(self, cores: set[int], writers: set[int], is_busy: bool) -> None:
+    def _assign_cores(self, cores: set[int], writers: set[int], is_busy: bool) -> None:
         """Also frees the threads that a confined one has started, since they inherit its core."""
         # The kernel has just woken this thread on an idle core if there is one, so the choice follows the machine's load.
         core = int(Path("/proc/thread-self/stat").read_bytes().rpartition(b")")[2].split()[36])
@@ -92,10 +94,10 @@ class SharedCore:
         for member in (
             () if is_busy else self._members.copy()
         ):  # before the listing, which must include their new threads
-            _place(member, cores, is_confined=False)
+            _set_cores(member, cores, is_confined=False)
         for thread in map(int, os.listdir("/proc/self/task")):
             is_confined = is_busy and (thread in self._members or thread in helpers or thread in writers)
-            _place(thread, {core} if is_confined else cores, is_confined=is_confined)
+            _set_cores(thread, {core} if is_confined else cores, is_confined=is_confined)
         self._cores = cores if is_busy else set()
 
 
@@ -111,7 +113,7 @@ def _may_schedule() -> bool:
     return False
 
 
-def _place(thread: int, cores: set[int], *, is_confined: bool) -> None:
+def _set_cores(thread: int, cores: set[int], *, is_confined: bool) -> None:
     """With the batch policy, a woken thread does not preempt the holder of the GIL. It also marks confined threads."""
     with contextlib.suppress(OSError):  # the thread has ended
         if sys.platform == "linux" and (is_confined or os.sched_getscheduler(thread) == os.SCHED_BATCH):

@@ -68,10 +68,10 @@ class TcpServer(ABC, Generic[Connection, Session]):
     def start(self) -> int:
         """Serve and return the port. Raises OSError if it cannot listen, or InvalidArgument for a bad certificate."""
         self._tls = tls_context(self._settings)
-        listening = self._listen(self.port)
-        self.port = listening.getsockname()[1]
+        listener = self._listen(self.port)
+        self.port = listener.getsockname()[1]
         name = f"jjq-{self._name}"
-        self._thread = threading.Thread(target=self._run, args=(listening,), name=name, daemon=True)
+        self._thread = threading.Thread(target=self._run, args=(listener,), name=name, daemon=True)
         self._thread.start()
         return self.port
 
@@ -80,9 +80,9 @@ class TcpServer(ABC, Generic[Connection, Session]):
         family = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0][0]
         return socket.create_server(address, family=family, backlog=_BACKLOG)
 
-    def _add_listener(self, listening: socket.socket) -> None:
+    def _add_listener(self, listener: socket.socket) -> None:
         """Also serve the clients of another socket, until the server stops. Call it after `start`."""
-        asyncio.run_coroutine_threadsafe(self._accept_from(listening), self._loop.result()).result()
+        asyncio.run_coroutine_threadsafe(self._accept_from(listener), self._loop.result()).result()
 
     def stop(self, grace: float) -> None:
         """Give received requests `grace` seconds to finish."""
@@ -100,28 +100,28 @@ class TcpServer(ABC, Generic[Connection, Session]):
         """Return the connected clients. Thread-safe."""
         return list(self._sessions.copy().values())
 
-    def _run(self, listening: socket.socket) -> None:
+    def _run(self, listener: socket.socket) -> None:
         try:
-            with listening, asyncio.Runner(loop_factory=new_loop) as runner:
-                runner.run(self._serve(listening))
+            with listener, asyncio.Runner(loop_factory=new_loop) as runner:
+                runner.run(self._serve(listener))
         except Exception:
             logging.getLogger(f"jjq.server.{self._name}").exception("the %s server ended", self._name)
             self._loop.cancel()  # ends any wait for it
             self._ended()
 
-    async def _accept_from(self, listening: socket.socket) -> None:
+    async def _accept_from(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        server = await loop.create_server(lambda: self._new_connection(self._tls), sock=listening, backlog=_BACKLOG)
+        server = await loop.create_server(lambda: self._new_connection(self._tls), sock=listener, backlog=_BACKLOG)
         self._listeners.callback(server.close)
 
-    async def _serve(self, listening: socket.socket) -> None:
+    async def _serve(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         loop.set_default_executor(Workers(_WORKERS, f"jjq-{self._name}-call"))
-        await self._accept_from(listening)
-        with self._listeners, contextlib.ExitStack() as running:
-            running.enter_context(notification.read_in(loop))
+        await self._accept_from(listener)
+        with self._listeners, contextlib.ExitStack() as cleanup:
+            cleanup.enter_context(notification.read_in(loop))
             if self._tls is not None:
-                running.callback(asyncio.create_task(reload_certificates(self._tls, self._settings)).cancel)
+                cleanup.callback(asyncio.create_task(reload_certificates(self._tls, self._settings)).cancel)
             self._loop.set_result(loop)
             grace = await asyncio.wrap_future(self._grace)
         for connection in self._sessions:
@@ -141,15 +141,15 @@ class TcpServer(ABC, Generic[Connection, Session]):
             transport.close()
             return
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._sessions[connection], serving = self._begin(connection, peer[:2])
-        task = asyncio.create_task(serving)
+        self._sessions[connection], handler = self._begin(connection, peer[:2])
+        task = asyncio.create_task(handler)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: self._sessions.pop(connection, None))
 
     def _evict(self) -> bool:
         """Close the oldest connection that is still in its handshake, so that idle sockets cannot lock clients out."""
-        oldest = next((each for each, session in self._sessions.items() if not session.established), None)
+        oldest = next((client for client, session in self._sessions.items() if not session.established), None)
         if oldest is not None:
             del self._sessions[oldest]
             oldest.transport.abort()
@@ -173,5 +173,5 @@ async def start_tls(
         loop.call_soon(replay, received)
 
     # Tasks and callbacks run in order, so `replay` follows those of `start_tls` before the loop reads any socket.
-    upgrading = loop.start_tls(transport, protocol, context, server_side=True, ssl_handshake_timeout=timeout_s)
-    return (await asyncio.gather(upgrading, replay_after_start()))[0]
+    handshake = loop.start_tls(transport, protocol, context, server_side=True, ssl_handshake_timeout=timeout_s)
+    return (await asyncio.gather(handshake, replay_after_start()))[0]

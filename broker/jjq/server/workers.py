@@ -41,10 +41,10 @@ class Workers(ThreadPoolExecutor):
 
     def __init__(self, count: int, name: str) -> None:
         super().__init__(count, name)
-        self._pools = {each: ThreadPoolExecutor(count, name) for each in Work}
+        self._pools = {kind: ThreadPoolExecutor(count, name) for kind in Work}
 
-    def submit(self, call: Callable[..., Result], /, *arguments: Any, **named: Any) -> Future[Result]:
-        return self._pools[work.get()].submit(call, *arguments, **named)
+    def submit(self, call: Callable[..., Result], /, *arguments: Any, **keywords: Any) -> Future[Result]:
+        return self._pools[work.get()].submit(call, *arguments, **keywords)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         for pool in self._pools.values():

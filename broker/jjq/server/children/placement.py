@@ -17,7 +17,7 @@ from dataclasses import dataclass
 BUSY = 0.1
 IDLE_S = 600.0
 _IDLE = 0.02
-_CROWDED = 0.5
+_CROWDED_LOAD = 0.5
 _AVERAGED_S = 20.0  # so two seconds of work at once count as busy, and the imports of a first batch do not
 
 
@@ -37,11 +37,11 @@ class Placement:
 
     def by_child(self) -> dict[int, list[str]]:
         """Return the duties of each child that has any."""
-        found: dict[int, list[str]] = {}
+        duties_by_child: dict[int, list[str]] = {}
         for name, duty in sorted(self._duties.items()):
             if duty.child is not None:
-                found.setdefault(duty.child, []).append(name)
-        return found
+                duties_by_child.setdefault(duty.child, []).append(name)
+        return duties_by_child
 
     def advance(self, elapsed_s: float, seconds: Mapping[str, float]) -> None:
         """Take the time that each duty has used since the last call, and move duties as needed."""
@@ -49,7 +49,7 @@ class Placement:
         while self._load_of(None) > BUSY:
             self._heaviest_first(None)[0].child = self._least_loaded()
         for child in self.by_child():
-            if self._load_of(child) > _CROWDED:
+            if self._load_of(child) > _CROWDED_LOAD:
                 self._relieve(child)
 
     def _measure(self, elapsed_s: float, seconds: Mapping[str, float]) -> None:
@@ -74,15 +74,15 @@ class Placement:
                 return
 
     def _least_loaded(self) -> int:
-        running = self.by_child()
-        lightest = min(running, key=self._load_of, default=0)
-        if self._load_of(lightest) > BUSY and len(running) < self._limit:
-            return min(set(range(self._limit)) - running.keys())
-        return lightest
+        children = self.by_child()
+        lightest_child = min(children, key=self._load_of, default=0)
+        if self._load_of(lightest_child) > BUSY and len(children) < self._limit:
+            return min(set(range(self._limit)) - children.keys())
+        return lightest_child
 
     def _heaviest_first(self, child: int | None) -> list[_Duty]:
-        own = [duty for duty in self._duties.values() if duty.child == child]
-        return sorted(own, key=lambda duty: duty.load, reverse=True)
+        duties = [duty for duty in self._duties.values() if duty.child == child]
+        return sorted(duties, key=lambda duty: duty.load, reverse=True)
 
     def _load_of(self, child: int | None) -> float:
         return sum(duty.load for duty in self._duties.values() if duty.child == child)

@@ -115,20 +115,20 @@ class _Supervisor:
             self._work.set_cache_share(1.0)
 
     def _tick(self) -> None:
-        placed = self._placement.by_child()
+        placement = self._placement.by_child()
         share = self._work.share()
         seconds = defaultdict(float, self._work.take_seconds())
-        self._work.set_cache_share(1 - _CHILDREN_CACHE_SHARE if placed else 1.0)
-        for number, duties in placed.items():
+        self._work.set_cache_share(1 - _CHILDREN_CACHE_SHARE if placement else 1.0)
+        for number, duties in placement.items():
             if number not in self._children:
                 self._children[number] = _Child(self._setup)
-            assignment = Assignment(duties, share.broker_id, share.runners, _CHILDREN_CACHE_SHARE / len(placed))
-            taken = self._children[number].attend(assignment)
-            for duty, amount in taken.items():
+            assignment = Assignment(duties, share.broker_id, share.runners, _CHILDREN_CACHE_SHARE / len(placement))
+            child_seconds = self._children[number].attend(assignment)
+            for duty, amount in child_seconds.items():
                 seconds[duty] += amount
-        delegated = {duty for number in placed for duty in self._children[number].confirmed}
-        self._work.runs_here = lambda duty: duty not in delegated
-        self._stop([number for number in self._children if number not in placed])
+        delegated_duties = {duty for number in placement for duty in self._children[number].confirmed}
+        self._work.runs_here = lambda duty: duty not in delegated_duties
+        self._stop([number for number in self._children if number not in placement])
         self._placement.advance(TICK_S, seconds)
 
     def _stop(self, numbers: Sequence[int]) -> None:

@@ -31,7 +31,7 @@ from jjq.server.settings import ServerSettings
 from jjq.server.shared_core import SharedCore
 from jjq.store import Store
 
-_STAGED = 100_000
+_MAX_STAGED_FILES = 100_000
 MAX_RANGES = 100_000  # per request or ticket
 Action = Callable[..., Any]
 ACTIONS: dict[str, Action] = {}
@@ -75,17 +75,17 @@ class FlightState:
         """Return a cached handle, or raise TopicDeleted. It is opened again if it lacks the expected `name`."""
         if not isinstance(topic_id, str):
             raise InvalidArgument(f"topic_id must be a string, not {short_repr(topic_id)}")
-        found = self._topics.get(topic_id)
-        if found is None or name not in (None, found.name):
-            found = self.store.topic_by_id(topic_id)
-            self._topics.add(topic_id, found)
-        return found
+        topic = self._topics.get(topic_id)
+        if topic is None or name not in (None, topic.name):
+            topic = self.store.topic_by_id(topic_id)
+            self._topics.add(topic_id, topic)
+        return topic
 
     def remember(self, files: Sequence[StagedFile]) -> None:
         """Record files staged here, so that a commit need not verify them."""
         with self._mutex:
-            self.staged |= {each.uuid: each for each in files}
-            trim(self.staged, _STAGED)
+            self.staged |= {file.uuid: file for file in files}
+            trim(self.staged, _MAX_STAGED_FILES)
 
     def forget_staged(self, topic_id: str) -> None:
         with self._mutex:
@@ -93,7 +93,7 @@ class FlightState:
 
     def note_name(self, topic_id: str, name: str) -> None:
         """Drop a cached handle that has another name, before a client starts to use the topic by its ID."""
-        if (cached := self._topics.get(topic_id)) is not None and cached.name != name:
+        if (topic := self._topics.get(topic_id)) is not None and topic.name != name:
             self.forget(topic_id)
 
     def forget(self, topic_id: str) -> None:
@@ -124,17 +124,17 @@ class Call:
         A cached handle may have an outdated name, so it is refreshed once a request if the caller's permissions depend
         on that. Writes check the name themselves. With `pinned`, the handle can read a replaced topic.
         """
-        found = self._by_id(topic_id)
-        if refresh or not (NEEDS[operation] == "write" or found.id in self._refreshed or self.can(operation, None)):
-            self._refreshed.add(found.id)
+        topic = self._by_id(topic_id)
+        if refresh or not (NEEDS[operation] == "write" or topic.id in self._refreshed or self.can(operation, None)):
+            self._refreshed.add(topic.id)
             try:
-                found.refresh()
+                topic.refresh()
             except TopicDeleted:
-                self.state.forget(found.id)
-                found = self._by_id(topic_id)
-        self.caller.authorize(operation, found.name, named=False)
-        check_former_name(self.caller, operation, found.row)
-        return found.pinned() if flag(pinned, "pinned") else found
+                self.state.forget(topic.id)
+                topic = self._by_id(topic_id)
+        self.caller.authorize(operation, topic.name, named=False)
+        check_former_name(self.caller, operation, topic.row)
+        return topic.pinned() if flag(pinned, "pinned") else topic
 
     def refreshed(self, operation: str, topic_id: object) -> Topic:
         """Like `topic`, with the current definition and name."""
@@ -142,11 +142,11 @@ class Call:
 
     def pushed_to(self, topic_id: object, records: int, bytes_: int, name: object = None) -> Topic:
         """Authorize and charge one push. Permissions and limits can change during a stream."""
-        found = self._by_id(topic_id, name)
-        self.caller.may_push(found.name, records, bytes_, named=False)
+        topic = self._by_id(topic_id, name)
+        self.caller.may_push(topic.name, records, bytes_, named=False)
         if name is not None:
-            check_named(found.id, found.name, str(name))
-        return found
+            check_named(topic.id, topic.name, str(name))
+        return topic
 
     def _by_id(self, topic_id: object, name: object = None) -> Topic:
         try:
@@ -174,7 +174,7 @@ def run(name: str, call: Call, args: object) -> Any:
     function = ACTIONS.get(name)
     if function is None:
         raise InvalidArgument(f"unknown action {short_repr(name)}; see ListActions")
-    if not isinstance(args, Mapping) or not all(isinstance(each, str) for each in args):
+    if not isinstance(args, Mapping) or not all(isinstance(key, str) for key in args):
         raise InvalidArgument(f"the arguments of {name} must be an object")
     try:
         _check_names(function, tuple(args))
@@ -195,24 +195,24 @@ def arguments(function: Action) -> list[str]:
     return list(inspect.signature(function).parameters)[1:]
 
 
-def listed(given: object, what: str) -> list[Any]:
-    if isinstance(given, list):
-        return given
-    raise InvalidArgument(f"{what} must be a list, not {short_repr(given)}")
+def listed(argument: object, name: str) -> list[Any]:
+    if isinstance(argument, list):
+        return argument
+    raise InvalidArgument(f"{name} must be a list, not {short_repr(argument)}")
 
 
-def texts(given: object, what: str) -> list[str]:
-    if all(isinstance(each, str) for each in listed(given, what)):
-        return listed(given, what)
-    raise InvalidArgument(f"{what} must be a list of strings, not {short_repr(given)}")
+def texts(argument: object, name: str) -> list[str]:
+    if all(isinstance(element, str) for element in listed(argument, name)):
+        return listed(argument, name)
+    raise InvalidArgument(f"{name} must be a list of strings, not {short_repr(argument)}")
 
 
-def named_values(given: object, what: str) -> dict[str, Any]:
-    if given is None:
+def named_values(argument: object, name: str) -> dict[str, Any]:
+    if argument is None:
         return {}
-    if isinstance(given, dict) and all(isinstance(each, str) for each in given):
-        return given
-    raise InvalidArgument(f"{what} must be an object with string keys, not {short_repr(given)}")
+    if isinstance(argument, dict) and all(isinstance(key, str) for key in argument):
+        return argument
+    raise InvalidArgument(f"{name} must be an object with string keys, not {short_repr(argument)}")
 
 
 def pack_topic(row: TopicRow) -> dict[str, Any]:
@@ -266,24 +266,24 @@ def close_session(call: Call) -> None:
 
 @action
 def topic(call: Call, name: Any) -> dict[str, Any]:
-    found = call.named("topic.describe", name)
-    call.state.note_name(found.id, name)
-    return pack_topic(found.row)
+    handle = call.named("topic.describe", name)
+    call.state.note_name(handle.id, name)
+    return pack_topic(handle.row)
 
 
 @action
 def topic_by_id(call: Call, topic_id: Any) -> dict[str, Any]:
-    found = call.refreshed("topic.describe", topic_id)
+    topic = call.refreshed("topic.describe", topic_id)
     # Clients up to 0.3.0 ask for this before they work out a table, in which they would ignore `sequence_by`.
-    return pack_topic(found.row) | ({"config": stored_settings(found.row.config)} if found.config.sequence_by else {})
+    return pack_topic(topic.row) | ({"config": stored_settings(topic.row.config)} if topic.config.sequence_by else {})
 
 
 @action
 def topics(call: Call) -> list[dict[str, Any]]:
-    found = call.store.topics()
-    for each in found:
-        call.state.note_name(each.id, each.name)
-    return [pack_topic(each.row) for each in found if call.can("topic.list", each.name)]
+    all_topics = call.store.topics()
+    for topic in all_topics:
+        call.state.note_name(topic.id, topic.name)
+    return [pack_topic(topic.row) for topic in all_topics if call.can("topic.list", topic.name)]
 
 
 @action
@@ -296,14 +296,14 @@ def create_topic(
     settings: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     """Create a topic. With auto_create, write permission is enough for default settings."""
-    given = named_values(settings, "settings")
-    usual = (None, 1, call.state.settings.default_partitions)
-    plain = partitions in usual and schema is None and given.keys() <= {"ephemeral"}
-    call.caller.authorize("push" if plain and call.store.create_topics else "topic.create", name)
-    created = call.store.create_topic(
-        name, partitions=partitions, schema=wire.unpack_schema(schema), exist_ok=exist_ok, **given
+    options = named_values(settings, "settings")
+    default_counts = (None, 1, call.state.settings.default_partitions)
+    has_defaults = partitions in default_counts and schema is None and options.keys() <= {"ephemeral"}
+    call.caller.authorize("push" if has_defaults and call.store.create_topics else "topic.create", name)
+    topic = call.store.create_topic(
+        name, partitions=partitions, schema=wire.unpack_schema(schema), exist_ok=exist_ok, **options
     )
-    return pack_topic(created.row)
+    return pack_topic(topic.row)
 
 
 @action
@@ -316,15 +316,15 @@ def alter_topic(
     change_columns: bytes | None = None,
 ) -> dict[str, Any]:
     call.named("topic.alter", name)
-    altered = call.store.alter_topic(
+    topic = call.store.alter_topic(
         name,
         partitions=partitions,
         add_columns=wire.unpack_schema(add_columns),
         change_columns=wire.unpack_schema(change_columns),
         **named_values(settings, "settings"),
     )
-    call.state.forget(altered.id)
-    return pack_topic(altered.row)
+    call.state.forget(topic.id)
+    return pack_topic(topic.row)
 
 
 @action
@@ -348,12 +348,12 @@ def empty_topic(call: Call, topic_id: Any) -> None:
 def trim_topic(call: Call, topic_id: Any, offsets: Any) -> list[tuple[int, int]]:
     """Remove the records before each (partition, offset). Return the first offset of every partition."""
     topic = call.topic("topic.trim", topic_id)
-    before = {}
-    for each in listed(offsets, "offsets"):
-        if not isinstance(each, list) or len(each) != 2:
+    trim_offsets = {}
+    for pair in listed(offsets, "offsets"):
+        if not isinstance(pair, list) or len(pair) != 2:
             raise InvalidArgument("each of the offsets must be a partition and an offset")
-        before[topic.check_partition(each[0])] = check_int(each[1], "an offset")
-    return list(topic.trim(before).items())
+        trim_offsets[topic.check_partition(pair[0])] = check_int(pair[1], "an offset")
+    return list(topic.trim(trim_offsets).items())
 
 
 @action
@@ -369,8 +369,8 @@ def topic_is_paused(call: Call, topic_id: Any) -> bool:
 
 @action
 def offsets(call: Call, topic_id: Any, pinned: bool = False) -> list[Any]:
-    found = call.topic("topic.describe", topic_id, pinned=pinned).offsets()
-    return [[each.partition, each.start, each.end, each.lineage] for each in found]
+    partitions = call.topic("topic.describe", topic_id, pinned=pinned).offsets()
+    return [[bounds.partition, bounds.start, bounds.end, bounds.lineage] for bounds in partitions]
 
 
 @action
@@ -378,12 +378,12 @@ def all_offsets(call: Call, names: Sequence[str] | None = None) -> list[Any]:
     """Return the offsets of the named topics, or of all topics."""
     if names is not None:
         texts(names, "names")
-    found = call.store.offsets(names, matching=lambda name: call.can("topic.list", name))
-    for name, each in found.items():
-        call.state.note_name(each.id, name)
+    offsets_by_topic = call.store.offsets(names, matching=lambda name: call.can("topic.list", name))
+    for name, topic in offsets_by_topic.items():
+        call.state.note_name(topic.id, name)
     return [
-        [each.id, name, [[p.partition, p.start, p.end, p.lineage] for p in each.partitions]]
-        for name, each in found.items()
+        [topic.id, name, [[p.partition, p.start, p.end, p.lineage] for p in topic.partitions]]
+        for name, topic in offsets_by_topic.items()
     ]
 
 
@@ -406,9 +406,9 @@ def resolve(
 
 def _fields(call: Call, values: dict[str, Any], cold: bool) -> dict[str, Any]:
     """Clients of version 0.1.0 fail on fields that they do not know, so newer clients ask for them."""
-    added = ("local", "cold_path", "archived", "archived_bytes", "evicted", "evicted_bytes", "cold_deleted")
-    omitted = () if flag(cold, "cold") else added
-    return hide_location(call.store, {name: value for name, value in values.items() if name not in omitted})
+    cold_fields = ("local", "cold_path", "archived", "archived_bytes", "evicted", "evicted_bytes", "cold_deleted")
+    omitted_fields = () if flag(cold, "cold") else cold_fields
+    return hide_location(call.store, {name: value for name, value in values.items() if name not in omitted_fields})
 
 
 @action
@@ -416,35 +416,37 @@ def segments(
     call: Call, topic_id: Any, partition: Any = None, cold: bool = False, pinned: bool = False
 ) -> list[dict[str, Any]]:
     """List segments, with paths relative to the store. `cold` adds the cold store's fields."""
-    found = call.topic("read", topic_id, pinned=pinned).segments(partition)
-    return [_fields(call, each.to_dict(), cold) for each in found]
+    all_segments = call.topic("read", topic_id, pinned=pinned).segments(partition)
+    return [_fields(call, segment.to_dict(), cold) for segment in all_segments]
 
 
 @action
 def describe(call: Call, topic_id: Any, pinned: bool = False) -> dict[str, Any]:
-    found = call.topic("topic.describe", topic_id, pinned=pinned).describe()
-    return {**found, "schema": wire.outgoing(found["schema"])}
+    description = call.topic("topic.describe", topic_id, pinned=pinned).describe()
+    return {**description, "schema": wire.outgoing(description["schema"])}
 
 
 @action
 def stats(call: Call, topic: Any = None) -> dict[str, Any]:
     call.caller.authorize("stats", topic)
-    found = call.store.stats(topic)
-    del found["store"]["path"]
-    found["damaged"] = [hide_location(call.store, each) for each in found["damaged"]]
-    found["cold"] = hide_location(call.store, found["cold"])
-    found["jobs"] = visible_jobs(call.caller, found["jobs"])
-    found["readers"] = visible_readers(call.store, call.caller, found["readers"])
-    found["pipes"] = visible_pipes(call.store, call.caller, found["pipes"])
+    snapshot = call.store.stats(topic)
+    del snapshot["store"]["path"]
+    snapshot["damaged"] = [hide_location(call.store, damage) for damage in snapshot["damaged"]]
+    snapshot["cold"] = hide_location(call.store, snapshot["cold"])
+    snapshot["jobs"] = visible_jobs(call.caller, snapshot["jobs"])
+    snapshot["readers"] = visible_readers(call.store, call.caller, snapshot["readers"])
+    snapshot["pipes"] = visible_pipes(call.store, call.caller, snapshot["pipes"])
     if not call.can("stats", None):  # store-wide sections must not reveal other topics
-        del found["cold"]
-        found["hot"]["segments"] = [each for each in found["hot"]["segments"] if call.can("read", each["topic"])]
-        for each in found["subscriptions"]:
-            each["names"] = [name for name in each["names"] if call.can("topic.list", name)]
-        did = (found["maintenance"] or {}).get("did", {})
-        for name in [name for name, value in did.items() if isinstance(value, list)]:
-            del did[name]
-    return found
+        del snapshot["cold"]
+        snapshot["hot"]["segments"] = [
+            segment for segment in snapshot["hot"]["segments"] if call.can("read", segment["topic"])
+        ]
+        for subscription in snapshot["subscriptions"]:
+            subscription["names"] = [name for name in subscription["names"] if call.can("topic.list", name)]
+        work_done = (snapshot["maintenance"] or {}).get("did", {})
+        for name in [name for name, value in work_done.items() if isinstance(value, list)]:
+            del work_done[name]
+    return snapshot
 
 
 @action
@@ -452,8 +454,8 @@ def maintain(call: Call, grace_us: Any = None, cold: bool = False, tables: bool 
     """Run maintenance and return its report. `cold` adds the cold store's fields, and `tables` those of snapshots."""
     call.caller.authorize("maintain", None)
     omitted = () if flag(tables, "tables") else ("snapshots", "snapshot_bytes")  # older clients reject unknown fields
-    found = _fields(call, call.store.maintain(grace_us=grace_us).to_dict(), cold)
-    return {name: value for name, value in found.items() if name not in omitted}
+    fields = _fields(call, call.store.maintain(grace_us=grace_us).to_dict(), cold)
+    return {name: value for name, value in fields.items() if name not in omitted}
 
 
 @action

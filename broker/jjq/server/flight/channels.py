@@ -38,17 +38,17 @@ def channel(call: Call, topic: Any, name: Any, create: bool = False, settings: A
     """Open, create or alter a channel."""
     call.caller.authorize("channel.create" if create or settings else "channel.use", topic)
     # `clock` is a Python-only argument; the broker uses its own.
-    given = {key: value for key, value in named_values(settings, "settings").items() if key != "clock"}
+    options = {key: value for key, value in named_values(settings, "settings").items() if key != "clock"}
     try:
-        found = get_channel(call.store, call.caller, topic, name, create=flag(create, "create"), settings=given)
+        handle = get_channel(call.store, call.caller, topic, name, create=flag(create, "create"), settings=options)
     except TypeError as error:
         raise InvalidArgument(f"unknown channel setting: {error}") from error
-    return visible_channel(call.caller, wire.pack_channel(found.row))
+    return visible_channel(call.caller, wire.pack_channel(handle.row))
 
 
 @action
 def channels(call: Call, topic: Any = None) -> list[dict[str, Any]]:
-    rows = [listed.row for listed in call.store.channels(topic) if call.can("channel.list", listed.topic.name)]
+    rows = [handle.row for handle in call.store.channels(topic) if call.can("channel.list", handle.topic.name)]
     return [visible_channel(call.caller, wire.pack_channel(row)) for row in rows]
 
 
@@ -63,8 +63,8 @@ def _topic_of(call: Call, topic_id: str, channel_id: int, name: str) -> Topic:
     with contextlib.suppress(TopicDeleted):
         if not is_hidden((topic := call.store.topic_by_id(topic_id)).name):
             return topic
-    moved = (found.topic for found in call.store.channels() if (found.id, found.name) == (channel_id, name))
-    return next(moved, None) or call.store.topic(visible_name(call.store.topic_by_id(topic_id).name))
+    new_topics = (handle.topic for handle in call.store.channels() if (handle.id, handle.name) == (channel_id, name))
+    return next(new_topics, None) or call.store.topic(visible_name(call.store.topic_by_id(topic_id).name))
 
 
 def _channel(call: Call, handle: int, channel: Any, operation: str = "channel.use") -> DeliveryTracker:
@@ -77,15 +77,15 @@ def _channel(call: Call, handle: int, channel: Any, operation: str = "channel.us
     def create() -> DeliveryTracker:
         topic = _topic_of(call, topic_id, channel_id, name)
         call.caller.may(NEEDS["channel.use"], topic.name, named=False)  # before an error can list its channels
-        found = call.store.channel(topic.name, name, max_in_flight=max_in_flight)
-        if found.id != channel_id:
+        consumer = call.store.channel(topic.name, name, max_in_flight=max_in_flight)
+        if consumer.id != channel_id:
             raise ChannelNotFound(f"channel {name!r} of topic {topic.name!r} was deleted", channel=name)
-        found.consume_for(host, pid)
-        return DeliveryTracker(found, grace_s=_GRACE_S)
+        consumer.consume_for(host, pid)
+        return DeliveryTracker(consumer, grace_s=_GRACE_S)
 
-    found = call.own_session().handle(handle, DeliveryTracker, create)
-    call.caller.authorize(operation, found.channel.topic.name, named=False)
-    return found
+    tracker = call.own_session().handle(handle, DeliveryTracker, create)
+    call.caller.authorize(operation, tracker.channel.topic.name, named=False)
+    return tracker
 
 
 @action
@@ -109,10 +109,10 @@ def receive(
     if deliveries and seconds and is_cancelled.get()():  # the client left while it waited, so they use no attempt
         tracker.settle("release", list(deliveries))
         deliveries = {}
-    suspects = [key for key, each in deliveries.items() if each._is_suspect]  # noqa: SLF001
+    suspects = [key for key, delivery in deliveries.items() if delivery._is_suspect]  # noqa: SLF001
     return {
-        "records": wire.pack_records([each.record for each in deliveries.values()]),
-        "deliveries": [[delivery_id, each.attempts] for delivery_id, each in deliveries.items()],
+        "records": wire.pack_records([delivery.record for delivery in deliveries.values()]),
+        "deliveries": [[delivery_id, delivery.attempts] for delivery_id, delivery in deliveries.items()],
         **({"suspects": suspects} if suspects else {}),
         **({"ack_timeout_us": tracker.channel.row.ack_timeout_us} if deliveries else {}),
     }
@@ -153,7 +153,7 @@ def channel_counts(call: Call, handle: int, channel: Any) -> dict[str, int]:
 
 @action
 def channel_consumers(call: Call, handle: int, channel: Any) -> list[dict[str, Any]]:
-    return [dataclasses.asdict(each) for each in _channel(call, handle, channel).channel.consumers()]
+    return [dataclasses.asdict(consumer) for consumer in _channel(call, handle, channel).channel.consumers()]
 
 
 @action

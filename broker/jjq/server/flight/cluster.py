@@ -21,15 +21,15 @@ def brokers(call: Call, other_urls: Any = False) -> list[dict[str, Any]]:
     """List the live brokers of a shared store. `other_urls` adds that key, which clients of 0.2.0 reject."""
     call.caller.authorize("stats", None)
     omitted = () if flag(other_urls, "other_urls") else ("other_urls",)
-    return [{key: value for key, value in asdict(each).items() if key not in omitted} for each in call.store.brokers()]
+    return [{key: value for key, value in asdict(info).items() if key not in omitted} for info in call.store.brokers()]
 
 
 @action
 def retire_sessions(call: Call, sessions: Any) -> None:
     """End up to eight sessions that a client has left on other brokers. Only that client knows their IDs."""
-    for each in texts(sessions, "sessions")[-8:]:
-        if call.state.cluster is not None and len(each) <= 64:
-            call.state.cluster.retire(each)
+    for session_id in texts(sessions, "sessions")[-8:]:
+        if call.state.cluster is not None and len(session_id) <= 64:
+            call.state.cluster.retire(session_id)
 
 
 @action
@@ -37,7 +37,7 @@ def locate(call: Call, ticket: Any) -> list[Any]:
     """Split a ticket, in order, into `broker, ranges`. The broker is a URL, or null for this one."""
     if not isinstance(ticket, bytes):
         raise InvalidArgument("ticket must be the bytes of a ticket from GetFlightInfo")
-    return [[url, [astuple(each) for each in part.ranges]] for url, part in split(call, Ticket.unpack(ticket))]
+    return [[url, [astuple(extent) for extent in shard.ranges]] for url, shard in split(call, Ticket.unpack(ticket))]
 
 
 def split(call: Call, ticket: Ticket) -> list[tuple[str | None, Ticket]]:
@@ -49,18 +49,18 @@ def split(call: Call, ticket: Ticket) -> list[tuple[str | None, Ticket]]:
 
     def slices() -> Iterator[Slice]:
         count = 0
-        for each in ticket.ranges:
-            planned = [Slice(topic.id, topic.name, each.partition, each.start, each.end, each.lineage, 0)]
+        for extent in ticket.ranges:
+            range_slices = [Slice(topic.id, topic.name, extent.partition, extent.start, extent.end, extent.lineage, 0)]
             # Any error is left to the read, which first delivers the earlier rows.
             with contextlib.suppress(DataLoss, InvalidArgument):
-                found = topic.plan(*astuple(each)) if count < MAX_RANGES else []
-                if sum(one.end - one.start for one in found) == each.end - each.start:
-                    planned = found
-            count += len(planned)
-            yield from planned
+                plan = topic.plan(*astuple(extent)) if count < MAX_RANGES else []
+                if sum(log_slice.end - log_slice.start for log_slice in plan) == extent.end - extent.start:
+                    range_slices = plan
+            count += len(range_slices)
+            yield from range_slices
 
-    def owner(each: Slice) -> str | None:
-        url = cluster.owner(each.segment.uuid) if each.segment is not None and each.segment.key else None
+    def owner(log_slice: Slice) -> str | None:
+        url = cluster.owner(log_slice.segment.uuid) if log_slice.segment is not None and log_slice.segment.key else None
         return None if url == cluster.own_url else url
 
     return [(url, replace(ticket, ranges=wire.ranges_of(list(run)))) for url, run in itertools.groupby(slices(), owner)]

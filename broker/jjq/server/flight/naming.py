@@ -19,7 +19,7 @@ from jjq.server.operations import rights
 from jjq.server.operations.internals import stored_views
 
 
-def _renamed(call: Call, topic: Topic) -> dict[str, Any]:
+def _forget_and_pack(call: Call, topic: Topic) -> dict[str, Any]:
     call.state.forget(topic.id)
     call.state.forget_staged(topic.id)
     return pack_topic(topic.row)
@@ -31,8 +31,8 @@ def draft_topic(
 ) -> dict[str, Any]:
     """Create a hidden topic for `swap_topic`."""
     call.caller.authorize("topic.create", name)
-    given = named_values(settings, "settings")
-    draft = call.store.draft_topic(name, mode=mode, partitions=partitions, schema=wire.unpack_schema(schema), **given)
+    options = named_values(settings, "settings")
+    draft = call.store.draft_topic(name, mode=mode, partitions=partitions, schema=wire.unpack_schema(schema), **options)
     return pack_topic(draft.row)
 
 
@@ -40,29 +40,31 @@ def draft_topic(
 def begin_copy(call: Call, topic_id: Any, copied: Any, removed: Any = None, is_strict: Any = False) -> None:
     """Describe a correction to its empty draft. `copied` has six numbers for each partition."""
     draft = call.topic("commit", topic_id)
-    parts = []
+    copied_ranges = []
     for entry in listed(copied, "copied"):
         if len(listed(entry, "copied")) != len(Copied._fields):
             raise InvalidArgument(f"copied must be a list of {', '.join(Copied._fields)}")
-        parts.append(
+        copied_ranges.append(
             Copied(
                 *(check_int(n, name, -(name == "first_changed")) for n, name in zip(entry, Copied._fields, strict=True))
             )
         )
-    draft.begin_copy(parts, None if removed is None else check_int(removed, "removed"), flag(is_strict, "is_strict"))
+    draft.begin_copy(
+        copied_ranges, None if removed is None else check_int(removed, "removed"), flag(is_strict, "is_strict")
+    )
 
 
 @action
 def note_backdated(call: Call, topic_id: Any, spans: Any, if_carried: Any = False) -> None:
     """Tell a draft which rows are out of the order of time. Each `partition, start, end` counts back from the end."""
     draft = call.topic("commit", topic_id)
-    checked = []
+    ranges = []
     for entry in listed(spans, "spans"):
         numbers = [check_int(number, "spans", -MAX_INT) for number in listed(entry, "spans")]
         if len(numbers) != len(Backdated._fields):
             raise InvalidArgument("spans must be a list of partition, start, end")
-        checked.append(Backdated(*numbers))
-    draft.note_backdated(checked, flag(if_carried, "if_carried"))
+        ranges.append(Backdated(*numbers))
+    draft.note_backdated(ranges, flag(if_carried, "if_carried"))
 
 
 @action
@@ -81,21 +83,21 @@ def swap_topic(
     """Give a draft its name. `expected` has the old topic's `partition, start, end, lineage`."""
     call.caller.authorize("topic.replace", name)
     rights.check_may_write_as(call.store, call.caller, writer_id)
-    seen = None
+    offsets = None
     if expected is not None:
-        rows = [[check_int(n, "an offset") for n in listed(each, "offsets")] for each in listed(expected, "expected")]
-        if any(len(each) != 4 for each in rows):
+        rows = [[check_int(n, "an offset") for n in listed(row, "offsets")] for row in listed(expected, "expected")]
+        if any(len(row) != 4 for row in rows):
             raise InvalidArgument("expected must be a list of partition, start, end, lineage")
-        seen = TopicOffsets(expected_id, name, tuple(PartitionOffsets(*each) for each in rows))
+        offsets = TopicOffsets(expected_id, name, tuple(PartitionOffsets(*row) for row in rows))
     batch = {"writer_id": writer_id, "batch_id": batch_id, "query_id": query_id, "run_id": run_id}
     files = [] if staged is None else staged_files(call, staged)
-    return _renamed(call, call.store.swap_topic(name, expected=seen, staged=files, change=change, **batch))
+    return _forget_and_pack(call, call.store.swap_topic(name, expected=offsets, staged=files, change=change, **batch))
 
 
 @action
 def revert_topic(call: Call, name: Any, force: Any = False) -> dict[str, Any]:
     call.caller.authorize("topic.revert", name)
-    return _renamed(call, rights.revert_topic(call.store, call.caller, name, force))
+    return _forget_and_pack(call, rights.revert_topic(call.store, call.caller, name, force))
 
 
 @action
@@ -106,11 +108,11 @@ def versions(call: Call, topic_id: Any, count: Any = None, newest: Any = None) -
     """
     topic = call.topic("read", topic_id)
     if newest is None and call.can("push", topic.name):
-        found, _ = list_versions(topic, count, record=True)  # the client warns of newer records
+        history, _ = list_versions(topic, count, record=True)  # the client warns of newer records
     else:
-        found = topic.versions(count, up_to=ANY_VERSION if newest is None else newest)
-    found = rights.visible_versions(call.store, call.caller, topic, found)
-    return [version.to_dict() | {"places": list(map(list, version.places))} for version in found]
+        history = topic.versions(count, up_to=ANY_VERSION if newest is None else newest)
+    history = rights.visible_versions(call.store, call.caller, topic, history)
+    return [version.to_dict() | {"places": list(map(list, version.places))} for version in history]
 
 
 @action
@@ -133,7 +135,7 @@ def erase_replaced(call: Call, name: Any) -> bool:
 
 @action
 def rename_topic(call: Call, name: Any, new_name: Any) -> dict[str, Any]:
-    return _renamed(call, rights.rename_topic(call.store, call.caller, name, new_name))
+    return _forget_and_pack(call, rights.rename_topic(call.store, call.caller, name, new_name))
 
 
 @action
@@ -168,8 +170,8 @@ def put_view(call: Call, name: Any, definition: Any, mode: Any) -> bool:
 
 @action
 def rename_view(call: Call, name: Any, new_name: Any) -> bool:
-    for given in (name, new_name):
-        call.caller.authorize("view.alter", given)
+    for view_name in (name, new_name):
+        call.caller.authorize("view.alter", view_name)
     return stored_views(call.store).rename(name, new_name)
 
 

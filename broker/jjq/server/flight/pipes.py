@@ -14,8 +14,8 @@ def create_pipe(
     call: Call, settings: Any, name: Any = None, start: Any = "earliest", exist_ok: Any = False
 ) -> dict[str, Any]:
     """Create a pipe. `settings` has its source, its target and the other arguments of `Store.create_pipe`."""
-    given = named_values(settings, "settings")
-    return operations.create_pipe(call.store, call.caller, given, name, start, flag(exist_ok, "exist_ok"))
+    options = named_values(settings, "settings")
+    return operations.create_pipe(call.store, call.caller, options, name, start, flag(exist_ok, "exist_ok"))
 
 
 @action
@@ -47,8 +47,8 @@ def alter_pipe(call: Call, name: Any, settings: Any) -> dict[str, Any]:
 @action
 def rebuild_pipe(call: Call, name: Any, settings: Any, accept_loss: Any = False) -> None:
     """Start a rebuild. The action `pipes` shows its progress."""
-    given = named_values(settings, "settings")
-    operations.rebuild_pipe(call.store, call.caller, name, given, flag(accept_loss, "accept_loss"))
+    changes = named_values(settings, "settings")
+    operations.rebuild_pipe(call.store, call.caller, name, changes, flag(accept_loss, "accept_loss"))
 
 
 @action

@@ -16,15 +16,15 @@ from jjq.server.operations.internals import internals
 MAX_AWAITED = 4096  # partitions per request
 
 
-def _packed(each: Slice, files: bool) -> list[Any]:
+def _pack_slice(log_slice: Slice, files: bool) -> list[Any]:
     """Encode `partition, start, end, lineage, bytes`, and the segment if it is archived, or sealed with `files`."""
-    fields: list[Any] = [each.partition, each.start, each.end, each.lineage, each.bytes]
-    if each.cold_url and each.segment is not None:
+    fields: list[Any] = [log_slice.partition, log_slice.start, log_slice.end, log_slice.lineage, log_slice.bytes]
+    if log_slice.cold_url and log_slice.segment is not None:
         # Clients before 0.4 cannot read a part of a pack. Without `cold_url`, they ask the broker for its rows.
-        name = "pack_url" if "#" in str(each.segment.key) else "cold_url"
-        fields.append(segment_to_json(each.segment) | {name: each.cold_url})
-    elif files and each.segment is not None:
-        fields.append(segment_to_json(each.segment) if each.segment.kind == "arrow" else None)
+        name = "pack_url" if "#" in str(log_slice.segment.key) else "cold_url"
+        fields.append(segment_to_json(log_slice.segment) | {name: log_slice.cold_url})
+    elif files and log_slice.segment is not None:
+        fields.append(segment_to_json(log_slice.segment) if log_slice.segment.kind == "arrow" else None)
     return fields
 
 
@@ -41,24 +41,30 @@ def plan(
 ) -> list[Any]:
     """Split a range into slices: `partition, start, end, lineage, bytes`, and with `files` the sealed segment."""
     slices = call.topic("read", topic_id).plan(partition, start, end, lineage, skip_lost=skip_lost)
-    return [_packed(each, flag(files, "files")) for each in slices]
+    return [_pack_slice(log_slice, flag(files, "files")) for log_slice in slices]
 
 
 @action
 def plan_all(call: Call, topic_id: Any, ranges: Any, files: bool = False) -> list[Any]:
     """Plan each `partition, start, lineage, end, lineage`. A range with lost or reassigned offsets gives null."""
     topic = call.topic("read", topic_id)
-    found = topic.reader.plan_all(_ranges(topic, ranges, "start", "its lineage", "end", "its lineage"))
-    return [None if slices is None else [_packed(each, flag(files, "files")) for each in slices] for slices in found]
+    plans = topic.reader.plan_all(_ranges(topic, ranges, "start", "its lineage", "end", "its lineage"))
+    return [
+        None if slices is None else [_pack_slice(log_slice, flag(files, "files")) for log_slice in slices]
+        for slices in plans
+    ]
 
 
 @action
 def within(call: Call, topic_id: Any, ranges: Any, since: Any, until: Any, files: bool = False) -> list[Any]:
     """Plan each `partition, start, end, lineage`, pruning slices with no timestamp in `[since, until)`."""
     topic = call.topic("read", topic_id)
-    first = check_int(since, "since", -MAX_INT)
-    last = check_int(until, "until", -MAX_INT)
-    return [_packed(each, flag(files, "files")) for each in topic.reader.within(_planned(topic, ranges), first, last)]
+    since_us = check_int(since, "since", -MAX_INT)
+    until_us = check_int(until, "until", -MAX_INT)
+    return [
+        _pack_slice(log_slice, flag(files, "files"))
+        for log_slice in topic.reader.within(_plan_ranges(topic, ranges), since_us, until_us)
+    ]
 
 
 @action
@@ -72,43 +78,43 @@ def bounds(call: Call, topic_id: Any, ranges: Any, columns: Any, batches: bool =
     if len(names) > MAX_COLUMNS or len(set(names)) < len(names):
         raise InvalidArgument(f"columns must be at most {MAX_COLUMNS:,} distinct names")
     return [
-        [partition, start, end, [None if each is None else list(each) for each in statistics]]
+        [partition, start, end, [None if column is None else list(column) for column in statistics]]
         for partition, start, end, statistics in internals(call.store).column_bounds(
-            topic, _planned(topic, ranges), names, batches=flag(batches, "batches")
+            topic, _plan_ranges(topic, ranges), names, batches=flag(batches, "batches")
         )
     ]
 
 
-def _ranges(topic: Topic, given: Any, *names: str) -> list[list[int]]:
+def _ranges(topic: Topic, ranges: Any, *names: str) -> list[list[int]]:
     """Validate ranges. They must not overlap, so that the size of the topic bounds the response."""
-    if len(listed(given, "ranges")) > MAX_RANGES:
+    if len(listed(ranges, "ranges")) > MAX_RANGES:
         raise InvalidArgument(f"a request is limited to {MAX_RANGES:,} ranges")
-    for each in given:
-        if not isinstance(each, list) or len(each) != 1 + len(names):
-            raise InvalidArgument(f"a range must be partition, {', '.join(names)}, not {short_repr(each)}")
-    found = [[topic.check_partition(each[0]), *map(check_int, each[1:], names)] for each in given]
-    ends: dict[int, int] = {}
-    for each in found:
-        partition = each[0]
-        start = each[1]
-        end = each[1 + names.index("end")]
-        if start < ends.get(partition, 0):
+    for fields in ranges:
+        if not isinstance(fields, list) or len(fields) != 1 + len(names):
+            raise InvalidArgument(f"a range must be partition, {', '.join(names)}, not {short_repr(fields)}")
+    checked_ranges = [[topic.check_partition(fields[0]), *map(check_int, fields[1:], names)] for fields in ranges]
+    end_offsets: dict[int, int] = {}
+    for fields in checked_ranges:
+        partition = fields[0]
+        start = fields[1]
+        end = fields[1 + names.index("end")]
+        if start < end_offsets.get(partition, 0):
             raise InvalidArgument(
                 f"ranges must be ordered and must not overlap: [{start}, {end}) of partition {partition} follows a range "
-                f"ending at {ends[partition]}; request it separately"
+                f"ending at {end_offsets[partition]}; request it separately"
             )
-        ends[partition] = max(start, end)
-    return found
+        end_offsets[partition] = max(start, end)
+    return checked_ranges
 
 
-def _planned(topic: Topic, ranges: Any) -> list[Slice]:
+def _plan_ranges(topic: Topic, ranges: Any) -> list[Slice]:
     """Plan each range. A range with lost records stays unsplit, so that its reader reports the loss."""
-    wanted = [each for each in _ranges(topic, ranges, "start", "end", "lineage") if each[1] < each[2]]
-    planned = topic.reader.plan_all([(p, start, lineage, end, lineage) for p, start, end, lineage in wanted])
-    found: list[Slice] = []
-    for (partition, start, end, lineage), slices in zip(wanted, planned, strict=True):
-        found += slices or [Slice(topic.id, topic.name, partition, start, end, lineage, 0)]
-    return found
+    nonempty_ranges = [fields for fields in _ranges(topic, ranges, "start", "end", "lineage") if fields[1] < fields[2]]
+    plans = topic.reader.plan_all([(p, start, lineage, end, lineage) for p, start, end, lineage in nonempty_ranges])
+    all_slices: list[Slice] = []
+    for (partition, start, end, lineage), slices in zip(nonempty_ranges, plans, strict=True):
+        all_slices += slices or [Slice(topic.id, topic.name, partition, start, end, lineage, 0)]
+    return all_slices
 
 
 @action
@@ -141,13 +147,13 @@ def await_records(call: Call, ends: Any, timeout: Any = 0) -> bool:
     """Wait until the end of any `topic_id, partition, end` changes."""
     if len(listed(ends, "ends")) > MAX_AWAITED:
         raise InvalidArgument(f"a request can wait for at most {MAX_AWAITED} partitions")
-    awaited = [_awaited(call, each) for each in ends]
+    end_positions = [_parse_end(call, end) for end in ends]
     with waiting(call, timeout) as seconds:
-        return call.store.await_records(awaited, seconds)
+        return call.store.await_records(end_positions, seconds)
 
 
-def _awaited(call: Call, each: object) -> tuple[str, int, int]:
-    if not isinstance(each, list) or len(each) != 3:
-        raise InvalidArgument(f"each end must be topic_id, partition, end, not {short_repr(each)}")
-    topic = call.topic("read", each[0])
-    return topic.id, topic.check_partition(each[1]), check_int(each[2], "end")
+def _parse_end(call: Call, fields: object) -> tuple[str, int, int]:
+    if not isinstance(fields, list) or len(fields) != 3:
+        raise InvalidArgument(f"each end must be topic_id, partition, end, not {short_repr(fields)}")
+    topic = call.topic("read", fields[0])
+    return topic.id, topic.check_partition(fields[1]), check_int(fields[2], "end")

@@ -26,11 +26,11 @@ class _Redaction:
 
     def advance(self) -> RedactionStep:
         records = 0
-        until = time.monotonic() + _REPLY_S
+        deadline = time.monotonic() + _REPLY_S
         with self._mutex:
             for step in self._steps:
                 records += step.records
-                if step.copies is not None or time.monotonic() >= until:
+                if step.copies is not None or time.monotonic() >= deadline:
                     return step._replace(records=records)
         raise InvalidArgument("this redaction has ended; start another with a new handle")
 
@@ -53,10 +53,10 @@ def redact(
             call.caller.audit("topic.redact", name, columns=columns)
         return _Redaction(name, steps)
 
-    running = call.own_session().handle(handle, _Redaction, start)
-    call.caller.may(NEEDS["topic.redact"], running.topic, named=False)
+    redaction = call.own_session().handle(handle, _Redaction, start)
+    call.caller.may(NEEDS["topic.redact"], redaction.topic, named=False)
     if not (only_count or call.caller.begun):
-        call.caller.begun.append(("topic.redact", running.topic))  # so that a later step's failure is audited too
-    step = running.advance()
-    visible = step.copies and [copy for copy in step.copies if call.can("topic.list", copy["topic"])]
-    return step._replace(copies=visible)._asdict()
+        call.caller.begun.append(("topic.redact", redaction.topic))  # so that a later step's failure is audited too
+    step = redaction.advance()
+    visible_copies = step.copies and [copy for copy in step.copies if call.can("topic.list", copy["topic"])]
+    return step._replace(copies=visible_copies)._asdict()

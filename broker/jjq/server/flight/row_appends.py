@@ -19,7 +19,7 @@ from jjq.server.operations.internals import InconclusiveSearch, find_resent, phy
 _MAX_ROWS = 256  # in a part
 
 
-class _Entry(NamedTuple):
+class _TopicRows(NamedTuple):
     """One topic of a message. `parts` has the values, keys, headers and timestamps for each partition."""
 
     topic_id: str
@@ -33,7 +33,7 @@ class _Entry(NamedTuple):
 
 def append_rows(call: Call, session_id: str, producer: bytes, message: Any) -> dict[str, Any]:
     try:
-        entries = list(map(_parse, message["topics"]))
+        entries = list(map(_parse_entry, message["topics"]))
     except (KeyError, TypeError, ValueError) as error:
         raise InvalidArgument(f"invalid message of rows: {error!r}") from error
     if len({entry.topic_id for entry in entries}) < len(entries):
@@ -48,66 +48,70 @@ def append_rows(call: Call, session_id: str, producer: bytes, message: Any) -> d
     return {"topics": replies}
 
 
-def _parse(given: Mapping[str, Any]) -> _Entry:
+def _parse_entry(fields: Mapping[str, Any]) -> _TopicRows:
     parts = {}
-    for partition, values, keys, headers, stamps in given["parts"]:
+    for partition, values, keys, headers, stamps in fields["parts"]:
         columns = parts[check_int(partition, "partition")] = [values, keys, headers, stamps]
         rows = check_int(len(values), "the number of rows", 1, _MAX_ROWS)
         if any(column is not None and (type(column) is not list or len(column) != rows) for column in columns):
             raise ValueError("the values, keys, headers and timestamps of a part must be lists of one length")
-    if not 0 < len(parts) == len(given["parts"]):
+    if not 0 < len(parts) == len(fields["parts"]):
         raise ValueError("parts must name each partition once")
-    since = {partition: check_int(offset, "since") for partition, offset in zip(parts, given["since"], strict=True)}
-    version, among, number = (check_int(given[name], name) for name in ("version", "among", "id"))
-    return _Entry(str(given["topic_id"]), str(given["name"]), version, among, number, since, parts)
+    since = {partition: check_int(offset, "since") for partition, offset in zip(parts, fields["since"], strict=True)}
+    version, among, number = (check_int(fields[name], name) for name in ("version", "among", "id"))
+    return _TopicRows(str(fields["topic_id"]), str(fields["name"]), version, among, number, since, parts)
 
 
-def _append(call: Call, producer: bytes, entries: list[_Entry], *, is_resent: bool) -> list[dict[str, Any]]:
+def _append(call: Call, producer: bytes, entries: list[_TopicRows], *, is_resent: bool) -> list[dict[str, Any]]:
     """Append a message's entries to their topics, and return a reply for each.
 
     `is_resent` means that another broker, or this one before a restart, may have written any of the parts.
     """
     in_cluster = call.state.cluster is not None
-    checked = dict[Topic, TopicAppend]()
+    checked_writes = dict[Topic, TopicAppend]()
     writes = [TopicAppend(entry.topic_id, entry.name, [], entry.among) for entry in entries]
-    written: list[dict[int, tuple[int, int]]] = [{} for _ in entries]
-    for entry, write, found in zip(entries, writes, written, strict=True):
+    all_receipts: list[dict[int, tuple[int, int]]] = [{} for _ in entries]
+    for entry, write, receipts in zip(entries, writes, all_receipts, strict=True):
         with write.keeping_error():
             if is_resent and not in_cluster:  # in a cluster, the append finds its own receipts
-                found.update(_search(call, producer, entry))
-            parts = {partition: part for partition, part in entry.parts.items() if partition not in found}
-            if parts:
-                write.partition_count = 0 if found else entry.among
-                topic = _check(call, producer, entry._replace(parts=parts), write)
-                checked[topic] = write
-    append_topics(checked)
-    for entry, write, found in zip(entries, writes, written, strict=True):
+                receipts.update(_find_receipts(call, producer, entry))
+            unwritten_rows = {partition: rows for partition, rows in entry.parts.items() if partition not in receipts}
+            if unwritten_rows:
+                write.partition_count = 0 if receipts else entry.among
+                topic = _prepare_write(call, producer, entry._replace(parts=unwritten_rows), write)
+                checked_writes[topic] = write
+    append_topics(checked_writes)
+    for entry, write, receipts in zip(entries, writes, all_receipts, strict=True):
         if is_resent and in_cluster and isinstance(write.error, JjqError):
             with write.keeping_error():
                 if not isinstance(write.error, TopicDeleted):  # it says nothing about the attempt on the other broker
                     raise outcomes.unknown(write.error)
-                found.update(_search(call, producer, entry))  # a replaced topic takes no more, so a search decides
-            if len(found) == len(entry.parts):
+                receipts.update(
+                    _find_receipts(call, producer, entry)
+                )  # a replaced topic takes no more, so a search decides
+            if len(receipts) == len(entry.parts):
                 write.error = None
-            write.requests = [(partition, request) for partition, request in write.requests if partition not in found]
+            write.requests = [
+                (partition, request) for partition, request in write.requests if partition not in receipts
+            ]
             write.blame_unwritten()
         if not isinstance(write.error, JjqError):
             continue
         is_outage = in_cluster and isinstance(write.error, StoreError) and write.error.outcome == "unknown"
-        is_wholly_refused = len(writes) == 1 and not found and not write.has_started
+        is_wholly_refused = len(writes) == 1 and not receipts and not write.has_started
         if is_outage or is_wholly_refused:
             raise write.error  # after an outage, the client sends the message again
-    return [_reply(call, *result) for result in zip(entries, writes, written, strict=True)]
+    return [_build_reply(call, *outcome) for outcome in zip(entries, writes, all_receipts, strict=True)]
 
 
-def _search(call: Call, producer: bytes, entry: _Entry) -> dict[int, tuple[int, int]]:
+def _find_receipts(call: Call, producer: bytes, entry: _TopicRows) -> dict[int, tuple[int, int]]:
     """The first offset and timestamp of each part that an earlier attempt wrote."""
     try:
         topic = call.topic("push", entry.topic_id)
         return {
-            partition: found
+            partition: receipt
             for partition, since in entry.since.items()
-            if (found := find_resent(topic, topic.check_partition(partition), producer, entry.id, since))
+            if (receipt := find_resent(topic, topic.check_partition(partition), producer, entry.id, since))
         }
     except InconclusiveSearch:
         refuse_unknown()
@@ -115,29 +119,38 @@ def _search(call: Call, producer: bytes, entry: _Entry) -> dict[int, tuple[int, 
         raise outcomes.unknown(error) from None
 
 
-def _check(call: Call, producer: bytes, entry: _Entry, write: TopicAppend) -> Topic:
+def _prepare_write(call: Call, producer: bytes, entry: _TopicRows, write: TopicAppend) -> Topic:
     """Authorize and charge an entry, and give `write` its requests."""
-    rows = sum(len(part[0]) for part in entry.parts.values())
+    rows = sum(len(columns[0]) for columns in entry.parts.values())
     limit = call.state.settings.max_record_bytes
     size = sum(
-        [size_of(item) for part in entry.parts.values() for column in part for item in column or () if item is not None]
+        [
+            size_of(cell)
+            for columns in entry.parts.values()
+            for column in columns
+            for cell in column or ()
+            if cell is not None
+        ]
     )
     topic = call.pushed_to(entry.topic_id, rows, size, entry.name)
     row_format = format_of(topic, entry.version, physical_schema)
     write.requests = [
-        (partition, rows_request(topic, row_format, partition, limit, *part)) for partition, part in entry.parts.items()
+        (partition, rows_request(topic, row_format, partition, limit, *columns))
+        for partition, columns in entry.parts.items()
     ]
     for _, request in write.requests:
         request.producer, request.sequence = producer, entry.id
     return topic
 
 
-def _reply(call: Call, entry: _Entry, write: TopicAppend, found: dict[int, tuple[int, int]]) -> dict[str, Any]:
+def _build_reply(
+    call: Call, entry: _TopicRows, write: TopicAppend, receipts: dict[int, tuple[int, int]]
+) -> dict[str, Any]:
     if isinstance(write.error, MorePartitions):
         return {"error": {"code": wire.MORE_PARTITIONS}}
-    results = found | {partition: (request.offset, request.timestamp) for partition, request in write.requests}
-    reply: dict[str, Any] = {"parts": [results.get(partition, (-1, 0)) for partition in entry.parts]}
+    positions = receipts | {partition: (request.offset, request.timestamp) for partition, request in write.requests}
+    reply: dict[str, Any] = {"parts": [positions.get(partition, (-1, 0)) for partition in entry.parts]}
     if write.error is not None:
         failed = [partition for partition, request in write.requests if request.error is not None]
-        reply |= {"failure": report(write.error, call.state), "failed": failed or [*entry.parts.keys() - results]}
+        reply |= {"failure": report(write.error, call.state), "failed": failed or [*entry.parts.keys() - positions]}
     return reply

@@ -46,7 +46,7 @@ from jjq.store import Store
 from jjq.system import platform
 
 _TOKEN = "token"  # noqa: S105 - the middleware's name
-_KINDS = {Unauthorized: flight.FlightUnauthenticatedError, Forbidden: flight.FlightUnauthorizedError}
+_ERROR_CLASSES = {Unauthorized: flight.FlightUnauthenticatedError, Forbidden: flight.FlightUnauthorizedError}
 _DISCONNECT_S = 5.0  # time for requests to end after their connections are closed
 # pyarrow sends errors from these methods with a traceback and local paths, so the middleware refuses them first.
 _NOT_SERVED = {
@@ -121,13 +121,13 @@ class FlightServer:
         self._state.sessions.close()
         # shutdown() waits for every request, so a silent client would block it forever.
         port = int(server.port)
-        ending = threading.Thread(target=server.shutdown, name="jjq-flight-stop", daemon=True)
-        ending.start()
-        ending.join(grace)
-        if ending.is_alive():
+        stop_thread = threading.Thread(target=server.shutdown, name="jjq-flight-stop", daemon=True)
+        stop_thread.start()
+        stop_thread.join(grace)
+        if stop_thread.is_alive():
             log.warning("disconnecting Flight clients that did not finish within %.1f s", grace)
             _disconnect_clients(port)
-            ending.join(_DISCONNECT_S)
+            stop_thread.join(_DISCONNECT_S)
 
 
 def _check_free(host: str, port: int) -> None:
@@ -142,10 +142,10 @@ def _disconnect_clients(port: int) -> None:
         with contextlib.suppress(OSError):
             if not stat.S_ISSOCK(os.fstat(number).st_mode):
                 continue
-            with socket.socket(fileno=os.dup(number)) as found:
-                if found.family in (socket.AF_INET, socket.AF_INET6) and found.getsockname()[1] == port:
-                    found.getpeername()  # raises for the listening socket
-                    found.shutdown(socket.SHUT_RDWR)
+            with socket.socket(fileno=os.dup(number)) as sock:
+                if sock.family in (socket.AF_INET, socket.AF_INET6) and sock.getsockname()[1] == port:
+                    sock.getpeername()  # raises for the listening socket
+                    sock.shutdown(socket.SHUT_RDWR)
 
 
 class _TokenMiddleware(flight.ServerMiddleware):  # type: ignore[misc] # pyarrow has no types
@@ -160,8 +160,8 @@ class _TokenMiddlewareFactory(flight.ServerMiddlewareFactory):  # type: ignore[m
         is_stream = wire.STREAM_HEADER in headers and info.method == flight.FlightMethod.DO_EXCHANGE
         if info.method in _NOT_SERVED and not is_stream:
             raise flight.FlightServerError(_NOT_SERVED[info.method])
-        given = next(iter(headers.get(wire.TOKEN_HEADER, [])), "")
-        text = given.decode(errors="replace") if isinstance(given, bytes) else str(given)
+        header = next(iter(headers.get(wire.TOKEN_HEADER, [])), "")
+        text = header.decode(errors="replace") if isinstance(header, bytes) else str(header)
         return _TokenMiddleware(text.removeprefix("Bearer ").strip() or None)
 
 
@@ -183,7 +183,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
     @contextlib.contextmanager
     def _counted(self, operation: str) -> Iterator[None]:
         """Count a request, and convert its errors to Flight errors without tracebacks or local paths."""
-        started = time.perf_counter()
+        started_at = time.perf_counter()
         result = "cancelled"  # remains if the client abandons a stream
         self._state.requests.begin(operation)
         try:
@@ -196,16 +196,16 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
             result = error.code
             if self._state.stopping and isinstance(error, StoreClosed):
                 raise flight.FlightUnavailableError("the broker is stopping") from None
-            packed = report(error, self._state)
-            kind = _KINDS.get(type(error), flight.FlightServerError)
-            raise kind(packed["message"], extra_info=wire.encode(packed)) from None
+            body = report(error, self._state)
+            error_class = _ERROR_CLASSES.get(type(error), flight.FlightServerError)
+            raise error_class(body["message"], extra_info=wire.encode(body)) from None
         except Exception:
             result = "internal"
             log.exception("Flight request failed")
-            packed = report(JjqError("internal error; see the broker's log"), self._state)
-            raise flight.FlightInternalError(packed["message"], extra_info=wire.encode(packed)) from None
+            body = report(JjqError("internal error; see the broker's log"), self._state)
+            raise flight.FlightInternalError(body["message"], extra_info=wire.encode(body)) from None
         finally:
-            self._state.requests.end(operation, result, time.perf_counter() - started)
+            self._state.requests.end(operation, result, time.perf_counter() - started_at)
 
     def do_action(self, context: flight.ServerCallContext, action: flight.Action) -> list[flight.Result]:
         return [flight.Result(self._answer(context, action.type, action.body))]
@@ -248,14 +248,14 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
                 memory.grow(len(data))
                 memory.admit()
                 body = wire.decode(data) if len(data) else {}
-                before = is_cancelled.set(context.is_cancelled)
+                reset_token = is_cancelled.set(context.is_cancelled)
                 try:
                     return wire.encode(self._act(call, name, body))
                 except Exception as error:
                     call.caller.failed(error)
                     raise
                 finally:
-                    is_cancelled.reset(before)
+                    is_cancelled.reset(reset_token)
 
     def _act(self, call: Call, name: str, body: Any) -> Any:
         """Run an action whose body is either its arguments, or `args` with session and retry fields."""
@@ -276,24 +276,26 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
             if body.get("id") is None:
                 return run(name, call, body["args"])
             call.resent = bool(body.get("again"))
-            instead = refuse_unknown if body.get("once") else None
-            return sessions.once(call.session, body, lambda: run(name, call, body["args"]), instead)
+            fallback = refuse_unknown if body.get("once") else None
+            return sessions.once(call.session, body, lambda: run(name, call, body["args"]), fallback)
 
     def list_actions(self, context: flight.ServerCallContext) -> list[tuple[str, str]]:
         with self._counted("list_actions"):
             self._call(context)
             return [
-                (name, f"({', '.join(arguments(each))}) {' '.join((each.__doc__ or '').split())}".strip())
-                for name, each in ACTIONS.items()
+                (name, f"({', '.join(arguments(handler))}) {' '.join((handler.__doc__ or '').split())}".strip())
+                for name, handler in ACTIONS.items()
             ]
 
     def list_flights(self, context: flight.ServerCallContext, criteria: bytes) -> Iterator[flight.FlightInfo]:
         with self._counted("list_flights"):
             call = self._call(context)
-            found = [each for each in call.store.topics() if call.can("read", each.name)]
+            topics = [topic for topic in call.store.topics() if call.can("read", topic.name)]
             return iter(
                 # ListFlights cannot report damage; GetFlightInfo on the topic does.
-                describe_existing(found, lambda each: self._info(call, flight.FlightDescriptor.for_path(each.name)), [])
+                describe_existing(
+                    topics, lambda topic: self._info(call, flight.FlightDescriptor.for_path(topic.name)), []
+                )
             )
 
     def get_flight_info(
@@ -304,27 +306,27 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
 
     def _info(self, call: Call, descriptor: flight.FlightDescriptor) -> flight.FlightInfo:
         schema, ticket, sharded = plan_read(call, descriptor)
-        rows = sum(each.end - each.start for each in ticket.ranges)
+        rows = sum(extent.end - extent.start for extent in ticket.ranges)
         # An endpoint without locations refers to this server.
         endpoints = [
-            flight.FlightEndpoint(part.pack(), [url.replace("jjq", "grpc", 1)] if url else [])
-            for url, part in (split(call, ticket) if sharded else [(None, ticket)])
+            flight.FlightEndpoint(shard.pack(), [url.replace("jjq", "grpc", 1)] if url else [])
+            for url, shard in (split(call, ticket) if sharded else [(None, ticket)])
         ]
         return flight.FlightInfo(schema, descriptor, endpoints, rows, -1)
 
     def do_get(self, context: flight.ServerCallContext, ticket: flight.Ticket) -> flight.GeneratorStream:
         with self._counted("do_get"):
             call = self._call(context, len(ticket.ticket))
-            about = wire.decode(ticket.ticket)
-            if isinstance(about, dict) and about.keys() == {"object"}:
-                schema, batches = objects.read(call, about["object"])
-            elif isinstance(about, dict) and "table" in about:
-                schema, batches = table_tickets.read(call, about)
+            fields = wire.decode(ticket.ticket)
+            if isinstance(fields, dict) and fields.keys() == {"object"}:
+                schema, batches = objects.read(call, fields["object"])
+            elif isinstance(fields, dict) and "table" in fields:
+                schema, batches = table_tickets.read(call, fields)
             else:
                 schema, batches = read(call, wire.Ticket.unpack(ticket.ticket))
-            return flight.GeneratorStream(schema, self._each(batches))
+            return flight.GeneratorStream(schema, self._stream_batches(batches))
 
-    def _each(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    def _stream_batches(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         with self._counted("do_get_batches"):
             yield from map(tight, batches)
 

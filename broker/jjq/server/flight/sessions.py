@@ -31,8 +31,8 @@ _SHARE_BYTES = 1 << 20  # always allowed per client
 _RESPONSE_BYTES = 100  # overhead per response
 _ERROR_BYTES = 500  # overhead per error
 _MAX_HANDLES = 10_000  # per client
-_REMEMBERED = 10_000  # closed sessions and handles, so that late requests cannot reopen them
-_BOUND = re.compile(r"([0-9a-f]{32}):")  # in a cluster, a session ID starts with the ID of its broker
+_MAX_CLOSED_IDS = 10_000  # closed sessions and handles, so that late requests cannot reopen them
+_BROKER_PREFIX = re.compile(r"([0-9a-f]{32}):")  # in a cluster, a session ID starts with the ID of its broker
 
 log = logging.getLogger("jjq.server")
 # The body of the running request. Older brokers ignore unknown fields here, whereas they reject unknown arguments.
@@ -69,7 +69,7 @@ class Session:
     """The state of one client. Thread-safe."""
 
     def __init__(
-        self, session_id: str, caller: str, forgotten: int = 0, is_full: Callable[[int], bool] = lambda kept: False
+        self, session_id: str, caller: str, forgotten: int = 0, is_full: Callable[[int], bool] = lambda size: False
     ) -> None:
         """`forgotten` is the last request number of an expired session with this ID.
 
@@ -77,7 +77,7 @@ class Session:
         """
         self.id = session_id
         self.caller = caller
-        self._in_cluster = _BOUND.match(session_id) is not None
+        self._in_cluster = _BROKER_PREFIX.match(session_id) is not None
         self._is_full = is_full
         self.response_bytes = 0
         self._mutex = threading.Lock()
@@ -139,8 +139,8 @@ class Session:
         with self._mutex:
             if done > self._done:
                 self._done = done
-                for old in [each for each in self._responses if each < done and each not in lost]:
-                    self.response_bytes -= self._responses.pop(old).size
+                for old_number in [key for key in self._responses if key < done and key not in lost]:
+                    self.response_bytes -= self._responses.pop(old_number).size
             if waiting is not None and self.response_bytes >= _SHARE_BYTES:
                 self._release_locked(number, {*waiting, *lost})
             if number < self._done and number not in lost:
@@ -190,8 +190,8 @@ class Session:
 
     def _release_locked(self, number: int, waiting: Set[int]) -> None:
         """Free acknowledged responses, keeping their numbers so that the requests cannot run again."""
-        for each, response in self._responses.items():
-            if each < number and response.finished and not response.acknowledged and each not in waiting:
+        for key, response in self._responses.items():
+            if key < number and response.finished and not response.acknowledged and key not in waiting:
                 self.response_bytes -= response.size - _RESPONSE_BYTES
                 response.value = None
                 response.error = None
@@ -204,25 +204,25 @@ class Session:
         with self._mutex:
             if self._is_closed_locked(number):
                 raise StoreClosed("this handle was closed; get another from the store")
-            found = self._handles.get(number)
-            if found is None and len(self._handles) >= _MAX_HANDLES:
+            handle = self._handles.get(number)
+            if handle is None and len(self._handles) >= _MAX_HANDLES:
                 raise TooManyRequests(
                     f"this client has reached the limit of {_MAX_HANDLES:,} open handles; close unused subscribers and "
                     "channels",
                     retry_after=1.0,
                 )
-        if found is None:
-            created = create()
+        if handle is None:
+            new_handle = create()
             with self._mutex:
                 if not self._is_closed_locked(number):
-                    found = self._handles.setdefault(number, created)
-            if found is not created:
-                created.close()
-            if found is None:
+                    handle = self._handles.setdefault(number, new_handle)
+            if handle is not new_handle:
+                new_handle.close()
+            if handle is None:
                 raise StoreClosed("this handle was closed; get another from the store")
-        if not isinstance(found, kind):
+        if not isinstance(handle, kind):
             raise InvalidArgument(f"handle {number} is not a {kind.__name__}")
-        return found
+        return handle
 
     def find(self, number: int) -> Handle | None:
         return self._handles.get(number)
@@ -234,10 +234,10 @@ class Session:
         check_int(number, "handle")
         with self._mutex:
             self._closed_handles[number] = None
-            trim(self._closed_handles, _REMEMBERED)
-            found = self._handles.pop(number, None)
-        if found is not None:
-            found.close()
+            trim(self._closed_handles, _MAX_CLOSED_IDS)
+            handle = self._handles.pop(number, None)
+        if handle is not None:
+            handle.close()
 
     def close(self) -> None:
         """Close all handles, interrupting requests that wait on them. Idempotent."""
@@ -245,9 +245,9 @@ class Session:
             self._closed = True
             handles = list(self._handles.values())
             self._handles = {}
-        for each in handles:
+        for handle in handles:
             try:
-                each.close()
+                handle.close()
             except Exception:  # still close the others
                 log.warning("failed to close a handle of session %s", self.id, exc_info=True)
 
@@ -264,7 +264,7 @@ def refuse_unknown() -> NoReturn:
 def _numbers(waiting: object) -> frozenset[int]:
     if not isinstance(waiting, list) or len(waiting) > _MAX_RESPONSES:
         raise InvalidArgument(f"waiting must be a list of at most {_MAX_RESPONSES:,} request numbers")
-    return frozenset(check_int(each, "waiting") for each in waiting)
+    return frozenset(check_int(number, "waiting") for number in waiting)
 
 
 class Sessions:
@@ -286,17 +286,17 @@ class Sessions:
 
     def get(self, session_id: str, caller: str) -> Session:
         """Return a session, creating it on first use."""
-        found = self._sessions.get(session_id)
-        if found is not None and found.caller == caller and found.renew():
-            return found  # without the mutex, for which a busy broker's threads would queue
+        session = self._sessions.get(session_id)
+        if session is not None and session.caller == caller and session.renew():
+            return session  # without the mutex, for which a busy broker's threads would queue
         if not 8 <= len(session_id) <= 64:
             raise InvalidArgument("a session ID must have 8 to 64 random characters")
-        if (bound := _BOUND.match(session_id)) and bound[1] != self.broker:
+        if (match := _BROKER_PREFIX.match(session_id)) and match[1] != self.broker:
             # gRPC reconnects silently, and a load balancer may then choose another broker.
             raise flight.FlightUnavailableError("the session belongs to another broker")
         with self._mutex:
-            found = self._sessions.get(session_id)
-            if found is None:
+            session = self._sessions.get(session_id)
+            if session is None:
                 if session_id in self._ended:
                     raise StoreClosed("this connection to the broker was closed; connect again with jjq.connect")
                 if len(self._sessions) >= self._limit:
@@ -304,69 +304,69 @@ class Sessions:
                         f"the broker has reached max_connections ({self._limit} clients); try again later",
                         retry_after=5.0,
                     )
-                found = self._sessions[session_id] = Session(
+                session = self._sessions[session_id] = Session(
                     session_id, caller, self._expired.pop(session_id, 0), self._is_full
                 )
-            if found.caller != caller:
+            if session.caller != caller:
                 raise Forbidden("this session belongs to another caller")
-            found.seen()  # prevents expiry before the caller enters it
-            return found
+            session.seen()  # prevents expiry before the caller enters it
+            return session
 
     def once(
         self,
         session: Session,
-        about: Mapping[str, Any],
+        fields: Mapping[str, Any],
         act: Callable[[], Any],
         instead: Callable[[], Any] | None = None,
     ) -> Any:
         """Call `Session.once` with a request's retry fields: `id`, `done`, `waiting`, `lost`, `broker` and `again`."""
-        number = check_int(about.get("id"), "id")
-        done = check_int(about.get("done", 0), "done")
-        doubtful = about.get("again") and (about.get("broker") != self.broker or number <= session.forgotten)
-        waiting = None if about.get("waiting") is None else _numbers(about["waiting"])
-        lost = _numbers(about["lost"]) if "lost" in about else frozenset()
-        before = envelope.set(about)
+        number = check_int(fields.get("id"), "id")
+        done = check_int(fields.get("done", 0), "done")
+        may_have_run = fields.get("again") and (fields.get("broker") != self.broker or number <= session.forgotten)
+        waiting = None if fields.get("waiting") is None else _numbers(fields["waiting"])
+        lost = _numbers(fields["lost"]) if "lost" in fields else frozenset()
+        reset_token = envelope.set(fields)
         try:
-            return session.once(number, done, act, instead if doubtful else None, waiting, lost)
+            return session.once(number, done, act, instead if may_have_run else None, waiting, lost)
         finally:
-            envelope.reset(before)
+            envelope.reset(reset_token)
 
-    def _is_full(self, kept: int) -> bool:
+    def _is_full(self, cached_bytes: int) -> bool:
         """Runs for every request, so it takes no lock. An approximate sum is enough."""
-        if kept < _SHARE_BYTES:
+        if cached_bytes < _SHARE_BYTES:
             return False
         sessions = list(self._sessions.values())
         return (
-            kept * len(sessions) > _MAX_RESPONSE_BYTES / 2
-            and sum(each.response_bytes for each in sessions) > _MAX_RESPONSE_BYTES
+            cached_bytes * len(sessions) > _MAX_RESPONSE_BYTES / 2
+            and sum(session.response_bytes for session in sessions) > _MAX_RESPONSE_BYTES
         )
 
     def end(self, session_id: str) -> None:
         """Close a session at its client's request."""
         with self._mutex:
-            found = self._sessions.pop(session_id, None)
+            session = self._sessions.pop(session_id, None)
             self._ended[session_id] = None
-            trim(self._ended, _REMEMBERED)
-        if found is not None:
-            found.close()
+            trim(self._ended, _MAX_CLOSED_IDS)
+        if session is not None:
+            session.close()
 
     def _run(self) -> None:
         while not self._stop.wait(_POLL_S):
             with self._mutex:
-                dead = [each for each in self._sessions.values() if each.silent_s() > SILENCE_S]
-                for each in dead:
-                    del self._sessions[each.id]
-                    self._expired[each.id] = each.highest
-                trim(self._expired, _REMEMBERED)
-            for each in dead:
-                log.info("client silent for %.0f s; closing %r", SILENCE_S, each)
-                each.close()
+                silent_sessions = [session for session in self._sessions.values() if session.silent_s() > SILENCE_S]
+                for session in silent_sessions:
+                    del self._sessions[session.id]
+                    self._expired[session.id] = session.highest
+                trim(self._expired, _MAX_CLOSED_IDS)
+            for session in silent_sessions:
+                log.info("client silent for %.0f s; closing %r", SILENCE_S, session)
+                session.close()
 
     def close(self) -> None:
         self._stop.set()
         with self._mutex:
             sessions = list(self._sessions.values())
             self._sessions = {}
-        for each in sessions:
-            each.close()
+        for session in sessions:
+            session.close()
         self._thread.join()

@@ -79,23 +79,23 @@ class StageHandle:
 
 def stage_of(call: Call, handle: int, owner: Any = None, inline_bytes: int = 0) -> StageHandle:
     """Return a stage, creating it on first use."""
-    wanted: Any = tuple(owner) if isinstance(owner, list) else owner  # validated by the stage
+    owner_key: Any = tuple(owner) if isinstance(owner, list) else owner  # validated by the stage
     inline_bytes = min(inline_bytes, MAX_INLINE_BYTES)
     return call.own_session().handle(
-        handle, StageHandle, lambda: StageHandle(call.store.stage(owner=wanted, inline_bytes=inline_bytes))
+        handle, StageHandle, lambda: StageHandle(call.store.stage(owner=owner_key, inline_bytes=inline_bytes))
     )
 
 
 @action
 def stage_finish(call: Call, handle: int, writes: int) -> list[str]:
     """Finish a stage and return its files as JSON. `writes` detects a stage that was lost in a restart."""
-    found = stage_of(call, handle)
-    if len(found.taken) != writes:
+    stage = stage_of(call, handle)
+    if len(stage.taken) != writes:
         raise StoreError("the broker restarted and lost this stage's earlier writes; write the batch again")
-    files = found.finish()
-    call.state.remember([staging.fingerprint(each) for each in files])
+    files = stage.finish()
+    call.state.remember([staging.fingerprint(file) for file in files])
     call.own_session().close_handle(handle)
-    return [each.to_json() for each in files]
+    return [file.to_json() for file in files]
 
 
 @action
@@ -112,22 +112,22 @@ def commit(
 ) -> dict[str, Any]:
     """Make staged files visible atomically, once per writer and batch ID."""
     files = staged_files(call, staged)
-    if (result := _earlier_commit(call, files)) is None:
+    if (reply := _earlier_commit(call, files)) is None:
         options = {"batch_id": batch_id, "query_id": query_id, "run_id": run_id, "rows_may_differ": rows_may_differ}
         options["change"] = change
         if read_at is not None:
-            options["read_at"] = [ReadPoint.from_json(each) for each in listed(read_at, "read_at")]
+            options["read_at"] = [ReadPoint.from_json(text) for text in listed(read_at, "read_at")]
             for point in options["read_at"]:  # a refusal reveals keys and sequence values
                 call.topic("read", point.topic_id)
                 if isinstance(point, OverwritePoint):  # even without files, it decides what a revert undoes
                     call.topic("commit", point.topic_id)
         try:
-            result = staging.commit(call.store, call.caller, files, call.state.staged, writer_id=writer_id, **options)
+            reply = staging.commit(call.store, call.caller, files, call.state.staged, writer_id=writer_id, **options)
         except JjqError:
-            if (result := _earlier_commit(call, files)) is None:  # the first attempt may have finished meanwhile
+            if (reply := _earlier_commit(call, files)) is None:  # the first attempt may have finished meanwhile
                 raise
-    positions = [[name, [[p, *span] for p, span in each.items()]] for name, each in result["positions"].items()]
-    return result | {"positions": positions}
+    positions = [[name, [[p, *bounds] for p, bounds in ranges.items()]] for name, ranges in reply["positions"].items()]
+    return reply | {"positions": positions}
 
 
 def _earlier_commit(call: Call, files: list[StagedFile]) -> dict[str, Any] | None:
@@ -146,21 +146,21 @@ def fill_draft(call: Call, topic_id: Any, source_id: Any, parts: Any, origins: A
     """Commit to a draft. Each part is a staged file, or `partition, start, end, lineage` in a topic of its name."""
     draft = call.topic("commit", topic_id)
     source = call.topic("read", source_id)
-    given = listed(parts, "parts")
+    contents = listed(parts, "parts")
     if origins is not None and not (isinstance(origins, dict) and all(type(end) is int for end in origins.values())):
         raise InvalidArgument("origins must map the IDs of staged files to offsets")
-    files = staged_files(call, [part for part in given if isinstance(part, str)])
+    files = staged_files(call, [content for content in contents if isinstance(content, str)])
     staging.check_for_draft(call.store, files, call.state.staged)
 
-    def piece(part: Any) -> Slice:
-        numbers = [check_int(number, "an offset") for number in listed(part, "parts")]
+    def parse_slice(fields: Any) -> Slice:
+        numbers = [check_int(number, "an offset") for number in listed(fields, "parts")]
         if len(numbers) != 4:
             raise InvalidArgument("a part must be a staged file, or a list of partition, start, end, lineage")
         return Slice(source.id, source.name, source.check_partition(numbers[0]), numbers[1], numbers[2], numbers[3], 0)
 
-    remaining = iter(files)
-    ordered = [next(remaining) if isinstance(part, str) else piece(part) for part in given]
-    internals(call.store).fill_draft(draft.id, source.id, ordered, origins)
+    next_files = iter(files)
+    inputs = [next(next_files) if isinstance(content, str) else parse_slice(content) for content in contents]
+    internals(call.store).fill_draft(draft.id, source.id, inputs, origins)
 
 
 @action
@@ -170,13 +170,13 @@ def discard(call: Call, staged: Sequence[str]) -> None:
 
 def staged_files(call: Call, staged: Sequence[str]) -> list[StagedFile]:
     """Parse and authorize a client's staged files."""
-    files = [StagedFile.from_json(each) for each in listed(staged, "staged")]
-    for each in files:
+    files = [StagedFile.from_json(text) for text in listed(staged, "staged")]
+    for file in files:
         try:
-            topic = call.topic("commit", each.topic_id)
+            topic = call.topic("commit", file.topic_id)
         except TopicDeleted:  # it may have been corrected and then erased
-            if (current := successor_of(call.store, each)) is None:
+            if (successor := successor_of(call.store, file)) is None:
                 raise
-            topic = call.topic("commit", current.id)
-        staging.check_target(topic, each)
+            topic = call.topic("commit", successor.id)
+        staging.check_target(topic, file)
     return files

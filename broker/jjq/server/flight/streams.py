@@ -53,23 +53,23 @@ def plan_read(call: Call, descriptor: flight.FlightDescriptor) -> tuple[pa.Schem
     args = {"topic": _topic_name(descriptor)} if descriptor.path else wire.decode(descriptor.command or b"")
     if not isinstance(args, Mapping):
         raise InvalidArgument("a command must be an object with a topic and read options")
-    given = dict(args)
-    name = given.pop("topic", None)
-    topic_id = given.pop("topic_id", None)
+    options = dict(args)
+    name = options.pop("topic", None)
+    topic_id = options.pop("topic_id", None)
     topic = call.named("read", name) if topic_id is None else call.topic("read", topic_id)
-    sharded = flag(given.pop("sharded", False), "sharded")
-    unknown = [each for each in given if each not in _READ]
-    if unknown:
-        raise InvalidArgument(f"unknown read option {unknown[0]!r}; expected {', '.join(_READ)}")
-    for what in ("columns", "metadata"):
-        if given.get(what) is not None:
-            texts(given[what], what)
-    if given.get("partitions") is not None:
-        listed(given["partitions"], "partitions")
+    sharded = flag(options.pop("sharded", False), "sharded")
+    unknown_options = [option for option in options if option not in _READ]
+    if unknown_options:
+        raise InvalidArgument(f"unknown read option {unknown_options[0]!r}; expected {', '.join(_READ)}")
+    for option in ("columns", "metadata"):
+        if options.get(option) is not None:
+            texts(options[option], option)
+    if options.get("partitions") is not None:
+        listed(options["partitions"], "partitions")
     topic.refresh()  # the ticket fixes the schema
-    user, added, slices = topic.plan_read(**given)
-    ticket = Ticket(topic.id, wire.ranges_of(slices), user, added, BATCH_BYTES)
-    return output_schema(user, added), ticket, sharded
+    user_schema, metadata, slices = topic.plan_read(**options)
+    ticket = Ticket(topic.id, wire.ranges_of(slices), user_schema, metadata, BATCH_BYTES)
+    return output_schema(user_schema, metadata), ticket, sharded
 
 
 def read(call: Call, ticket: Ticket) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
@@ -82,8 +82,8 @@ def read(call: Call, ticket: Ticket) -> tuple[pa.Schema, Iterator[pa.RecordBatch
     name = visible_name(topic.name)
     slices = [Slice(topic.id, name, r.partition, r.start, r.end, r.lineage, 0) for r in ticket.ranges]
     target = min(max(ticket.target_bytes, 1), MAX_TARGET)
-    found = call.store.read_slices(slices, metadata=metadata, schema=ticket.schema, target_bytes=target)
-    return output_schema(ticket.schema, metadata), streamed(call, topic, found)
+    batches = call.store.read_slices(slices, metadata=metadata, schema=ticket.schema, target_bytes=target)
+    return output_schema(ticket.schema, metadata), streamed(call, topic, batches)
 
 
 def streamed(call: Call, topic: Topic, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -99,15 +99,15 @@ def _refuse_if_stopping(call: Call) -> None:
         raise flight.FlightUnavailableError("the broker is stopping")
 
 
-def check_columns(topic: Topic, wanted: pa.Schema) -> None:
+def check_columns(topic: Topic, schema: pa.Schema) -> None:
     """Require distinct columns of the topic. Others would be filled with nulls, without a memory bound."""
-    own = {field.name: field.type for field in (RAW if topic.schema is None else topic.schema)}
-    invalid = next(
-        (field for field in wanted if field.name not in own or not holds(own.pop(field.name), field.type)), None
+    types = {field.name: field.type for field in (RAW if topic.schema is None else topic.schema)}
+    bad_field = next(
+        (field for field in schema if field.name not in types or not holds(types.pop(field.name), field.type)), None
     )
-    if invalid is not None:
+    if bad_field is not None:
         raise SchemaMismatch(
-            f"ticket column {short_repr(invalid.name)} of type {short_repr(str(invalid.type))} does not match topic "
+            f"ticket column {short_repr(bad_field.name)} of type {short_repr(str(bad_field.type))} does not match topic "
             f"{topic.name!r}; "
             "get a ticket with GetFlightInfo"
         )
@@ -130,14 +130,14 @@ class Upload(NamedTuple):
             except StopIteration:
                 return
             batch = chunk.data
-            about = chunk.app_metadata
-            size = 0 if about is None else about.size
+            metadata = chunk.app_metadata
+            size = 0 if metadata is None else metadata.size
             check_limit("a message", size, settings.max_request_bytes, "max_request_bytes")
             if batch is not None:
                 size += check_batch(batch, settings.max_record_bytes, settings.max_request_bytes)
             self.memory.grow(size)
             self.memory.admit()
-            yield batch, about
+            yield batch, metadata
             if self.memory.size:
                 self.memory.settle()
 
@@ -155,26 +155,26 @@ def put(call: Call, descriptor: flight.FlightDescriptor, upload: Upload) -> None
         _push(call, call.named("push", _topic_name(descriptor)), upload)
         return
     command = wire.decode(descriptor.command or b"")
-    given = command if isinstance(command, Mapping) else {}
-    if "append" in given and given.keys() <= {"append", "session", "producer", "name"}:
-        call.topic("push", given["append"])
-        _AppendStream(call, given).take(upload)
-    elif given.keys() == {"rows", "session", "producer"}:
+    fields = command if isinstance(command, Mapping) else {}
+    if "append" in fields and fields.keys() <= {"append", "session", "producer", "name"}:
+        call.topic("push", fields["append"])
+        _AppendStream(call, fields).take(upload)
+    elif fields.keys() == {"rows", "session", "producer"}:
         call.caller.may_somewhere("write")
         with call.state.shared_core.joined():
-            _RowStream(call, given).take(upload)
-    elif given.keys() == {"stage"} and isinstance(given["stage"], Mapping):
-        _stage(call, given["stage"], upload)
-    elif given.keys() == {"object"} and isinstance(given["object"], Mapping):
-        messages = (about for _, about in upload.chunks() if about is not None)
-        upload.tell(wire.encode(objects.push(call, given["object"], messages)))
+            _RowStream(call, fields).take(upload)
+    elif fields.keys() == {"stage"} and isinstance(fields["stage"], Mapping):
+        _stage(call, fields["stage"], upload)
+    elif fields.keys() == {"object"} and isinstance(fields["object"], Mapping):
+        messages = (metadata for _, metadata in upload.chunks() if metadata is not None)
+        upload.tell(wire.encode(objects.push(call, fields["object"], messages)))
     else:
         raise InvalidArgument("the command must be `append`, `rows`, `stage` or `object`, with its arguments")
 
 
 def _push(call: Call, topic: Topic, upload: Upload) -> None:
     """Serve a generic Flight client: push each batch and reply with its offsets."""
-    written: list[PositionRange] = []
+    written_ranges: list[PositionRange] = []
     try:
         for batch, _ in upload.chunks():
             if batch is None:
@@ -182,12 +182,12 @@ def _push(call: Call, topic: Topic, upload: Upload) -> None:
             _refuse_if_stopping(call)
             call.caller.may_push(topic.name, batch.num_rows, buffer_bytes(batch))
             check_rows(topic, batch)
-            done = topic.push_table(batch)
-            outcomes.extend(written, done.ranges)
-            ranges = [[each.partition, each.start, each.end, each.timestamp] for each in done.ranges]
+            positions = topic.push_table(batch)
+            outcomes.extend(written_ranges, positions.ranges)
+            ranges = [[extent.partition, extent.start, extent.end, extent.timestamp] for extent in positions.ranges]
             upload.tell(wire.encode({"ranges": ranges}))
     except JjqError as error:
-        raise outcomes.partial(error, written)  # noqa: B904 - it sets the cause
+        raise outcomes.partial(error, written_ranges)  # noqa: B904 - it sets the cause
 
 
 class _AppendStream:
@@ -206,13 +206,13 @@ class _AppendStream:
             raise InvalidArgument("producer must be six random non-zero bytes")
 
     def take(self, upload: Upload) -> None:
-        for batch, about in upload.chunks():
+        for batch, metadata in upload.chunks():
             _refuse_if_stopping(self._call)
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             code = "internal"
             self._call.state.requests.begin("append")
             try:
-                answer = self._answer(batch, b"" if about is None else about.to_pybytes())
+                answer = self._answer(batch, b"" if metadata is None else metadata.to_pybytes())
                 code = "ok"
             except MorePartitions:
                 failure = {"code": wire.MORE_PARTITIONS, "message": "the topic has gained partitions"}
@@ -224,23 +224,23 @@ class _AppendStream:
                     raise
                 answer = wire.encode({"error": report(error, self._call.state)})
             finally:
-                self._call.state.requests.end("append", code, time.perf_counter() - began)
+                self._call.state.requests.end("append", code, time.perf_counter() - started_at)
             upload.tell(answer)
 
-    def _answer(self, batch: pa.RecordBatch | None, about: bytes) -> bytes:
-        one = wire.OneValue.unpack(about) if batch is None else None
-        if one is not None:
-            return wire.pack_answer(*self._append_value(one))
-        given = wire.decode(about) if about else None
-        if batch is None or not isinstance(given, Mapping):
+    def _answer(self, batch: pa.RecordBatch | None, metadata: bytes) -> bytes:
+        single_value = wire.OneValue.unpack(metadata) if batch is None else None
+        if single_value is not None:
+            return wire.pack_answer(*self._append_value(single_value))
+        fields = wire.decode(metadata) if metadata else None
+        if batch is None or not isinstance(fields, Mapping):
             raise InvalidArgument("each batch needs metadata with partition, among and stamps")
-        if "parts" in given:
-            return wire.encode(self._append(batch, given))
-        start, timestamp = self._append(batch, given)
+        if "parts" in fields:
+            return wire.encode(self._append(batch, fields))
+        start, timestamp = self._append(batch, fields)
         return wire.encode({"start": start, "timestamp": timestamp})
 
-    def _append_value(self, one: wire.OneValue) -> tuple[int, int]:
-        partition, partition_count, number, done, value, key = one
+    def _append_value(self, single_value: wire.OneValue) -> tuple[int, int]:
+        partition, partition_count, number, done, value, key = single_value
         if self._session is None or self._producer is None:
             raise InvalidArgument("a single value needs a session and a producer")
         call = self._call
@@ -252,28 +252,28 @@ class _AppendStream:
             return append_value(topic, partition, partition_count, value, key, limit, push_id)
 
         with call.state.sessions.get(self._session, call.caller.name) as session:
-            found: tuple[int, int] = session.once(number, done, act)
-        return found
+            receipt: tuple[int, int] = session.once(number, done, act)
+        return receipt
 
-    def _append(self, batch: pa.RecordBatch, about: Mapping[str, Any]) -> Any:
+    def _append(self, batch: pa.RecordBatch, fields: Mapping[str, Any]) -> Any:
         """Returns the first offset and timestamp, or the reply if the batch has parts."""
         call = self._call
-        parts = _parts(about["parts"]) if "parts" in about else []
-        partition = check_int(about.get("partition", 0 if parts else None), "partition")
-        partition_count = check_int(about.get("among", 0), "among")
+        parts = _parts(fields["parts"]) if "parts" in fields else []
+        partition = check_int(fields.get("partition", 0 if parts else None), "partition")
+        partition_count = check_int(fields.get("among", 0), "among")
         topic = call.state.topic_by_id(self._topic_id, self._name)
         limit = call.state.settings.max_record_bytes
-        stamps = _stamps(about.get("stamps"), batch.num_rows)
-        number = None if about.get("id") is None else check_int(about["id"], "id")
+        stamps = _check_timestamps(fields.get("stamps"), batch.num_rows)
+        number = None if fields.get("id") is None else check_int(fields["id"], "id")
         push_id = None if number is None or self._producer is None else (self._producer, number)
 
-        def act(written: Mapping[int, tuple[int, int]] = {}) -> Any:
+        def act(receipts: Mapping[int, tuple[int, int]] = {}) -> Any:
             # Checked here so that the retry of a completed append is never refused.
             call.pushed_to(self._topic_id, batch.num_rows, buffer_bytes(batch), self._name)
             check_rows(topic, batch)
             if parts:
-                done = append_parts(topic, parts, partition_count, batch, stamps, limit, push_id, written)
-                return self._parts_reply(*done, may_be_partial="since" in about or "partial" in about)
+                outcome = append_parts(topic, parts, partition_count, batch, stamps, limit, push_id, receipts)
+                return self._parts_reply(*outcome, may_be_partial="since" in fields or "partial" in fields)
             return append(topic, partition, partition_count, batch, stamps, limit, push_id)
 
         def act_unless_done() -> Any:
@@ -285,82 +285,82 @@ class _AppendStream:
                     # The append finds its own receipt. An error says nothing about the attempt on the other broker.
                     with contextlib.suppress(TopicDeleted):  # a replaced topic takes no more, so a search decides
                         return act()
-                partitions = [each for each, _ in parts] or [partition]
+                partitions = [target for target, _ in parts] or [partition]
                 starts = (
                     [0] * len(partitions)
                     if call.state.cluster is not None
-                    else _search_starts(about.get("since") if parts else [about.get("since")], len(partitions))
+                    else _search_starts(fields.get("since") if parts else [fields.get("since")], len(partitions))
                 )
-                found = {
-                    each: result
-                    for each, since in zip(partitions, starts, strict=True)
-                    if (result := find_resent(topic, each, *push_id, since))
+                receipts = {
+                    target: receipt
+                    for target, since in zip(partitions, starts, strict=True)
+                    if (receipt := find_resent(topic, target, *push_id, since))
                 }
             except InconclusiveSearch:
                 refuse_unknown()
             except JjqError as error:
                 raise outcomes.unknown(error) from None
-            if len(found) < len(partitions):
+            if len(receipts) < len(partitions):
                 try:
-                    return act(found)
+                    return act(receipts)
                 except TopicDeleted as error:
-                    if not found:
+                    if not receipts:
                         raise
                     # The client sends only the other parts to a successor.
-                    written = [found.get(each, (-1, 0)) for each in partitions]
-                    return {"parts": written, "failure": report(error, call.state), "failed": []}
-            return {"parts": list(found.values())} if parts else found[partition]
+                    positions = [receipts.get(target, (-1, 0)) for target in partitions]
+                    return {"parts": positions, "failure": report(error, call.state), "failed": []}
+            return {"parts": list(receipts.values())} if parts else receipts[partition]
 
         if number is None or self._session is None:
             return act()
         with call.state.sessions.get(self._session, call.caller.name) as session:
-            return call.state.sessions.once(session, about, act, act_unless_done)
+            return call.state.sessions.once(session, fields, act, act_unless_done)
 
     def _parts_reply(
         self, requests: Sequence[tuple[int, Append]], error: JjqError | None, *, may_be_partial: bool
     ) -> dict[str, Any]:
-        reply: dict[str, Any] = {"parts": [(each.offset, each.timestamp) for _, each in requests]}
+        reply: dict[str, Any] = {"parts": [(request.offset, request.timestamp) for _, request in requests]}
         if error is None:
             return reply
         if not may_be_partial:
             raise outcomes.unknown(error) from error
-        failed = [partition for partition, each in requests if each.error is not None]
-        return reply | {"failure": report(error, self._call.state), "failed": failed}
+        failed_partitions = [partition for partition, request in requests if request.error is not None]
+        return reply | {"failure": report(error, self._call.state), "failed": failed_partitions}
 
 
 class _RowStream(_AppendStream):
     """An append stream for all topics, whose messages have rows as their metadata."""
 
-    def _answer(self, batch: pa.RecordBatch | None, about: bytes) -> bytes:
+    def _answer(self, batch: pa.RecordBatch | None, metadata: bytes) -> bytes:
         if self._session is None or self._producer is None:
             raise InvalidArgument("rows need a session and a producer")
-        if batch is not None or len(about) > wire.MAX_ROWS_BYTES:
+        if batch is not None or len(metadata) > wire.MAX_ROWS_BYTES:
             raise InvalidArgument(f"a message of rows must be at most {wire.MAX_ROWS_BYTES:,} bytes of metadata")
-        return wire.encode(append_rows(self._call, self._session, self._producer, wire.decode(about)))
+        return wire.encode(append_rows(self._call, self._session, self._producer, wire.decode(metadata)))
 
 
-def _is_producer(given: object) -> bool:
-    return isinstance(given, bytes) and len(given) == 6 and b"\0" not in given
+def _is_producer(producer: object) -> bool:
+    return isinstance(producer, bytes) and len(producer) == 6 and b"\0" not in producer
 
 
-def _search_starts(given: object, count: int) -> list[int]:
-    if not isinstance(given, list) or len(given) != count:
+def _search_starts(offsets: object, count: int) -> list[int]:
+    if not isinstance(offsets, list) or len(offsets) != count:
         raise InvalidArgument("since must have one offset for each part")
-    return [check_int(each, "since") for each in given]
+    return [check_int(offset, "since") for offset in offsets]
 
 
-def _parts(given: object) -> list[tuple[int, int]]:
-    if not (isinstance(given, list) and given and all(isinstance(each, list) and len(each) == 2 for each in given)):
+def _parts(pairs: object) -> list[tuple[int, int]]:
+    if not (isinstance(pairs, list) and pairs and all(isinstance(pair, list) and len(pair) == 2 for pair in pairs)):
         raise InvalidArgument("parts must be a list of [partition, rows]")
-    return [(check_int(partition, "partition"), check_int(rows, "rows", 1)) for partition, rows in given]
+    return [(check_int(partition, "partition"), check_int(rows, "rows", 1)) for partition, rows in pairs]
 
 
-def _stamps(given: object, rows: int) -> Sequence[int] | None:
-    if given is None:
+def _check_timestamps(timestamps: object, rows: int) -> Sequence[int] | None:
+    if timestamps is None:
         return None
-    if not isinstance(given, list) or len(given) != rows:
+    if not isinstance(timestamps, list) or len(timestamps) != rows:
         raise InvalidArgument(f"stamps must be {rows} timestamps in microseconds, one per row")
-    return given
+    return timestamps
 
 
 def _stage(call: Call, args: Mapping[str, Any], upload: Upload) -> None:
@@ -368,7 +368,7 @@ def _stage(call: Call, args: Mapping[str, Any], upload: Upload) -> None:
     topic = call.topic("commit", args.get("topic_id"))
     call.session = call.state.sessions.get(str(args.get("session")), call.caller.name)
     number = check_int(args.get("number"), "number")
-    expected = check_int(args.get("rows"), "rows")
+    expected_rows = check_int(args.get("rows"), "rows")
     with call.session:
         inline_bytes = check_int(args.get("inline_bytes", 0), "inline_bytes")
         handle = stage_of(call, check_int(args.get("handle"), "handle"), args.get("owner"), inline_bytes)
@@ -399,8 +399,8 @@ def _stage(call: Call, args: Mapping[str, Any], upload: Upload) -> None:
         for index, batch in enumerate(batches):
             handle.once(number, index, functools.partial(write, batch))
             rows += batch.num_rows
-        if rows != expected:
+        if rows != expected_rows:
             # A lost connection looks like the end of the stream.
-            raise flight.FlightUnavailableError(f"received {rows:,} of {counted(expected, 'row')}")
+            raise flight.FlightUnavailableError(f"received {rows:,} of {counted(expected_rows, 'row')}")
         handle.taken.add(number)
     upload.tell(wire.encode({"rows": rows}))

@@ -47,33 +47,33 @@ def create_subscriber(
     call: Call, topic: Any, name: Any = None, start: Any = "earliest", on_data_loss: Any = None, exist_ok: bool = False
 ) -> dict[str, Any]:
     call.caller.authorize("subscriber.create", topic)
-    created = call.store.create_subscriber(topic, name, start=start, on_data_loss=on_data_loss, exist_ok=exist_ok)
-    return dataclasses.asdict(created.row)
+    subscriber = call.store.create_subscriber(topic, name, start=start, on_data_loss=on_data_loss, exist_ok=exist_ok)
+    return dataclasses.asdict(subscriber.row)
 
 
 @action
 def subscriber(call: Call, name: Any) -> dict[str, Any]:
-    return dataclasses.asdict(_found(call, "subscriber.use", name).row)
+    return dataclasses.asdict(_open_authorized(call, "subscriber.use", name).row)
 
 
-def _found(call: Call, operation: str, name: Any) -> Subscriber:
-    found = call.store.subscriber(name)
-    call.caller.authorize(operation, found.topic.name, named=False)
-    return found
+def _open_authorized(call: Call, operation: str, name: Any) -> Subscriber:
+    subscriber = call.store.subscriber(name)
+    call.caller.authorize(operation, subscriber.topic.name, named=False)
+    return subscriber
 
 
 @action
 def subscribers(call: Call, topic: Any = None) -> list[dict[str, Any]]:
     return [
-        dataclasses.asdict(each.row)
-        for each in call.store.subscribers(topic)
-        if call.can("subscriber.list", each.topic.name)
+        dataclasses.asdict(subscriber.row)
+        for subscriber in call.store.subscribers(topic)
+        if call.can("subscriber.list", subscriber.topic.name)
     ]
 
 
 @action
 def delete_subscriber(call: Call, name: Any) -> None:
-    _found(call, "subscriber.delete", name)
+    _open_authorized(call, "subscriber.delete", name)
     call.store.delete_subscriber(name)
 
 
@@ -83,67 +83,67 @@ def _subscriber(call: Call, handle: int, subscriber: Any, places: Sequence[Any] 
 
     def create() -> EngineSubscriber:
         try:
-            found = call.store.subscriber(name)
+            consumer = call.store.subscriber(name)
         except (SubscriberNotFound, TopicNotFound):
             call.store.topic_by_id(topic_id)  # raises TopicDeleted if that is the cause
             raise
-        if found.id != subscriber_id:
+        if consumer.id != subscriber_id:
             raise SubscriberNotFound(f"subscriber {name!r} was deleted")
-        assert isinstance(found, EngineSubscriber)
-        found.shares_records = True
+        assert isinstance(consumer, EngineSubscriber)
+        consumer.shares_records = True
         if places:
-            found.poll_from(_places(places), _seeks())
-        return found
+            consumer.poll_from(_parse_positions(places), _seeks())
+        return consumer
 
     try:
-        found = call.own_session().handle(handle, EngineSubscriber, create)
+        consumer = call.own_session().handle(handle, EngineSubscriber, create)
     except (SubscriberNotFound, TopicNotFound):
         raise SubscriberNotFound(f"subscriber {short_repr(name)} was deleted") from None
-    call.caller.authorize("subscriber.use", found.topic.name, named=False)
+    call.caller.authorize("subscriber.use", consumer.topic.name, named=False)
     if envelope.get({}).get("is_ahead"):
-        found.skip_delivered(_places(places), _seeks())
-    return found
+        consumer.skip_delivered(_parse_positions(places), _seeks())
+    return consumer
 
 
 def _seeks() -> int | None:
     """The count of seeks that the client got with its positions; see `EngineSubscriber.seeks`."""
-    given = envelope.get({}).get("seeks")
-    return None if given is None else check_int(given, "seeks")
+    seeks = envelope.get({}).get("seeks")
+    return None if seeks is None else check_int(seeks, "seeks")
 
 
-def typed_fields(given: object, what: str, *kinds: type) -> Sequence[Any]:
+def typed_fields(fields: object, name: str, *kinds: type) -> Sequence[Any]:
     """Check the field types of a handle description."""
-    if isinstance(given, list) and len(given) == len(kinds) and all(map(isinstance, given, kinds)):
-        return given
+    if isinstance(fields, list) and len(fields) == len(kinds) and all(map(isinstance, fields, kinds)):
+        return fields
     raise InvalidArgument(
-        f"{what} must be a list of {', '.join(each.__name__ for each in kinds)}, not {short_repr(given)}"
+        f"{name} must be a list of {', '.join(kind.__name__ for kind in kinds)}, not {short_repr(fields)}"
     )
 
 
-def _places(given: Sequence[Any]) -> dict[int, tuple[int, int]]:
+def _parse_positions(triples: Sequence[Any]) -> dict[int, tuple[int, int]]:
     try:
-        return {int(partition): (int(offset), int(lineage)) for partition, offset, lineage in given}
+        return {int(partition): (int(offset), int(lineage)) for partition, offset, lineage in triples}
     except (TypeError, ValueError) as error:
         raise InvalidArgument(
-            f"places must be a list of [partition, offset, lineage], not {short_repr(given)}"
+            f"places must be a list of [partition, offset, lineage], not {short_repr(triples)}"
         ) from error
 
 
 @action
 def pop(call: Call, handle: int, subscriber: Any, timeout: Any = 0, places: Sequence[Any] = ()) -> Any:
     with waiting(call, timeout) as seconds:
-        return _single(_subscriber(call, handle, subscriber, places), lambda each: each.pop(seconds))
+        return _take_one(_subscriber(call, handle, subscriber, places), lambda consumer: consumer.pop(seconds))
 
 
 @action
 def peek(call: Call, handle: int, subscriber: Any, timeout: Any = 0, places: Sequence[Any] = ()) -> Any:
     with waiting(call, timeout) as seconds:
-        return _single(_subscriber(call, handle, subscriber, places), lambda each: each.peek(seconds))
+        return _take_one(_subscriber(call, handle, subscriber, places), lambda consumer: consumer.peek(seconds))
 
 
-def _single(found: Subscriber, take: Any) -> dict[str, Any]:
-    record: Record | None = take(found)
-    return {"records": wire.pack_records([] if record is None else [record]), "skipped": found.skipped}
+def _take_one(consumer: Subscriber, take: Any) -> dict[str, Any]:
+    record: Record | None = take(consumer)
+    return {"records": wire.pack_records([] if record is None else [record]), "skipped": consumer.skipped}
 
 
 @action
@@ -158,22 +158,27 @@ def poll(
 ) -> bytes:
     """Return records and the next `[partition, offset, lineage]` of each partition."""
     with waiting(call, timeout) as seconds:
-        found = _subscriber(call, handle, subscriber, places)
+        consumer = _subscriber(call, handle, subscriber, places)
         if call.state.cluster is not None:
             # Another thread may have created this handle while a reply from the previous broker was on its way.
-            given = _places(places)
-            polled = found.polled()
-            if any(place > polled.get(partition, ()) for partition, place in given.items()):
-                found.poll_from(given, _seeks())
+            client_positions = _parse_positions(places)
+            polled_positions = consumer.polled()
+            if any(position > polled_positions.get(partition, ()) for partition, position in client_positions.items()):
+                consumer.poll_from(client_positions, _seeks())
         limit = min(check_int(max_records, "max_records", 1), MAX_RECORDS)
-        records = found.poll(limit, seconds, max_bytes=response_bytes(max_bytes))
-    skipped = found.skipped
-    after = tuple((partition, *place) for partition, place in found.polled().items())
+        records = consumer.poll(limit, seconds, max_bytes=response_bytes(max_bytes))
+    skipped = consumer.skipped
+    positions = tuple((partition, *position) for partition, position in consumer.polled().items())
     replies = records.encoded if isinstance(records, LiveRecords) else {}
     may_be_live = seconds and "is_ahead" in envelope.get({}) and (len(records) < limit or limit == 1)
-    epoch = found.begin_live() if may_be_live else None
-    if (encoded := replies.get(key := (skipped, after, found.seeks, epoch))) is None:
-        reply = {"records": wire.pack_records(records), "skipped": skipped, "places": after, "seeks": found.seeks}
+    epoch = consumer.begin_live() if may_be_live else None
+    if (encoded := replies.get(key := (skipped, positions, consumer.seeks, epoch))) is None:
+        reply = {
+            "records": wire.pack_records(records),
+            "skipped": skipped,
+            "places": positions,
+            "seeks": consumer.seeks,
+        }
         replies.clear()  # subscribers that wait together have the same positions
         encoded = replies[key] = wire.Encoded(wire.encode(reply if epoch is None else reply | {"live": epoch}))
     return encoded
@@ -183,13 +188,13 @@ def deliver_live(call: Call, request: bytes) -> bytes:
     """Answer a subscriber's credit. An error ends live delivery, and the ordinary poll that follows reports it."""
     if len(request) > SMALL_BYTES or call.state.stopping:
         return wire.NOT_LIVE
-    session_id, handle, credit = _credit(request)
+    session_id, handle, credit = _parse_credit(request)
     try:
-        found = call.state.sessions.get(session_id, call.caller.name).find(handle)
+        consumer = call.state.sessions.get(session_id, call.caller.name).find(handle)
         with call.state.guard.subscription(call.caller):
-            if not isinstance(found, EngineSubscriber) or (batches := found.poll_live(credit)) is None:
+            if not isinstance(consumer, EngineSubscriber) or (batches := consumer.poll_live(credit)) is None:
                 return wire.NOT_LIVE
-        call.caller.authorize("subscriber.use", found.topic.name)  # after the wait, during which tokens can change
+        call.caller.authorize("subscriber.use", consumer.topic.name)  # after the wait, during which tokens can change
     except JjqError:
         return wire.NOT_LIVE
     encoded = (
@@ -198,12 +203,12 @@ def deliver_live(call: Call, request: bytes) -> bytes:
     return b"".join([wire.RESULT, *encoded])
 
 
-def _credit(request: bytes) -> tuple[str, int, Credit]:
+def _parse_credit(request: bytes) -> tuple[str, int, Credit]:
     try:
-        session, handle, epoch, most, most_bytes, seconds, given = wire.decode(request)
-        places = [(index(offset), index(lineage)) for offset, lineage in given]
-        limits = min(MAX_RECORDS, most), min(RESPONSE_BYTES, most_bytes), max(0.0, min(_LONGEST_CREDIT_S, seconds))
-        return str(session), index(handle), Credit(epoch, *limits, places)
+        session, handle, epoch, max_rows, max_bytes, seconds, pairs = wire.decode(request)
+        positions = [(index(offset), index(lineage)) for offset, lineage in pairs]
+        limits = min(MAX_RECORDS, max_rows), min(RESPONSE_BYTES, max_bytes), max(0.0, min(_LONGEST_CREDIT_S, seconds))
+        return str(session), index(handle), Credit(epoch, *limits, positions)
     except (TypeError, ValueError) as error:
         raise InvalidArgument(
             "a credit must be [session, handle, live, max_records, max_bytes, timeout, [[offset, lineage], ...]]"
@@ -213,19 +218,21 @@ def _credit(request: bytes) -> tuple[str, int, Credit]:
 @action
 def commit_polled(call: Call, handle: int, subscriber: Any, taken: Sequence[Any], places: Sequence[Any] = ()) -> None:
     """Advance the cursor past the records that the client has consumed."""
-    found = _subscriber(call, handle, subscriber, places)
-    found.hold_lock()  # a handle that was restored after a restart or a session's expiry has none
-    found.commit_to(_places(taken))
+    consumer = _subscriber(call, handle, subscriber, places)
+    consumer.hold_lock()  # a handle that was restored after a restart or a session's expiry has none
+    consumer.commit_to(_parse_positions(taken))
 
 
 @action
 def seek(call: Call, handle: int, subscriber: Any, start: Any, places: Sequence[Any] = ()) -> list[Any]:
     """Move the cursor and return the new `[partition, offset, lineage]` positions."""
-    found = _subscriber(call, handle, subscriber, places)
-    found.seek(start)
-    cursors = found.cursors()
+    consumer = _subscriber(call, handle, subscriber, places)
+    consumer.seek(start)
+    cursors = consumer.cursors()
     return [
-        [partition, *place] for partition, place in cursors.items() if not isinstance(start, dict) or partition in start
+        [partition, *position]
+        for partition, position in cursors.items()
+        if not isinstance(start, dict) or partition in start
     ]
 
 
@@ -282,24 +289,24 @@ def follow(
     topic = call.topic("read", topic_id)
 
     def create() -> FollowHandle:
-        own = call.store.topic_by_id(topic.id)  # a feed needs its own handle
-        return FollowHandle(call, own, _places(places), columns, flag(new_partitions, "new_partitions"))
+        own_topic = call.store.topic_by_id(topic.id)  # a feed needs its own handle
+        return FollowHandle(call, own_topic, _parse_positions(places), columns, flag(new_partitions, "new_partitions"))
 
     with waiting(call, timeout) as seconds:
-        found = call.own_session().handle(handle, FollowHandle, create)
-        call.caller.authorize("read", found.topic.name)  # the handle's topic may differ from the request's
-        records = wait_for_records(found.take, seconds, found.listener) or []
+        follower = call.own_session().handle(handle, FollowHandle, create)
+        call.caller.authorize("read", follower.topic.name)  # the handle's topic may differ from the request's
+        records = wait_for_records(follower.take, seconds, follower.listener) or []
     return {
         "records": wire.pack_records(records),
-        "places": [[partition, *place] for partition, place in found.feed.places().items()],
+        "places": [[partition, *position] for partition, position in follower.feed.places().items()],
     }
 
 
 @action
 def publish(call: Call, name: Any, data: Any) -> int:
     call.caller.authorize("push", name)
-    sent = data.encode(errors="replace") if isinstance(data, str) else data
-    size = len(sent if isinstance(sent, bytes) else wire.encode(sent))
+    payload = data.encode(errors="replace") if isinstance(data, str) else data
+    size = len(payload if isinstance(payload, bytes) else wire.encode(payload))
     check_limit("the message", size, call.state.settings.max_record_bytes, "max_record_bytes")
     call.caller.spend(1, size)
     return call.store.publish(name, data)
@@ -307,23 +314,23 @@ def publish(call: Call, name: Any, data: Any) -> int:
 
 def _subscription(call: Call, handle: int, interest: Any) -> PubSub:
     """Return a subscription, restoring `interest` if it is new. The client generates its own confirmations."""
-    given = typed_fields(interest, "interest", list, list)
-    names = texts(given[0], "names")
-    patterns = texts(given[1], "patterns")
+    fields = typed_fields(interest, "interest", list, list)
+    names = texts(fields[0], "names")
+    patterns = texts(fields[1], "patterns")
 
     def create() -> PubSub:
         for name in names:
             call.caller.authorize("read", name)
-        created = call.store.pubsub(ignore_subscribe_messages=True)
+        subscription = call.store.pubsub(ignore_subscribe_messages=True)
         try:
             if names:
-                created.subscribe(*names)
+                subscription.subscribe(*names)
             if patterns:
-                created.psubscribe(*patterns)
+                subscription.psubscribe(*patterns)
         except BaseException:  # release the topics that it holds
-            created.close()
+            subscription.close()
             raise
-        return created
+        return subscription
 
     return call.own_session().handle(handle, PubSub, create)  # type: ignore[type-abstract]
 
@@ -331,26 +338,26 @@ def _subscription(call: Call, handle: int, interest: Any) -> PubSub:
 @action
 def change_subscription(call: Call, handle: int, interest: Any, kind: str, names: Sequence[str]) -> list[Any]:
     """Run `subscribe`, `psubscribe`, `unsubscribe` or `punsubscribe`. Return the ID, names and patterns."""
-    found = _subscription(call, handle, interest)
+    subscription = _subscription(call, handle, interest)
     names = texts(names, "names")
     if kind not in ("subscribe", "psubscribe", "unsubscribe", "punsubscribe"):
         raise InvalidArgument(f"unknown subscription change {short_repr(kind)}")
     if kind == "subscribe":
         for name in names:
             call.caller.authorize("read", name)
-    getattr(found, kind)(*names)
-    return [found.id, found.names, found.patterns]
+    getattr(subscription, kind)(*names)
+    return [subscription.id, subscription.names, subscription.patterns]
 
 
 @action
 def get_message(call: Call, handle: int, interest: Any, timeout: Any = 0) -> dict[str, Any]:
     """Return the next message from a topic that the caller may read."""
     with waiting(call, timeout) as seconds:
-        found = _subscription(call, handle, interest)
-        message = found.get_message(seconds)
+        subscription = _subscription(call, handle, interest)
+        message = subscription.get_message(seconds)
         while message is not None and not call.can("read", _text(message["channel"])):
-            message = found.get_message(0)
-    return {"message": None if message is None else _pack_message(message), "dropped": found.dropped}
+            message = subscription.get_message(0)
+    return {"message": None if message is None else _pack_message(message), "dropped": subscription.dropped}
 
 
 def _text(name: Any) -> str:

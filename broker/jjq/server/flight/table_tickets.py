@@ -67,8 +67,8 @@ def _record_keys(keys: Any, key_offsets: Any) -> pa.Array:
 @action
 def table_snapshots(call: Call, topic_id: Any) -> list[Any]:
     """List the current snapshots of a topic's table."""
-    sized = call.topic("read", topic_id).sized_snapshots()
-    return [asdict(snapshot) | {"key": None, "counted_bytes": size} for snapshot, size in sized]
+    snapshots = call.topic("read", topic_id).sized_snapshots()
+    return [asdict(snapshot) | {"key": None, "counted_bytes": size} for snapshot, size in snapshots]
 
 
 @action
@@ -111,11 +111,11 @@ def failovers(call: Call, topic_id: Any) -> Any:
 def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
     """Stream the rows of a `table` ticket, after an empty batch that confirms the plan."""
     topic = call.refreshed("read", ticket["table"])  # rows are compared in the newest types
-    user = wire.unpack_schema(ticket.get("user"))
-    if user is None:
+    user_schema = wire.unpack_schema(ticket.get("user"))
+    if user_schema is None:
         raise InvalidArgument("a table ticket needs the columns as `user`")
-    check_columns(topic, user)
-    parts = [_part(topic, part) for part in listed(ticket.get("parts"), "parts")]
+    check_columns(topic, user_schema)
+    parts = [_parse_part(topic, part) for part in listed(ticket.get("parts"), "parts")]
     topic.check_partitions([part.partition for part in parts])
     if any(part.end == NOW for part in parts):  # only a planned read may finish on a replaced topic
         check_named(topic.id, topic.name)
@@ -137,21 +137,21 @@ def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.
         if not (topic.key and is_range and where is None and all(part.before is None for part in parts)):
             raise InvalidArgument("`changes` needs a keyed topic, no filter, and parts with one span up to their end")
     rows = topic.read_table(
-        TableRead(parts, user, metadata, skip, unfiltered, target, deletes, where, records, changes)
+        TableRead(parts, user_schema, metadata, skip, unfiltered, target, deletes, where, records, changes)
     )
-    schema = feed_schema(user, metadata) if changes else output_schema(user, metadata)
+    schema = feed_schema(user_schema, metadata) if changes else output_schema(user_schema, metadata)
     confirmation = pa.RecordBatch.from_pylist([], schema)
     return schema, itertools.chain([confirmation], streamed(call, topic, rows))
 
 
-def _part(topic: Topic, given: Any) -> TablePart:
-    if not isinstance(given, list) or len(given) != len(TablePart._fields):
-        raise InvalidArgument(f"a part must be {', '.join(TablePart._fields)}, not {short_repr(given)}")
-    partition, start, end, lineage, spans, before, keys = given
+def _parse_part(topic: Topic, fields: Any) -> TablePart:
+    if not isinstance(fields, list) or len(fields) != len(TablePart._fields):
+        raise InvalidArgument(f"a part must be {', '.join(TablePart._fields)}, not {short_repr(fields)}")
+    partition, start, end, lineage, spans, before, keys = fields
     edges = [check_int(edge, "an offset") for span in listed(spans, "spans") for edge in listed(span, "a span")]
-    if len(spans) > MAX_RANGES or any(len(each) != 2 for each in spans) or edges != sorted(edges):
+    if len(spans) > MAX_RANGES or any(len(pair) != 2 for pair in spans) or edges != sorted(edges):
         raise InvalidArgument(f"spans must be at most {MAX_RANGES:,} ordered pairs of offsets")
-    if keys is not None and not all(isinstance(each, bytes) for each in listed(keys, "keys")):
+    if keys is not None and not all(isinstance(key, bytes) for key in listed(keys, "keys")):
         raise InvalidArgument(f"keys must be a list of byte strings, not {short_repr(keys)}")
     return TablePart(
         topic.check_partition(partition),

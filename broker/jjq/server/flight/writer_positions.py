@@ -39,8 +39,8 @@ def subscriber_owners(call: Call, subscribers: Any) -> list[Any]:
     ]
     owners = []
     for owner in writer_positions(call.store).owners(names):
-        readable = [topic for topic in owner.sources if call.can("read", topic.name)]
-        sources = [[topic.name, topic.id, list(topic.offsets.items())] for topic in readable]
+        readable_topics = [topic for topic in owner.sources if call.can("read", topic.name)]
+        sources = [[topic.name, topic.id, list(topic.offsets.items())] for topic in readable_topics]
         if sources:
             owners.append([owner.writer, owner.subscribers, sources])
     return owners

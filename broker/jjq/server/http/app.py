@@ -96,98 +96,100 @@ def all_operations() -> list[Operation]:
 class App:
     def __init__(self, state: HttpState) -> None:
         self._state = state
-        self._routes = [(compile_path(each.path)[0], each) for each in state.operations]
-        self._plain = {(each.method, each.path): each for each in state.operations if "{" not in each.path}
+        self._routes = [(compile_path(route.path)[0], route) for route in state.operations]
+        self._fixed_routes = {(route.method, route.path): route for route in state.operations if "{" not in route.path}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return
-        began = time.perf_counter()
-        answered: list[int] = []
+        started_at = time.perf_counter()
+        sent_statuses: list[int] = []
         cors = self._cors_headers(scope)
-        added = [*_HEADERS, *cors]
+        extra_headers = [*_HEADERS, *cors]
 
-        async def sending(message: Any) -> None:
+        async def send_response(message: Any) -> None:
             if message["type"] == "http.response.start":
-                answered.append(message["status"])
-                message["headers"] = [*message.get("headers", ()), *added]
+                sent_statuses.append(message["status"])
+                message["headers"] = [*message.get("headers", ()), *extra_headers]
             await send(message)
 
         if cors and scope["method"] == "OPTIONS":
-            await Response(status_code=204, headers=_PREFLIGHT)(scope, receive, sending)
+            await Response(status_code=204, headers=_PREFLIGHT)(scope, receive, send_response)
             return
 
         counters = self._state.counters
-        name = "none"
+        operation_id = "none"
         try:
             try:
-                operation, path_values = self._find(scope)
-                name = operation.id
+                operation, path_values = self._find_route(scope)
+                operation_id = operation.id
             finally:
-                counters.begin(name)
-            request = Request(self._state, operation, scope, receive, sending)
+                counters.begin(operation_id)
+            request = Request(self._state, operation, scope, receive, send_response)
             work.set(_WORK.get(operation.action, Work.OTHER))
             with request.memory:
-                response = await self._answer(request, path_values)
+                response = await self._run_handler(request, path_values)
             if rows := request.omitted_base_rows:
-                added += [(_OMITTED_BASE, b"%d" % rows), (b"access-control-expose-headers", _OMITTED_BASE)]
-            await response(scope, receive, sending)
+                extra_headers += [(_OMITTED_BASE, b"%d" % rows), (b"access-control-expose-headers", _OMITTED_BASE)]
+            await response(scope, receive, send_response)
         except ClientGone:
             pass
         except asyncio.CancelledError:
-            if answered or not self._state.stopping.is_set():
+            if sent_statuses or not self._state.stopping.is_set():
                 raise
-            await self._error_response(_interrupted(scope["method"]), scope)(scope, receive, sending)
+            await self._error_response(_interrupted_error(scope["method"]), scope)(scope, receive, send_response)
         except Exception as error:
-            if answered:  # the response has started, so the connection must be dropped
-                log.exception("%s failed after its response had started", name)
+            if sent_statuses:  # the response has started, so the connection must be dropped
+                log.exception("%s failed after its response had started", operation_id)
                 raise
-            await self._error_response(error, scope)(scope, receive, sending)
+            await self._error_response(error, scope)(scope, receive, send_response)
         finally:
-            counters.end(name, str(answered[0] if answered else 499), time.perf_counter() - began)
+            counters.end(
+                operation_id, str(sent_statuses[0] if sent_statuses else 499), time.perf_counter() - started_at
+            )
 
     def _cors_headers(self, scope: Scope) -> list[tuple[bytes, bytes]]:
         """Return CORS headers if the request comes from an allowed origin."""
-        allowed = self._state.settings.origins
-        if not allowed:
+        allowed_origins = self._state.settings.origins
+        if not allowed_origins:
             return []
         origin = next((value for name, value in scope["headers"] if name == b"origin"), b"")
-        if origin.decode("latin-1") not in allowed:
+        if origin.decode("latin-1") not in allowed_origins:
             return []
         return [(b"access-control-allow-origin", origin), (b"vary", b"Origin")]
 
-    def _find(self, scope: Scope) -> tuple[Operation, dict[str, str]]:
+    def _find_route(self, scope: Scope) -> tuple[Operation, dict[str, str]]:
         method = "GET" if scope["method"] == "HEAD" else scope["method"]
         # The raw path keeps an encoded slash inside its name.
         path = scope["raw_path"].decode("latin-1").partition("?")[0]
-        plain = self._plain.get((method, path))
-        if plain is not None:
-            return plain, {}
-        others: list[str] = []
+        exact_match = self._fixed_routes.get((method, path))
+        if exact_match is not None:
+            return exact_match, {}
+        other_methods: list[str] = []
         for pattern, operation in self._routes:
             if match := pattern.match(path):
                 if operation.method == method:
                     return operation, {name: segment(text) for name, text in match.groupdict().items()}
-                others.append(operation.method)
-        if others:
-            allowed = ", ".join(sorted(set(others)))
-            raise RequestError(f"this path supports only {allowed}", "method_not_allowed", allow=allowed)
+                other_methods.append(operation.method)
+        if other_methods:
+            methods = ", ".join(sorted(set(other_methods)))
+            raise RequestError(f"this path supports only {methods}", "method_not_allowed", allow=methods)
         raise RequestError("unknown path; see /docs for all routes", "path_not_found")
 
-    async def _answer(self, request: Request, path_values: dict[str, str]) -> Any:
+    async def _run_handler(self, request: Request, path_values: dict[str, str]) -> Any:
         operation = request.operation
         request.admit()
         request.arguments = operation.arguments(path_values, request.scope["query_string"], request.headers)
         if self._state.stopping.is_set() and operation.action is not None:
-            raise _stopping()  # before the audit log records the operation
+            raise _stopping_error()  # before the audit log records the operation
         if operation.action is not None and not operation.scope:
             request.allow(operation.action, request.arguments.get("topic"))
         try:
             answer = await operation.handler(request)
         except Exception as error:
             request.caller.failed(error)
-            if isinstance(error, JjqError) and (redacted := request.caller.redact(error)) is not error:
-                raise redacted from None
+            if isinstance(error, JjqError) and (redacted_error := request.caller.redact(error)) is not error:
+                raise redacted_error from None
             raise
         if answer is None:
             return Response(status_code=204)
@@ -213,13 +215,13 @@ class App:
         return Response(text.encode("utf-8", "backslashreplace"), status, headers, "application/json")
 
 
-def _stopping() -> RequestError:
+def _stopping_error() -> RequestError:
     return RequestError("the broker is stopping; try again in a moment", "stopping")
 
 
-def _interrupted(method: str) -> RequestError:
+def _interrupted_error(method: str) -> RequestError:
     """For a request that outlasted the shutdown grace period. Its worker thread may still complete it."""
     if method in ("GET", "HEAD"):
-        return _stopping()
+        return _stopping_error()
     message = "the broker stopped during this request; check whether it took effect before repeating it"
     return RequestError(message, "stopping", outcome="unknown")

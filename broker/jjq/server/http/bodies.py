@@ -171,10 +171,10 @@ class NewTicket(Body):
 
 def check(value: Any, model: type[Body]) -> None:
     """Raise RequestError unless a parsed body fits its model."""
-    known = model.__struct_fields__
+    field_names = model.__struct_fields__
     for name in value if isinstance(value, dict) else ():
-        if name not in known:
-            advice = did_you_mean(name, known, "'") or f"expected {', '.join(known)}"
+        if name not in field_names:
+            advice = did_you_mean(name, field_names, "'") or f"expected {', '.join(field_names)}"
             raise RequestError(f"unknown field {short_repr(name)} in the body; {advice}")
     try:
         msgspec.convert(value, model)

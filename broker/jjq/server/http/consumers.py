@@ -43,14 +43,14 @@ class Consumers:
     def get(self, topic: str, channel: str, name: str, max_in_flight: int | None) -> Consumer:
         key = (topic, channel, name)
         cutoff = time.monotonic() - _IDLE_S
-        for each in list(self._consumers.values()):
-            if each.used_at < cutoff and not each.waiting and not each.tracker.prune():
-                self.drop(each)
+        for candidate in list(self._consumers.values()):
+            if candidate.used_at < cutoff and not candidate.waiting and not candidate.tracker.prune():
+                self.drop(candidate)
         with self._mutex:
-            known = self._consumers.get(key)
-            if known is not None:
-                known.used_at = time.monotonic()
-                return known
+            consumer = self._consumers.get(key)
+            if consumer is not None:
+                consumer.used_at = time.monotonic()
+                return consumer
             if len(self._consumers) >= _MAX_CONSUMERS:
                 raise TooManyRequests(
                     f"the broker has reached its limit of {_MAX_CONSUMERS} HTTP consumers; reuse consumer names, or "
@@ -59,25 +59,25 @@ class Consumers:
                 )
         tracker = DeliveryTracker(self._store.channel(topic, channel, max_in_flight=max_in_flight or MAX_IN_FLIGHT))
         with self._mutex:
-            known = self._consumers.setdefault(key, Consumer(key, tracker))
-        if known.tracker is not tracker:
+            consumer = self._consumers.setdefault(key, Consumer(key, tracker))
+        if consumer.tracker is not tracker:
             tracker.close()
-        return known
+        return consumer
 
     def settle(self, topic: str, channel: str, action: str, deliveries: Sequence[str], **options: Any) -> int:
         """Settle deliveries of any of a channel's consumers and count them. Expired IDs raise afterwards."""
         ids = dict.fromkeys(deliveries)
-        settled = 0
+        settled_count = 0
         for consumer in list(self._consumers.values()):
-            if consumer.key[:2] == (topic, channel) and (own := [each for each in ids if each in consumer.tracker]):
+            if consumer.key[:2] == (topic, channel) and (own_ids := [name for name in ids if name in consumer.tracker]):
                 consumer.used_at = time.monotonic()
-                settled += len(own) - len(consumer.tracker.settle(action, own, **options))
-        if settled < len(ids):
+                settled_count += len(own_ids) - len(consumer.tracker.settle(action, own_ids, **options))
+        if settled_count < len(ids):
             raise DeliveryExpired(
-                f"{len(ids) - settled} of {counted(len(ids), 'delivery', 'deliveries')} not in flight "
+                f"{len(ids) - settled_count} of {counted(len(ids), 'delivery', 'deliveries')} not in flight "
                 "(already settled, timed out or unknown); any others were settled"
             )
-        return settled
+        return settled_count
 
     def drop(self, consumer: Consumer) -> None:
         """Close a consumer, which returns its deliveries to the channel."""
@@ -88,5 +88,5 @@ class Consumers:
             consumer.tracker.close()
 
     def close(self) -> None:
-        for each in list(self._consumers.values()):
-            self.drop(each)
+        for consumer in list(self._consumers.values()):
+            self.drop(consumer)

@@ -55,35 +55,35 @@ def around_offsets(topic_id: str, lineages: Mapping[int, int]) -> tuple[str, str
 
 def format_cursor(topics: Mapping[str, Mapping[int, Place]]) -> str:
     """Format the positions of topics, given by ID."""
-    parts = []
-    for topic_id, places in sorted(topics.items()):
-        before, after = around_offsets(topic_id, {partition: lineage for partition, (_, lineage) in places.items()})
-        parts.append(before + offsets_text(offsets_of(places)) + after)
-    return ";".join(parts) or NO_TOPICS
+    topic_cursors = []
+    for topic_id, positions in sorted(topics.items()):
+        prefix, suffix = around_offsets(topic_id, {partition: lineage for partition, (_, lineage) in positions.items()})
+        topic_cursors.append(prefix + offsets_text(offsets_of(positions)) + suffix)
+    return ";".join(topic_cursors) or NO_TOPICS
 
 
 def parse_cursor(text: str) -> dict[str, TopicCursor] | None:
     """Parse a cursor into positions by `topic_key`, or return None if the text is not one."""
-    found: dict[str, TopicCursor] = {}
-    for part in [] if text == NO_TOPICS else text.split(";"):
-        match = _TOPIC.fullmatch(part)
+    cursors: dict[str, TopicCursor] = {}
+    for topic_text in [] if text == NO_TOPICS else text.split(";"):
+        match = _TOPIC.fullmatch(topic_text)
         if match is None:
             return None
         offsets = start_of(match[2])
-        numbers = [int(each) for each in match[3].split(".")] if match[3] else []
-        if len(numbers) not in (0, 1, len(offsets)):
+        lineages = [int(number) for number in match[3].split(".")] if match[3] else []
+        if len(lineages) not in (0, 1, len(offsets)):
             raise RequestError("the cursor is incomplete; pass `next` or the event ID unchanged")
-        found[match[1]] = TopicCursor(offsets, dict(zip(offsets, numbers * len(offsets), strict=False)))
-    return found
+        cursors[match[1]] = TopicCursor(offsets, dict(zip(offsets, lineages * len(offsets), strict=False)))
+    return cursors
 
 
-def offsets_of(places: Mapping[int, Place]) -> dict[int, int]:
-    return {partition: offset for partition, (offset, _) in places.items()}
+def offsets_of(positions: Mapping[int, Place]) -> dict[int, int]:
+    return {partition: offset for partition, (offset, _) in positions.items()}
 
 
-def moved(places: Mapping[int, Place], offsets: Mapping[int, int]) -> Places:
-    """Return other offsets in the lineages of `places`."""
-    return {partition: (offset, places[partition][1]) for partition, offset in offsets.items()}
+def moved(positions: Mapping[int, Place], offsets: Mapping[int, int]) -> Places:
+    """Return other offsets in the lineages of `positions`."""
+    return {partition: (offset, positions[partition][1]) for partition, offset in offsets.items()}
 
 
 def resolve(topic: Topic, start: Any, partitions: Sequence[int] | None = None) -> Places:
@@ -100,14 +100,14 @@ class Resumption:
     """Checks the topics of a cursor one by one, and then reports any loss with a cursor that skips nothing."""
 
     def __init__(self) -> None:
-        self._places: dict[str, Places] = {}
+        self._positions: dict[str, Places] = {}
         self._loss: DataLoss | None = None
 
     def add(
         self, topic_id: str, partitions: Sequence[PartitionOffsets], cursor: TopicCursor, topic: Callable[[], Topic]
     ) -> None:
         """Partitions that the cursor lacks begin at their start. The topic is opened only if a lineage has changed."""
-        places = self._places[topic_id] = {}
+        positions = self._positions[topic_id] = {}
         for bounds in partitions:
             offset = cursor.offsets.get(bounds.partition, bounds.start)
             lineage = cursor.lineages.get(bounds.partition, bounds.lineage)
@@ -116,7 +116,7 @@ class Resumption:
                 if loss is not None:
                     offset = max(loss.earliest, bounds.start)
                     self._loss = self._loss or loss
-            places[bounds.partition] = offset, bounds.lineage
+            positions[bounds.partition] = offset, bounds.lineage
 
     def places(self) -> dict[str, Places]:
         """Raises DataLoss if the cursor has passed records that no longer exist."""
@@ -124,27 +124,27 @@ class Resumption:
             raise DataLoss(
                 f"{self._loss.message}; to read the records that replaced them, start from `resume` in the details",
                 **self._loss.details,
-                resume=format_cursor(self._places),
+                resume=format_cursor(self._positions),
             )
-        return self._places
+        return self._positions
 
 
-def check_place(topic: Topic, partition: int, place: Place) -> tuple[PartitionOffsets, DataLoss | None]:
+def check_place(topic: Topic, partition: int, position: Place) -> tuple[PartitionOffsets, DataLoss | None]:
     """Return a partition's current offsets, and the error for a position that its end has moved back over."""
-    (part,) = read([Wanted(topic, partition, *place, rows=0)])
-    loss = part.check()
-    bounds = part.offsets
-    if place[1] > bounds.lineage and place[0] > bounds.start:
+    (partition_read,) = read([Wanted(topic, partition, *position, rows=0)])
+    loss = partition_read.check()
+    bounds = partition_read.offsets
+    if position[1] > bounds.lineage and position[0] > bounds.start:
         # An older copy was restored, and the point where the histories diverge is unknown.
-        loss = rewound(topic, partition, place[0], bounds.start)
+        loss = rewound(topic, partition, position[0], bounds.start)
     return bounds, loss.error if loss is not None and loss.kind == "rewound" else None
 
 
 def earlier_cursors(row: TopicRow, cursors: Mapping[str, TopicCursor]) -> Iterator[tuple[str, TopicCursor]]:
     """Yield the cursors of the topics that this one continues, each with its topic's ID."""
-    if (found := row.swap.continuation) is not None:
+    if (continuation := row.swap.continuation) is not None:
         for key, cursor in cursors.items():
-            if topic_id := found.earlier_id(key):
+            if topic_id := continuation.earlier_id(key):
                 yield topic_id, cursor
 
 
@@ -153,15 +153,15 @@ def continued(topic: Topic, cursors: Mapping[str, TopicCursor]) -> TopicCursor |
     row = topic.row
     for topic_id, cursor in earlier_cursors(row, cursors):
         if row.keeps_offsets_of(topic_id):
-            return _moved_to(row, topic_id, cursor)
+            return _translate_cursor(row, topic_id, cursor)
     continuation = row.swap.continuation
     for key in map(topic_key, continuation.before_rename if continuation else ()):
         if key in cursors:
-            return _moved_to(row, None, cursors[key])
+            return _translate_cursor(row, None, cursors[key])
     return None
 
 
-def _moved_to(row: TopicRow, topic_id: str | None, cursor: TopicCursor) -> TopicCursor:
+def _translate_cursor(row: TopicRow, topic_id: str | None, cursor: TopicCursor) -> TopicCursor:
     offsets = {partition: resume_at(row, topic_id, partition, offset) for partition, offset in cursor.offsets.items()}
     return cursor._replace(offsets=offsets)
 
@@ -182,17 +182,17 @@ def resumed(topic: Topic, text: str, partitions: Sequence[int] | None = None) ->
     if not cursor.lineages:
         return resolve(topic, cursor.offsets, partitions or sorted(cursor.offsets))
     topic.catch_up()
-    chosen = partitions or [topic.check_partition(each) for each in sorted(cursor.offsets)]
+    selection = partitions or [topic.check_partition(partition) for partition in sorted(cursor.offsets)]
     resumption = Resumption()
-    resumption.add(topic.id, [topic.reader.offsets(each) for each in chosen], cursor, lambda: topic)
+    resumption.add(topic.id, [topic.reader.offsets(partition) for partition in selection], cursor, lambda: topic)
     return resumption.places()[topic.id]
 
 
 def places_of(topic: Topic, start: str, partition: int | None = None) -> Places:
     """Resolve a cursor or any other start, in one partition or all."""
     topic.catch_up()
-    chosen = range(topic.partitions) if partition is None else [topic.check_partition(partition)]
-    return resumed(topic, start, chosen) or resolve(topic, start_of(start), chosen)
+    partitions = range(topic.partitions) if partition is None else [topic.check_partition(partition)]
+    return resumed(topic, start, partitions) or resolve(topic, start_of(start), partitions)
 
 
 def checked_start(start: Any, topic: Callable[[], Topic]) -> Any:

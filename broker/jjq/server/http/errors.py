@@ -56,7 +56,7 @@ STATUS = {
 }
 
 _RETRYABLE = frozenset(("stopping", "request_timeout"))  # the same request may succeed later
-_SHOWN = ("topic", "partition", "asked", "earliest", "lost", "expired", "retry_after", "channel", "resume", *REPORTED)
+_DETAILS = ("topic", "partition", "asked", "earliest", "lost", "expired", "retry_after", "channel", "resume", *REPORTED)
 
 
 class RequestError(InvalidArgument):
@@ -88,5 +88,5 @@ def body_of(error: Exception, store: Store, *, streaming: bool = False) -> dict[
         return {"code": "internal", "message": message, "retryable": streaming}  # a stream can always resume
     message = shortened(without_paths(error.message_for("http"), store.location))
     body = {"code": error.code, "message": message, "retryable": error.retryable}
-    details = {name: error.details[name] for name in _SHOWN if error.details.get(name) is not None}
+    details = {name: error.details[name] for name in _DETAILS if error.details.get(name) is not None}
     return body | ({"details": details} if details else {})

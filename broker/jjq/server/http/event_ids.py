@@ -29,10 +29,10 @@ class EventPosition(NamedTuple):
 def event_id(timestamp: int, partition: int, offset: int) -> str:
     """Encode a position. `timestamp` is in microseconds since 1970."""
     time = timestamp * 10 + _EPOCH_100NS
-    low = partition << _OFFSET_BITS | offset
+    position_bits = partition << _OFFSET_BITS | offset
     return (
         f"{time >> 28:08x}-{time >> 12 & 0xFFFF:04x}-6{time & 0xFFF:03x}-"
-        f"{0x8000 | low >> 48:04x}-{low & 0xFFFFFFFFFFFF:012x}"
+        f"{0x8000 | position_bits >> 48:04x}-{position_bits & 0xFFFFFFFFFFFF:012x}"
     )
 
 
@@ -41,7 +41,7 @@ def parse_event_id(text: str) -> EventPosition | None:
     match = _FORM.fullmatch(text.strip())
     if match is None:
         return None
-    high, mid, low, clock, node = (int(each, 16) for each in match.groups())
-    packed = (clock & 0x3FFF) << 48 | node
+    high, mid, low, clock, node = (int(digits, 16) for digits in match.groups())
+    position_bits = (clock & 0x3FFF) << 48 | node
     time = (high << 28 | mid << 12 | low) - _EPOCH_100NS
-    return EventPosition(time, packed >> _OFFSET_BITS, packed & ((1 << _OFFSET_BITS) - 1))
+    return EventPosition(time, position_bits >> _OFFSET_BITS, position_bits & ((1 << _OFFSET_BITS) - 1))

@@ -39,7 +39,7 @@ _ROWS = 1024  # per chunk
 _BYTES = 1 << 20
 _TAKE_ROWS = 64
 _CACHED_CHUNKS = 16  # history chunks cached for other streams
-_KEPT_JOINED = 4  # a chunk caches rendered variants up to this multiple of its size
+_RENDER_CACHE_FACTOR = 4  # a chunk caches rendered variants up to this multiple of its size
 _SMALL_BYTES = 4096  # minimum size assumed for that budget
 _SCAN_ROWS = 64 << 10  # rows per filter scan
 # Roughly the cost of one write. Pausing this long per client lets new records accumulate into larger writes.
@@ -112,7 +112,7 @@ class Chunk:
         self.lineage = lineage
         self.size = sum(map(len, frames))
         self._joined: dict[Any, bytes] = {}
-        self._joined_bytes = 0
+        self._rendered_bytes = 0
 
     def part(self, position: int, id_bytes: int) -> Chunk:
         """Shorten the chunk so that the event IDs from `position` on fit the chunk size."""
@@ -144,17 +144,17 @@ class Chunk:
         If `id_offsets` is given, each ID consists of these positions between the two strings of `around`.
         """
         begin = max(position, self.start)
-        at = None if id_offsets is None else tuple(sorted(id_offsets.items()))
-        key = (begin, None if record_filter is None else record_filter.key, at, around)
-        known = self._joined.get(key)
-        if known is None:
-            known = self._join(begin, record_filter, id_offsets, around)
-            self._joined_bytes += len(known)
-            if self._joined_bytes <= _KEPT_JOINED * max(self.size, _SMALL_BYTES):
-                self._joined[key] = known
-        return known
+        offsets_key = None if id_offsets is None else tuple(sorted(id_offsets.items()))
+        key = (begin, None if record_filter is None else record_filter.key, offsets_key, around)
+        events = self._joined.get(key)
+        if events is None:
+            events = self._render_events(begin, record_filter, id_offsets, around)
+            self._rendered_bytes += len(events)
+            if self._rendered_bytes <= _RENDER_CACHE_FACTOR * max(self.size, _SMALL_BYTES):
+                self._joined[key] = events
+        return events
 
-    def _join(
+    def _render_events(
         self,
         begin: int,
         record_filter: RecordFilter | None,
@@ -169,11 +169,11 @@ class Chunk:
         if id_offsets is None:
             return b"".join([self.frames[i] for i in rows])
         # Only this partition advances, so the others are rendered once.
-        lower = offsets_text({each: offset for each, offset in id_offsets.items() if each < self.partition})
-        upper = offsets_text({each: offset for each, offset in id_offsets.items() if each > self.partition})
-        before = f"id: {around[0]}{lower}{lower and ','}{self.partition}:".encode()
-        after = f"{upper and ','}{upper}{around[1]}\n".encode()
-        return b"".join([b"%b%d%b%b" % (before, self.offsets[i] + 1, after, self.frames[i]) for i in rows])
+        lower_text = offsets_text({other: offset for other, offset in id_offsets.items() if other < self.partition})
+        upper_text = offsets_text({other: offset for other, offset in id_offsets.items() if other > self.partition})
+        id_prefix = f"id: {around[0]}{lower_text}{lower_text and ','}{self.partition}:".encode()
+        id_suffix = f"{upper_text and ','}{upper_text}{around[1]}\n".encode()
+        return b"".join([b"%b%d%b%b" % (id_prefix, self.offsets[i] + 1, id_suffix, self.frames[i]) for i in rows])
 
 
 class TopicFeed:
@@ -184,12 +184,12 @@ class TopicFeed:
         self.topic = topic
         self.encoding = encoding
         self._forget = forget
-        self._users: set[Recipient] = set()
-        self._live: dict[Recipient, None] = {}
-        self._starting = asyncio.Lock()
+        self._recipients: set[Recipient] = set()
+        self._live_recipients: dict[Recipient, None] = {}
+        self._start_lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
-        self._feed: Feed | None = None
-        self._found: list[Chunk] = []
+        self._fetcher: Feed | None = None
+        self._polled_chunks: list[Chunk] = []
         self._chunks: OrderedDict[tuple[int, int, int, str], asyncio.Future[Chunk]] = OrderedDict()
         self._redactions = RedactionWatch(topic)
         self.positions: dict[int, int] = {}
@@ -197,14 +197,14 @@ class TopicFeed:
 
     async def start(self, source: Recipient) -> None:
         """Keep the feed running until this source leaves."""
-        self._users.add(source)
-        async with self._starting:
+        self._recipients.add(source)
+        async with self._start_lock:
             if self._task is None:
-                bounds = await asyncio.to_thread(self.topic.offsets)
-                places = {each.partition: (each.end, each.lineage) for each in bounds}
-                self.positions = {partition: end for partition, (end, _) in places.items()}
-                self._feed = Feed(self.topic, places, shared=True)
-                self._task = asyncio.ensure_future(self._follow())
+                partitions = await asyncio.to_thread(self.topic.offsets)
+                end_positions = {bounds.partition: (bounds.end, bounds.lineage) for bounds in partitions}
+                self.positions = {partition: end for partition, (end, _) in end_positions.items()}
+                self._fetcher = Feed(self.topic, end_positions, shared=True)
+                self._task = asyncio.ensure_future(self._poll_forever())
 
     def reached(self, source: Recipient) -> bool:
         """Whether a source has caught up with the feed."""
@@ -214,17 +214,17 @@ class TopicFeed:
         """Start live delivery if the source has caught up, and return whether it has."""
         if not self.reached(source):
             return False
-        self._live[source] = None
+        self._live_recipients[source] = None
         return True
 
     def part(self, source: Recipient) -> None:
         """Suspend live delivery until the source joins again."""
-        self._live.pop(source, None)
+        self._live_recipients.pop(source, None)
 
     def leave(self, source: Recipient) -> None:
         self.part(source)
-        self._users.discard(source)
-        if not self._users:
+        self._recipients.discard(source)
+        if not self._recipients:
             self._end()
 
     def _end(self) -> None:
@@ -233,71 +233,73 @@ class TopicFeed:
         if self._task is not None:
             self._task.cancel()
 
-    async def _follow(self) -> None:
+    async def _poll_forever(self) -> None:
         listener = internals(self._store).listen(lambda: [self.topic])
         try:
             while True:
                 await Waiting(listener).until_in_thread(self._poll)
-                found = self._found
-                self._found = []
-                for chunk in found:
+                chunks = self._polled_chunks
+                self._polled_chunks = []
+                for chunk in chunks:
                     self._publish(chunk)
-                await asyncio.sleep(min(_LONGEST_PAUSE_S, _PAUSE_PER_CLIENT_S * len(self._live)))
+                await asyncio.sleep(min(_LONGEST_PAUSE_S, _PAUSE_PER_CLIENT_S * len(self._live_recipients)))
         except Exception as error:  # noqa: BLE001 - reported to every client
             self.ended = True
             self._forget()
             reason = body_of(error, self._store, streaming=True)
-            for source in self._users:
+            for source in self._recipients:
                 source.finish(reason)
         finally:
             listener.close()
 
     def _poll(self, wait: Wait) -> bool:
-        """Read available records into `_found`. Runs in a thread."""
-        assert self._feed is not None
+        """Read available records into `_polled_chunks`. Runs in a thread."""
+        assert self._fetcher is not None
         records: list[Record] = []
         size = 0
         try:
             while len(records) < _ROWS and size < _BYTES:
-                more = self._feed.take_many(_TAKE_ROWS, _BYTES - size, wait)
-                if not more:
+                new_records = self._fetcher.take_many(_TAKE_ROWS, _BYTES - size, wait)
+                if not new_records:
                     break
-                records += more
-                size += sum(map(bytes_of, more))
+                records += new_records
+                size += sum(map(bytes_of, new_records))
         except DataLoss as loss:
             if loss.earliest < loss.asked:  # the log was truncated, so clients may hold records that no longer exist
                 raise
-            lineage = self._feed.place(loss.partition)[1]
-            self._feed.move(loss.partition, (loss.earliest, lineage))
-            self._found += self._encoded(records)
-            self._found.append(Chunk(loss.partition, loss.asked, loss.earliest, [], [], [], loss.earliest, lineage))
+            lineage = self._fetcher.place(loss.partition)[1]
+            self._fetcher.move(loss.partition, (loss.earliest, lineage))
+            self._polled_chunks += self._encode_runs(records)
+            self._polled_chunks.append(
+                Chunk(loss.partition, loss.asked, loss.earliest, [], [], [], loss.earliest, lineage)
+            )
             return True
         except JjqError:
             if not records:
                 raise  # otherwise the next poll raises it
-        self._found += self._encoded(records)
-        return bool(self._found)
+        self._polled_chunks += self._encode_runs(records)
+        return bool(self._polled_chunks)
 
-    def _encoded(self, records: Sequence[Record]) -> list[Chunk]:
+    def _encode_runs(self, records: Sequence[Record]) -> list[Chunk]:
         """Encode each run of one partition as a chunk, preserving the order for event IDs."""
-        assert self._feed is not None
+        assert self._fetcher is not None
         chunks = []
         for partition, group in itertools.groupby(records, lambda record: record.partition):
             run = list(group)
-            lineage = self._feed.place(partition)[1]
-            chunks.append(self._chunk(partition, run[0].offset, run[-1].offset + 1, run, 0, lineage))
+            lineage = self._fetcher.place(partition)[1]
+            chunks.append(self._encode_chunk(partition, run[0].offset, run[-1].offset + 1, run, 0, lineage))
         return chunks
 
-    def _chunk(
+    def _encode_chunk(
         self, partition: int, start: int, end: int, records: Sequence[Record], first: int, lineage: int
     ) -> Chunk:
         encode = self.encoding
-        offsets = [each.offset for each in records]
+        offsets = [record.offset for record in records]
         return Chunk(partition, start, end, offsets, encode.encode(records), encode.kinds(records), first, lineage)
 
     def _publish(self, chunk: Chunk) -> None:
         self.positions[chunk.partition] = chunk.end
-        for source in list(self._live):
+        for source in list(self._live_recipients):
             if source.positions.get(chunk.partition, 0) < chunk.end:
                 source.put(chunk)
 
@@ -307,45 +309,51 @@ class TopicFeed:
         The lagging partitions take turns, so that one that grows faster than the client reads cannot starve the others.
         """
         positions = source.positions
-        lagging = sorted(partition for partition, end in self.positions.items() if positions.get(partition, 0) < end)
-        if not lagging:
+        laggards = sorted(partition for partition, end in self.positions.items() if positions.get(partition, 0) < end)
+        if not laggards:
             return None
-        partition = source.history_partition = lagging[bisect.bisect(lagging, source.history_partition) % len(lagging)]
+        partition = source.history_partition = laggards[
+            bisect.bisect(laggards, source.history_partition) % len(laggards)
+        ]
         start = positions.get(partition, 0)
         end = self.positions[partition]
         if record_filter is not None:
-            return await asyncio.to_thread(self._read, partition, start, min(end, start + _SCAN_ROWS), record_filter)
+            return await asyncio.to_thread(
+                self._read_chunk, partition, start, min(end, start + _SCAN_ROWS), record_filter
+            )
         if self._redactions.is_due():
             await asyncio.to_thread(self._redactions.check, bool(self._chunks))
         # A later lineage may have other records there.
         key = partition, start, source.lineages.get(partition, 0), self._redactions.seen
-        known = self._chunks.get(key)
-        if known is None or (known.done() and not _has(known, start)):
+        chunk_future = self._chunks.get(key)
+        if chunk_future is None or (chunk_future.done() and not _covers_offset(chunk_future, start)):
             # Chunks end on multiples of _ROWS, so streams with different starts soon share them.
-            reading = asyncio.to_thread(self._read, partition, start, min(end, (start // _ROWS + 1) * _ROWS))
-            known = self._chunks[key] = asyncio.ensure_future(reading)
+            chunk_read = asyncio.to_thread(self._read_chunk, partition, start, min(end, (start // _ROWS + 1) * _ROWS))
+            chunk_future = self._chunks[key] = asyncio.ensure_future(chunk_read)
             while len(self._chunks) > _CACHED_CHUNKS:
                 self._chunks.popitem(last=False)
-        chunk = await asyncio.shield(known)
+        chunk = await asyncio.shield(chunk_future)
         if chunk.size > _BYTES:
             self._chunks.pop(key, None)
         return chunk
 
-    def _read(self, partition: int, start: int, end: int, record_filter: RecordFilter | None = None) -> Chunk:
+    def _read_chunk(self, partition: int, start: int, end: int, record_filter: RecordFilter | None = None) -> Chunk:
         """Read one chunk from `start`. Where records are lost, it is empty and ends after them."""
         topic = self.topic
         max_bytes = _BYTES if record_filter is None else MAX_INT
-        (part,) = read([Wanted(topic, partition, start, rows=end - start, max_bytes=max_bytes)])
-        found = (
-            _next_batch(part)
+        (partition_read,) = read([Wanted(topic, partition, start, rows=end - start, max_bytes=max_bytes)])
+        outcome = (
+            _next_batch(partition_read)
             if record_filter is None
-            else read_matching(part, record_filter.column, record_filter.mask, _BYTES)
+            else read_matching(partition_read, record_filter.column, record_filter.mask, _BYTES)
         )
-        if isinstance(found, Loss) and found.kind == "rewound":
-            raise found.error
-        batches, stop = ([], found.error.earliest) if isinstance(found, Loss) else found
-        records = [each for batch in batches for each in to_records(topic.name, batch, topic.schema is None)]
-        return self._chunk(partition, start, stop, records, part.offsets.start, part.offsets.lineage)
+        if isinstance(outcome, Loss) and outcome.kind == "rewound":
+            raise outcome.error
+        batches, stop = ([], outcome.error.earliest) if isinstance(outcome, Loss) else outcome
+        records = [record for batch in batches for record in to_records(topic.name, batch, topic.schema is None)]
+        return self._encode_chunk(
+            partition, start, stop, records, partition_read.offsets.start, partition_read.offsets.lineage
+        )
 
 
 class TopicObserver(Protocol):
@@ -364,18 +372,18 @@ class TopicWatcher:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._observers: set[TopicObserver] = set()
-        self._starting = asyncio.Lock()
+        self._start_lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._names: dict[str, str] = {}  # by id
-        self._seen: dict[str, str] = {}
+        self._polled_names: dict[str, str] = {}
 
     async def start(self, observer: TopicObserver) -> None:
         """Notify an observer of changes until it leaves."""
         self._observers.add(observer)
-        async with self._starting:
+        async with self._start_lock:
             if self._task is None:
                 self._names = await asyncio.to_thread(internals(self._store).topic_ids)
-                self._task = asyncio.ensure_future(self._follow())
+                self._task = asyncio.ensure_future(self._poll_forever())
 
     def leave(self, observer: TopicObserver) -> None:
         self._observers.discard(observer)
@@ -383,30 +391,30 @@ class TopicWatcher:
             self._task.cancel()
             self._task = None
 
-    async def _follow(self) -> None:
+    async def _poll_forever(self) -> None:
         listener = internals(self._store).listen(list, topic_list=True)
         try:
             while True:
                 await Waiting(listener).until_in_thread(lambda _: self._poll())
-                before = self._names
-                now = self._seen
-                self._names = now
-                created = {name for topic_id, name in now.items() if before.get(topic_id) != name}
-                gone = {topic_id for topic_id, _ in before.items() - now.items()}
-                for each in list(self._observers):
-                    each.topics_changed(created, gone)
+                old_names = self._names
+                new_names = self._polled_names
+                self._names = new_names
+                created_names = {name for topic_id, name in new_names.items() if old_names.get(topic_id) != name}
+                deleted_ids = {topic_id for topic_id, _ in old_names.items() - new_names.items()}
+                for observer in list(self._observers):
+                    observer.topics_changed(created_names, deleted_ids)
                 await asyncio.sleep(min(_LONGEST_PAUSE_S, _PAUSE_PER_OBSERVER_S * len(self._observers)))
         except Exception as error:  # noqa: BLE001 - reported to every client
             self._task = None
             reason = body_of(error, self._store, streaming=True)
-            for each in list(self._observers):
-                each.finish(reason)
+            for observer in list(self._observers):
+                observer.finish(reason)
         finally:
             listener.close()
 
     def _poll(self) -> bool:
-        self._seen = internals(self._store).topic_ids()
-        return self._seen != self._names
+        self._polled_names = internals(self._store).topic_ids()
+        return self._polled_names != self._names
 
 
 class OpenStream(Protocol):
@@ -424,27 +432,27 @@ class Hub:
 
     def feed(self, topic: Topic, encoding: Encoding) -> TopicFeed:
         key = topic.id, topic.name, encoding.name
-        known = self._feeds.get(key)
-        if known is None or known.ended:
-            known = self._feeds[key] = TopicFeed(self._store, topic, encoding, functools.partial(self._forget, key))
-        return known
+        feed = self._feeds.get(key)
+        if feed is None or feed.ended:
+            feed = self._feeds[key] = TopicFeed(self._store, topic, encoding, functools.partial(self._forget, key))
+        return feed
 
     def _forget(self, key: tuple[str, ...]) -> None:
-        known = self._feeds.get(key)
-        if known is not None and known.ended:
+        feed = self._feeds.get(key)
+        if feed is not None and feed.ended:
             del self._feeds[key]
 
 
-def _has(known: asyncio.Future[Chunk], offset: int) -> bool:
-    if known.cancelled() or known.exception() is not None:
+def _covers_offset(chunk_future: asyncio.Future[Chunk], offset: int) -> bool:
+    if chunk_future.cancelled() or chunk_future.exception() is not None:
         return False
-    chunk = known.result()
+    chunk = chunk_future.result()
     return chunk.start <= offset < chunk.end
 
 
-def _next_batch(part: Part) -> tuple[list[pa.RecordBatch], int] | Loss:
-    found = part.read()
-    start = part.wanted.offset
-    if found is None:
+def _next_batch(partition_read: Part) -> tuple[list[pa.RecordBatch], int] | Loss:
+    outcome = partition_read.read()
+    start = partition_read.wanted.offset
+    if outcome is None:
         return [], start
-    return found if isinstance(found, Loss) else ([found], start + found.num_rows)
+    return outcome if isinstance(outcome, Loss) else ([outcome], start + outcome.num_rows)

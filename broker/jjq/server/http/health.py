@@ -36,9 +36,9 @@ class Health:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._shared = is_database_url(store.location)
-        self._last = Verdict(True, "")
-        self._last_at = 0.0
-        self._probing: asyncio.Future[Verdict] | None = None
+        self._last_verdict = Verdict(True, "")
+        self._checked_at = 0.0
+        self._running_probe: asyncio.Future[Verdict] | None = None
 
     async def check(self) -> Verdict:
         """Whether the broker can serve requests."""
@@ -53,36 +53,36 @@ class Health:
         return Verdict(True, workers.reason) if self._shared and workers is not _NO_THREADS else workers
 
     async def _check_store(self) -> Verdict:
-        if time.monotonic() - self._last_at < _FRESH_S:
-            return self._last
-        if self._probing is None:
-            probing = asyncio.get_running_loop().create_future()
+        if time.monotonic() - self._checked_at < _FRESH_S:
+            return self._last_verdict
+        if self._running_probe is None:
+            future = asyncio.get_running_loop().create_future()
             try:
-                threading.Thread(target=self._run, args=(probing,), name="jjq-health", daemon=True).start()
+                threading.Thread(target=self._run, args=(future,), name="jjq-health", daemon=True).start()
             except RuntimeError:
                 return _NO_THREADS
-            self._probing = probing
+            self._running_probe = future
         try:
             async with asyncio.timeout(_PATIENCE_S):
-                return await asyncio.shield(self._probing)
+                return await asyncio.shield(self._running_probe)
         except TimeoutError:
             storage = "database" if self._shared else "disk"
             return Verdict(False, f"the {storage} has not responded for {_PATIENCE_S:.0f} seconds")
 
-    def _run(self, asked: asyncio.Future[Verdict]) -> None:
+    def _run(self, future: asyncio.Future[Verdict]) -> None:
         verdict = probe(self._store)
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            asked.get_loop().call_soon_threadsafe(self._answered, asked, verdict)
+            future.get_loop().call_soon_threadsafe(self._record_verdict, future, verdict)
 
-    def _answered(self, asked: asyncio.Future[Verdict], verdict: Verdict) -> None:
-        if verdict.ok != self._last.ok:
+    def _record_verdict(self, future: asyncio.Future[Verdict], verdict: Verdict) -> None:
+        if verdict.ok != self._last_verdict.ok:
             if verdict.ok:
                 log.warning("the store is healthy again")
             else:
                 log.error("the store is unhealthy: %s", verdict.reason)
-        self._last, self._last_at, self._probing = verdict, time.monotonic(), None
-        if not asked.done():
-            asked.set_result(verdict)
+        self._last_verdict, self._checked_at, self._running_probe = verdict, time.monotonic(), None
+        if not future.done():
+            future.set_result(verdict)
 
 
 async def check_workers() -> Verdict:

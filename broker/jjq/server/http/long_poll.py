@@ -24,9 +24,9 @@ async def long_poll(request: Request, topic: Topic, poll: Callable[[], Found], t
     `poll` runs in a thread whenever the topic changes. It is never cancelled, so records that it takes are
     not lost. Polling ends when the client disconnects or the broker stops.
     """
-    found = await request.run(poll)
-    if found or timeout <= 0:
-        return found
+    first_result = await request.run(poll)
+    if first_result or timeout <= 0:
+        return first_result
 
     def authorized_poll() -> Found:
         # The token may have been revoked during the wait.
@@ -38,20 +38,20 @@ async def long_poll(request: Request, topic: Topic, poll: Callable[[], Found], t
 
 async def poll_listener(request: Request, listener: Listener, poll: Callable[[], Found], timeout: float) -> Found:
     """Like `long_poll` for any listener, which is closed afterwards. The last poll begins after the timeout."""
-    waiting = Waiting(listener, timeout, _POLL_S)
-    latest = list[Found]()
-    over = asyncio.ensure_future(request.gone())
-    over.add_done_callback(lambda _: None if over.cancelled() else waiting.stop())
+    waiter = Waiting(listener, timeout, _POLL_S)
+    last_result = list[Found]()
+    client_gone = asyncio.ensure_future(request.gone())
+    client_gone.add_done_callback(lambda _: None if client_gone.cancelled() else waiter.stop())
 
     def attempt(_: Wait) -> Found:
-        if not (latest and over.done()):  # a poll could take records for a client that has left
-            latest[:] = [poll()]
-        return latest[0]
+        if not (last_result and client_gone.done()):  # a poll could take records for a client that has left
+            last_result[:] = [poll()]
+        return last_result[0]
 
     try:
-        return await waiting.until_in_thread(attempt, run=request.run)
+        return await waiter.until_in_thread(attempt, run=request.run)
     finally:
-        over.cancel()
+        client_gone.cancel()
         with contextlib.suppress(asyncio.CancelledError):
-            await over
+            await client_gone
         await request.run(listener.close)

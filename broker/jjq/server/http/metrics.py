@@ -125,15 +125,15 @@ class Scrape(Collector):
         memory = self.state.guard.memory
         yield family("jjq_request_memory_bytes", "Size of the requests in progress.", {(): memory.used})
         yield family("jjq_request_memory_waiting", "Requests that wait for memory.", {(): memory.waiting})
-        counters = {"http": self.state.counters} | {name: each.requests for name, each in self.state.peers.items()}
+        counters = {"http": self.state.counters} | {name: peer.requests for name, peer in self.state.peers.items()}
         for protocol in PROTOCOLS:
             if (requests := counters.get(protocol.name)) is not None:
                 yield from _request_metrics(f"jjq_{protocol.name}", protocol.result_label, requests)
         if (kafka := counters.get("kafka")) is not None:
             with kafka.mutex:
-                refused = kafka.refused.copy()
+                refusals = kafka.refused.copy()
             about = "Record batches that were not stored."
-            yield family("jjq_kafka_refused_batches_total", about, refused, "topic", "code", "retriable")
+            yield family("jjq_kafka_refused_batches_total", about, refusals, "topic", "code", "retriable")
 
 
 def _request_metrics(prefix: str, result_label: str, requests: Requests) -> Iterator[Metric]:
@@ -158,7 +158,9 @@ def _store_metrics(stats: dict[str, Any]) -> Iterator[Metric]:
     yield from _space_metrics(stats["store"])
     yield from _job_metrics(stats["jobs"])
     yield from _reader_metrics(stats["readers"])
-    yield family("jjq_damaged", "Topics with damaged files.", {each["topic"]: 1 for each in stats["damaged"]}, "topic")
+    yield family(
+        "jjq_damaged", "Topics with damaged files.", {damage["topic"]: 1 for damage in stats["damaged"]}, "topic"
+    )
     yield from _families("jjq_topic", _TOPIC, topics, topic="name")
     cold = stats["cold"] | {"bytes": stats["cold"]["cold_bytes"]}
     yield from _families("jjq_cold", _COLD, [cold] if cold["url"] else [])
@@ -166,19 +168,22 @@ def _store_metrics(stats: dict[str, Any]) -> Iterator[Metric]:
     yield family("jjq_topic_segments", "Segments by state.", segments, "topic", "state")
     yield from _families("jjq_subscriber_lag", _SUBSCRIBER, stats["subscribers"], subscriber="name", topic="topic")
     yield from _families("jjq_group_lag", _GROUP, stats["groups"], group="name", topic="topic")
-    held = stats["transactions"]
-    totals = {name: sum(transaction[name] for transaction in held) for name in ("records", "bytes")}
-    oldest = max((transaction["seconds"] for transaction in held), default=0)
-    yield from _families("jjq_transactions", _TRANSACTIONS, [totals | {"open": len(held), "oldest_seconds": oldest}])
+    transactions = stats["transactions"]
+    totals = {name: sum(transaction[name] for transaction in transactions) for name in ("records", "bytes")}
+    oldest_s = max((transaction["seconds"] for transaction in transactions), default=0)
+    yield from _families(
+        "jjq_transactions", _TRANSACTIONS, [totals | {"open": len(transactions), "oldest_seconds": oldest_s}]
+    )
     pipes = [
-        each | {"lag_records": each["lag"]} | {name: each["state"] == name for name in ("stopped", "delayed", "paused")}
-        for each in stats["pipes"]
+        pipe | {"lag_records": pipe["lag"]} | {name: pipe["state"] == name for name in ("stopped", "delayed", "paused")}
+        for pipe in stats["pipes"]
     ]
     yield from _families("jjq_pipe", _PIPE, pipes, pipe="name", source="source", target="target")
-    paused = {topic["name"] for topic in topics if topic["paused"]}
+    paused_topics = {topic["name"] for topic in topics if topic["paused"]}
     channels = [
-        each | {"consumers": len(each["consumers"]), "paused": each["paused"] or each["topic"] in paused}
-        for each in stats["channels"]
+        channel
+        | {"consumers": len(channel["consumers"]), "paused": channel["paused"] or channel["topic"] in paused_topics}
+        for channel in stats["channels"]
     ]
     yield from _families("jjq_channel", _CHANNEL, channels, channel="name", topic="topic")
     runs = [

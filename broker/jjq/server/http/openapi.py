@@ -13,8 +13,8 @@ from jjq.server.http.routing import BYTES, JSON, SCHEMAS, Operation, Parameter, 
 @functools.cache
 def document(operations: tuple[Operation, ...]) -> dict[str, Any]:
     paths: dict[str, dict[str, Any]] = {}
-    for each in operations:
-        paths.setdefault(each.path, {})[each.method.lower()] = _operation(each)
+    for operation in operations:
+        paths.setdefault(operation.path, {})[operation.method.lower()] = _describe_operation(operation)
     error = schema_of(ERROR)
     return {
         "openapi": "3.1.0",
@@ -33,42 +33,42 @@ def document(operations: tuple[Operation, ...]) -> dict[str, Any]:
     }
 
 
-def _operation(each: Operation) -> dict[str, Any]:
-    found: dict[str, Any] = {
-        "operationId": each.id,
-        "summary": each.summary,
-        "description": each.about,
-        "tags": [each.group],
-        "parameters": [_parameter(one) for one in each.parameters],
-        "responses": {str(status): _response(about, content) for status, (about, content) in each.answers.items()}
+def _describe_operation(operation: Operation) -> dict[str, Any]:
+    description: dict[str, Any] = {
+        "operationId": operation.id,
+        "summary": operation.summary,
+        "description": operation.about,
+        "tags": [operation.group],
+        "parameters": [_describe_parameter(parameter) for parameter in operation.parameters],
+        "responses": {str(status): _response(about, content) for status, (about, content) in operation.answers.items()}
         | {"default": {"$ref": "#/components/responses/Error"}},
     }
-    if each.body is not None:
-        found["requestBody"] = {
-            "required": not _may_be_empty(each),
-            "content": {kind: {"schema": schema} for kind, schema in each.body.items()},
+    if operation.body is not None:
+        description["requestBody"] = {
+            "required": not _may_be_empty(operation),
+            "content": {kind: {"schema": schema} for kind, schema in operation.body.items()},
         }
-    if each.action is None:
-        found["security"] = []
-    return found
+    if operation.action is None:
+        description["security"] = []
+    return description
 
 
-def _may_be_empty(each: Operation) -> bool:
+def _may_be_empty(operation: Operation) -> bool:
     """Whether the body is optional: raw bytes (except in other systems' routes), or an object without required fields."""
-    if each.body is None or each.lenient or each.method == "PATCH":
+    if operation.body is None or operation.lenient or operation.method == "PATCH":
         return False
-    if BYTES in each.body:
+    if BYTES in operation.body:
         return True
-    return JSON in each.body and not resolved(each.body[JSON]).get("required")
+    return JSON in operation.body and not resolved(operation.body[JSON]).get("required")
 
 
-def _parameter(each: Parameter) -> dict[str, Any]:
+def _describe_parameter(parameter: Parameter) -> dict[str, Any]:
     return {
-        "name": each.name,
-        "in": each.where,
-        "required": each.required,
-        "description": each.about,
-        "schema": dict(each.schema),
+        "name": parameter.name,
+        "in": parameter.where,
+        "required": parameter.required,
+        "description": parameter.about,
+        "schema": dict(parameter.schema),
     }
 
 

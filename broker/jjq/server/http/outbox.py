@@ -6,13 +6,13 @@ import asyncio
 from collections import deque
 from typing import Any
 
-_PIECE_BYTES = 128 << 10  # per write
+_WRITE_BYTES = 128 << 10  # per write
 
 
 class Outbox:
     def __init__(self, byte_limit: int) -> None:
         self._byte_limit = byte_limit
-        self._waiting: deque[bytes] = deque()
+        self._queued_chunks: deque[bytes] = deque()
         self.size = 0
         self.ready = asyncio.Event()  # wakes the sending task
         self.end: dict[str, Any] | None = None  # the reason, once the stream is ending
@@ -21,7 +21,7 @@ class Outbox:
         """Queue data, or return False if it does not fit. An empty queue accepts any size."""
         if self.size and self.size + len(data) > self._byte_limit:
             return False
-        self._waiting.append(data)
+        self._queued_chunks.append(data)
         self.size += len(data)
         self.ready.set()
         return True
@@ -36,10 +36,10 @@ class Outbox:
         """Return the data for the next write, which may be empty."""
         chunks = []
         size = 0
-        while self._waiting and size < _PIECE_BYTES:
-            chunks.append(self._waiting.popleft())
+        while self._queued_chunks and size < _WRITE_BYTES:
+            chunks.append(self._queued_chunks.popleft())
             size += len(chunks[-1])
         self.size -= size
-        if not self._waiting and self.end is None:
+        if not self._queued_chunks and self.end is None:
             self.ready.clear()
         return b"".join(chunks)

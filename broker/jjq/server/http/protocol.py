@@ -62,8 +62,8 @@ class Connection(HttpToolsProtocol):
         super().connection_made(transport)
         self._encrypted = transport.get_extra_info("sslcontext") is not None
         self._head_bytes = 0
-        self._alarm: asyncio.TimerHandle | None = self.loop.call_later(_HEADERS_S, self._too_slow)
-        self._stall: asyncio.TimerHandle | None = None
+        self._alarm: asyncio.TimerHandle | None = self.loop.call_later(_HEADERS_S, self._on_header_timeout)
+        self._stall_timer: asyncio.TimerHandle | None = None
         self._drain_until: float | None = None
         self._close_delimited = False
         self._over_limit = len(self.connections) - len(self.lingering) > self.max_connections
@@ -94,35 +94,35 @@ class Connection(HttpToolsProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._cancel_alarm()
-        self._end_stall()
+        self._cancel_stall_timer()
         self.lingering.discard(self)
         super().connection_lost(exc)
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._watch(self.transport.get_write_buffer_size())
+        self._start_stall_timer(self.transport.get_write_buffer_size())
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self._end_stall()
+        self._cancel_stall_timer()
 
-    def _watch(self, unread: int) -> None:
-        self._stall = self.loop.call_later(_STALLED_S, self._check_progress, unread)
+    def _start_stall_timer(self, unread_bytes: int) -> None:
+        self._stall_timer = self.loop.call_later(_STALLED_S, self._check_progress, unread_bytes)
 
-    def _check_progress(self, unread: int) -> None:
+    def _check_progress(self, previous_bytes: int) -> None:
         """Disconnect a client that has stopped reading, because its response stays in memory."""
-        left = self.transport.get_write_buffer_size()
-        if left < unread:
-            self._watch(left)
+        unread_bytes = self.transport.get_write_buffer_size()
+        if unread_bytes < previous_bytes:
+            self._start_stall_timer(unread_bytes)
             return
         self.counters.slow_clients += 1
-        log.warning("disconnecting a stalled client with %d bytes unread", left)
+        log.warning("disconnecting a stalled client with %d bytes unread", unread_bytes)
         self.transport.abort()
 
-    def _end_stall(self) -> None:
-        if self._stall is not None:
-            self._stall.cancel()
-            self._stall = None
+    def _cancel_stall_timer(self) -> None:
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
 
     def data_received(self, data: bytes) -> None:
         if self._over_limit:
@@ -133,7 +133,7 @@ class Connection(HttpToolsProtocol):
             self._keep_draining(self._drain_until)
             return
         if self._alarm is None and self._is_idle():
-            self._alarm = self.loop.call_later(_HEADERS_S, self._too_slow)
+            self._alarm = self.loop.call_later(_HEADERS_S, self._on_header_timeout)
         # The parser buffers incomplete headers, including trailers and those of pipelined requests, so everything
         # between two bodies counts towards the limit.
         while data and not self._is_ending():
@@ -245,9 +245,9 @@ class Connection(HttpToolsProtocol):
 
     def _keep_draining(self, deadline: float) -> None:
         self._cancel_alarm()
-        left = deadline - self.loop.time()
-        if left > 0:
-            self._alarm = self.loop.call_later(min(left, _DRAIN_IDLE_S), self.transport.close)
+        remaining_s = deadline - self.loop.time()
+        if remaining_s > 0:
+            self._alarm = self.loop.call_later(min(remaining_s, _DRAIN_IDLE_S), self.transport.close)
         else:
             self.transport.close()
 
@@ -277,7 +277,7 @@ class Connection(HttpToolsProtocol):
         else:
             self.transport.close()
 
-    def _too_slow(self) -> None:
+    def _on_header_timeout(self) -> None:
         self._alarm = None
         self.transport.abort()
 
@@ -295,13 +295,13 @@ class Connection(HttpToolsProtocol):
         transport.write(b"%x\r\n%b\r\n" % (len(data), data))
         return True
 
-    def end_stream(self, last: bytes) -> None:
-        """End a stalled stream with `last`, which the client has a few seconds to read."""
+    def end_stream(self, ending: bytes) -> None:
+        """End a stalled stream with `final`, which the client has a few seconds to read."""
         self.cycle.response_complete = True
         if self.transport.is_closing():
             return
         self._reset_on_close(False)
         with contextlib.suppress(RuntimeError):
-            self.transport.write(last if self._close_delimited else b"%x\r\n%b\r\n0\r\n\r\n" % (len(last), last))
+            self.transport.write(ending if self._close_delimited else b"%x\r\n%b\r\n0\r\n\r\n" % (len(ending), ending))
         self.transport.close()
         self.loop.call_later(_CLOSE_S, self.transport.abort)

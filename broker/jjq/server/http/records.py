@@ -41,7 +41,7 @@ def position_json(position: Position) -> dict[str, Any]:
     return {"partition": position.partition, "offset": position.offset, "timestamp": instant(position.timestamp)}
 
 
-def plain_bytes(value: Any, what: str) -> bytes | None:
+def plain_bytes(value: Any, label: str) -> bytes | None:
     """Decode a string or `{"base64": ...}`."""
     if value is None:
         return None
@@ -49,45 +49,45 @@ def plain_bytes(value: Any, what: str) -> bytes | None:
         try:
             return value.encode()
         except UnicodeEncodeError as error:
-            raise RequestError(f"{what} contains an unpaired surrogate, which UTF-8 cannot encode") from error
+            raise RequestError(f"{label} contains an unpaired surrogate, which UTF-8 cannot encode") from error
     try:
         return decode_base64(value)
     except ValueError as error:
-        raise RequestError(f"{what}: {error}") from error
+        raise RequestError(f"{label}: {error}") from error
 
 
-def value_for(topic: Topic, value: Any, what: str) -> Any:
+def value_for(topic: Topic, value: Any, label: str) -> Any:
     """Convert a JSON value to the topic's record type."""
     if topic.schema is None or value is None:
         if isinstance(value, dict) and set(value) != {"base64"}:
             raise SchemaMismatch(
-                f'{what}: topic {topic.name!r} has no schema, so a value must be a string or {{"base64": ...}}; '
+                f'{label}: topic {topic.name!r} has no schema, so a value must be a string or {{"base64": ...}}; '
                 "serialize the object to a string, or create the topic with a schema"
             )
-        return plain_bytes(value, what)
-    return row_for(topic, value, what)
+        return plain_bytes(value, label)
+    return row_for(topic, value, label)
 
 
-def headers_for(headers: Mapping[str, Any] | None, what: str) -> dict[str, bytes | None] | None:
+def headers_for(headers: Mapping[str, Any] | None, label: str) -> dict[str, bytes | None] | None:
     if headers is None:
         return None
-    return {name: plain_bytes(value, f"{what}, header {name!r}") for name, value in headers.items()}
+    return {name: plain_bytes(value, f"{label}, header {name!r}") for name, value in headers.items()}
 
 
-def timestamp_for(value: Any, what: str, now: int) -> int | None:
+def timestamp_for(value: Any, label: str, now: int) -> int | None:
     """Convert an integer or ISO-8601 string to microseconds. A relative time counts from `now`."""
     if value is None or isinstance(value, int):
         return value
-    found = parse_instant(value, now)
-    if found is None:
-        raise RequestError(f"{what}: a timestamp must be ISO-8601 with a zone, or microseconds since 1970")
-    return found
+    timestamp_us = parse_instant(value, now)
+    if timestamp_us is None:
+        raise RequestError(f"{label}: a timestamp must be ISO-8601 with a zone, or microseconds since 1970")
+    return timestamp_us
 
 
 def start_of(text: str) -> Any:
     """Parse a start: an offset, offsets by partition such as `0:17,1:4`, or any text that `jjq.start` accepts."""
     if _POSITIONS.fullmatch(text):
-        pairs = [each.split(":") for each in text.split(",")]
+        pairs = [pair.split(":") for pair in text.split(",")]
         return _by_partition((partition, int(offset)) for partition, offset in pairs)
     return as_integer(text)
 
@@ -97,18 +97,18 @@ def start_in(value: Any) -> Any:
     if isinstance(value, dict):
         if not all(name.isdecimal() and name.isascii() and len(name) <= 4 for name in value):
             raise InvalidArgument("the keys of a start object must be partition numbers")
-        return _by_partition((name, start_in(each)) for name, each in value.items())
+        return _by_partition((name, start_in(start)) for name, start in value.items())
     return start_of(value) if isinstance(value, str) else value
 
 
 def _by_partition(starts: Iterable[tuple[str, Any]]) -> dict[int, Any]:
-    found: dict[int, Any] = {}
+    start_by_partition: dict[int, Any] = {}
     for name, start in starts:
         partition = int(name)
-        if partition in found:
+        if partition in start_by_partition:
             raise InvalidArgument(f"the start names partition {partition} twice")
-        found[partition] = start
-    return found
+        start_by_partition[partition] = start
+    return start_by_partition
 
 
 class RecordEncoding:
@@ -118,7 +118,7 @@ class RecordEncoding:
     own_ids = False
 
     def encode(self, records: Sequence[Record]) -> list[bytes]:
-        return [b"data: %b\n\n" % encode_json(record_json(each)) for each in records]
+        return [b"data: %b\n\n" % encode_json(record_json(record)) for record in records]
 
     def kinds(self, records: Sequence[Record]) -> list[str] | None:
         return None

@@ -42,7 +42,7 @@ _BODY_PAUSE_S = 30.0  # longest pause within a body
 _DOCUMENT_BYTES = 8 << 20  # for JSON other than records, which can grow thirtyfold when parsed
 _SMALL_BYTES = 64 << 10  # smaller bodies parse faster in the event loop than in a thread
 _MAX_HOSTS = 100
-_SAFE = frozenset(("GET", "HEAD", "OPTIONS"))
+_SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS"))
 
 
 class ClientGone(Exception):
@@ -59,7 +59,7 @@ class Request:
         self.scope = scope
         self.receive = receive
         self.send = send
-        self.headers: Mapping[str, str] = _headers(scope)
+        self.headers: Mapping[str, str] = _decode_headers(scope)
         self.arguments: dict[str, Any] = {}
         self.caller = Caller("nobody")
         self.memory = state.guard.memory.hold()  # until the handler returns
@@ -99,9 +99,9 @@ class Request:
 
     def token(self) -> str | None:
         """Return the token from the Authorization header or the session cookie."""
-        given = self.headers.get("authorization")
-        if given is not None:
-            scheme, _, token = given.partition(" ")
+        authorization = self.headers.get("authorization")
+        if authorization is not None:
+            scheme, _, token = authorization.partition(" ")
             if scheme.lower() != "bearer" or not token.strip():
                 raise RequestError("Authorization must be `Bearer TOKEN`")
             return token.strip()
@@ -111,13 +111,13 @@ class Request:
         return cookies.get(self.state.cookie) or cookies.get(SHARED_COOKIE) or None
 
     def _check_origin(self) -> None:
-        if self.scope["method"] in _SAFE:
+        if self.scope["method"] in _SAFE_METHODS:
             return
         origin = self.headers.get("origin")
-        allowed = self.state.settings.origins
+        allowed_origins = self.state.settings.origins
         if origin is not None:
-            own = self.headers.get("host", "").lower()
-            if origin not in allowed and (not own or _split_url(origin).netloc.lower() != own):
+            host = self.headers.get("host", "").lower()
+            if origin not in allowed_origins and (not host or _split_url(origin).netloc.lower() != host):
                 raise RequestError(
                     "cross-origin request refused; add the site to the setting `origins`", "wrong_origin"
                 )
@@ -127,23 +127,23 @@ class Request:
     def _check_host(self) -> None:
         """Prevent DNS rebinding: unless a token is checked, Host must be a name that an attacker cannot control."""
         host = self.headers.get("host", "")
-        known = self.state.hosts
-        if host in known:
+        accepted_hosts = self.state.hosts
+        if host in accepted_hosts:
             return
         # Browsers always send Host, so a request without one is safe.
-        if host and not self._is_own(_split_url(f"//{host}").hostname or "?"):
+        if host and not self._is_own_host(_split_url(f"//{host}").hostname or "?"):
             raise RequestError(
                 "unrecognized Host header; use the broker's IP address, require tokens, or add the name to `origins`",
                 "wrong_host",
             )
-        if len(known) < _MAX_HOSTS:
-            known.add(host)
+        if len(accepted_hosts) < _MAX_HOSTS:
+            accepted_hosts.add(host)
 
-    def _is_own(self, name: str) -> bool:
+    def _is_own_host(self, name: str) -> bool:
         settings = self.state.settings
-        own = {settings.host.lower(), socket.gethostname().lower(), "localhost"}
-        own |= {_split_url(each).hostname or "localhost" for each in settings.origins}
-        if name in own or name.endswith(".localhost"):
+        own_names = {settings.host.lower(), socket.gethostname().lower(), "localhost"}
+        own_names |= {_split_url(origin).hostname or "localhost" for origin in settings.origins}
+        if name in own_names or name.endswith(".localhost"):
             return True
         try:
             ipaddress.ip_address(name)
@@ -171,7 +171,7 @@ class Request:
         return await self.run(read_current)
 
     def visible_damage(self, damaged: Damaged) -> Damaged:
-        return [each | {"error": without_paths(each["error"], self.store.location)} for each in damaged]
+        return [damage | {"error": without_paths(damage["error"], self.store.location)} for damage in damaged]
 
     def listing(self, key: str, entries: Iterable[Any], describe: Callable[[Any], Any]) -> dict[str, Any]:
         """Describe entries under `key`, skipping deleted ones and reporting damaged ones separately."""
@@ -197,7 +197,7 @@ class Request:
 
     def accepts(self, kind: str) -> bool:
         """Whether the Accept header names this media type."""
-        return any(each.partition(";")[0].strip().lower() == kind for each in self.headers.get("accept", "").split(","))
+        return any(term.partition(";")[0].strip().lower() == kind for term in self.headers.get("accept", "").split(","))
 
     async def body(self, max_bytes: int | None = None) -> bytes:
         """Read the entire body. Raises RequestError if it is too large or stalls."""
@@ -210,7 +210,7 @@ class Request:
     async def use_memory(self, size: int) -> None:
         """Charge the request for more bytes, and wait if the broker has none to spare."""
         self.memory.grow(size)
-        _note_size(self.memory.size)
+        _classify_write(self.memory.size)
         await self.memory.admit_async()
 
     async def chunks(self, max_bytes: int | None = None) -> AsyncIterator[bytes]:
@@ -225,28 +225,28 @@ class Request:
             raise RequestError("an HTTP/1.0 request needs a Content-Length header, even for an empty body")
         length = self.headers.get("content-length", "")
         if length.isdecimal() and int(length) > limit:
-            raise _too_large(limit)
+            raise _too_large_error(limit)
         size = 0
-        more = True
-        while more:
+        has_more = True
+        while has_more:
             message = await self._receive_body()
             if message["type"] == "http.disconnect":
                 raise ClientGone
             chunk: bytes = message.get("body", b"")
-            more = message.get("more_body", False)
+            has_more = message.get("more_body", False)
             size += len(chunk)
             if size > limit:
-                raise _too_large(limit)
-            _note_size(size)
+                raise _too_large_error(limit)
+            _classify_write(size)
             yield chunk
 
     async def _receive_body(self) -> MutableMapping[str, Any]:
         deadline = time.monotonic() + _BODY_PAUSE_S
         while not self.memory.is_overdue:
-            if (left := deadline - time.monotonic()) <= 0:
+            if (remaining_s := deadline - time.monotonic()) <= 0:
                 raise RequestError("timed out reading the body", "request_timeout")
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(left, CHECK_S)):
+                async with asyncio.timeout(min(remaining_s, CHECK_S)):
                     return await self.receive()
         raise RequestError(f"{TOO_SLOW}; send it again", "request_timeout")
 
@@ -262,16 +262,16 @@ class Request:
         limit = min(max_bytes or _DOCUMENT_BYTES, self.state.settings.max_request_bytes)
         data = await self.body(limit) if self.media_type or self._declares_body() else b""
         model = self.operation.model
-        return _checked(data, model) if len(data) <= _SMALL_BYTES else await self.run(_checked, data, model)
+        return _parse_body(data, model) if len(data) <= _SMALL_BYTES else await self.run(_parse_body, data, model)
 
     async def answer(self, content: Any) -> Json:
         """Encode a potentially large response in a thread."""
         return await self.run(Json, content)
 
-    async def run(self, call: Callable[..., Result], *arguments: Any, **named: Any) -> Result:
+    async def run(self, call: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
         """Run a blocking call in a worker thread."""
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self.state.calls, functools.partial(call, *arguments, **named))
+        return await loop.run_in_executor(self.state.calls, functools.partial(call, *arguments, **keywords))
 
     def check_record(self, size: int) -> None:
         check_limit("the record", size, self.state.settings.max_record_bytes, "max_record_bytes")
@@ -283,13 +283,13 @@ class Request:
 
     async def gone(self) -> None:
         """Wait until the client disconnects or the broker stops."""
-        stops = asyncio.ensure_future(self.state.stopping.wait())
-        leaves = asyncio.ensure_future(self.disconnected())
+        shutdown = asyncio.ensure_future(self.state.stopping.wait())
+        disconnect = asyncio.ensure_future(self.disconnected())
         try:
-            await asyncio.wait((stops, leaves), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((shutdown, disconnect), return_when=asyncio.FIRST_COMPLETED)
         finally:
-            stops.cancel()
-            leaves.cancel()
+            shutdown.cancel()
+            disconnect.cancel()
 
     async def disconnected(self) -> None:
         """Wait until the client disconnects. Discards any unread body."""
@@ -297,12 +297,12 @@ class Request:
             pass
 
 
-def _note_size(size: int) -> None:
+def _classify_write(size: int) -> None:
     if size > LARGE_WRITE_BYTES and work.get() is Work.WRITE:
         work.set(Work.LARGE_WRITE)
 
 
-def _checked(data: bytes, model: type[Body]) -> Any:
+def _parse_body(data: bytes, model: type[Body]) -> Any:
     document = parse_json(data, unique) if data.strip() else {}  # curl sends no body by default
     check(document, model)
     return document
@@ -316,20 +316,20 @@ def _split_url(url: str) -> SplitResult:
         return urlsplit("")
 
 
-def _too_large(limit: int) -> RequestError:
+def _too_large_error(limit: int) -> RequestError:
     return RequestError(f"the body exceeds the limit of {limit:,} bytes", "request_too_large")
 
 
-def _headers(scope: Scope) -> dict[str, str]:
+def _decode_headers(scope: Scope) -> dict[str, str]:
     """Return headers by lower-case name. Repeated list headers and cookies are joined; otherwise the last wins."""
-    found: dict[str, str] = {}
+    headers: dict[str, str] = {}
     for raw_name, raw_value in scope["headers"]:
         name = raw_name.decode("latin-1")
         value = raw_value.decode("latin-1")
-        if name in ("accept", "content-encoding", "transfer-encoding") and name in found:
-            value = f"{found[name]},{value}"
-        found[name] = f"{found[name]}; {value}" if name == "cookie" and name in found else value
-    return found
+        if name in ("accept", "content-encoding", "transfer-encoding") and name in headers:
+            value = f"{headers[name]},{value}"
+        headers[name] = f"{headers[name]}; {value}" if name == "cookie" and name in headers else value
+    return headers
 
 
 class Json(Response):

@@ -33,7 +33,7 @@ SCHEMAS: dict[str, Schema] = {}  # the named schemas that `schema_of` has refere
 def schema_of(model: Any) -> Schema:
     """Return the JSON schema of a type, or of a tuple of alternatives."""
     if isinstance(model, tuple):
-        return {"anyOf": [schema_of(each) for each in model]}
+        return {"anyOf": [schema_of(alternative) for alternative in model]}
     (schema,), components = msgspec.json.schema_components([model], ref_template="#/components/schemas/{name}")
     SCHEMAS.update(components)
     return schema
@@ -133,20 +133,24 @@ class Operation:
 
     def arguments(self, path_values: Mapping[str, str], raw_query: bytes, headers: Mapping[str, str]) -> dict[str, Any]:
         """Parse the parameters, using defaults for absent ones. Raises RequestError."""
-        given = _query_of(raw_query)
-        sources = {"path": path_values, "query": given, "header": headers}
+        query_values = _query_of(raw_query)
+        sources = {"path": path_values, "query": query_values, "header": headers}
         values: dict[str, Any] = {}
-        for each in self.parameters:
-            text = sources[each.where].get(each.name.lower() if each.where == "header" else each.name)
-            if text is None and each.required:
-                raise RequestError(each.missing or f"the parameter {each.name!r} is missing: {each.about}")
-            values[each.key] = each.default if text is None else each.parse(text)
-        known = [each.name for each in self.parameters if each.where == "query"]
-        unknown = next((name for name in given if name not in known), None)
-        if unknown is not None and not self.lenient:
-            hint = did_you_mean(unknown, known, "'") or (f"expected {', '.join(known)}" if known else "")
+        for parameter in self.parameters:
+            text = sources[parameter.where].get(
+                parameter.name.lower() if parameter.where == "header" else parameter.name
+            )
+            if text is None and parameter.required:
+                raise RequestError(
+                    parameter.missing or f"the parameter {parameter.name!r} is missing: {parameter.about}"
+                )
+            values[parameter.key] = parameter.default if text is None else parameter.parse(text)
+        names = [parameter.name for parameter in self.parameters if parameter.where == "query"]
+        unknown_name = next((name for name in query_values if name not in names), None)
+        if unknown_name is not None and not self.lenient:
+            hint = did_you_mean(unknown_name, names, "'") or (f"expected {', '.join(names)}" if names else "")
             raise RequestError(
-                f"{self.method} {self.path} has no parameter {short_repr(unknown)}{hint and f'; {hint}'}"
+                f"{self.method} {self.path} has no parameter {short_repr(unknown_name)}{hint and f'; {hint}'}"
             )
         return values
 
@@ -156,11 +160,11 @@ def _query_of(raw: bytes) -> dict[str, str]:
         pairs = parse_qsl(raw.decode("ascii"), keep_blank_values=True, errors="strict", max_num_fields=_MAX_PARAMETERS)
     except (UnicodeDecodeError, ValueError) as error:
         raise RequestError("the query must be percent-encoded UTF-8 with at most 50 parameters") from error
-    found = dict(pairs)
-    if len(found) != len(pairs):
-        twice = next(name for name in found if [each for each, _ in pairs].count(name) > 1)
-        raise RequestError(f"the parameter {short_repr(twice)} is given twice")
-    return found
+    values = dict(pairs)
+    if len(values) != len(pairs):
+        repeated_name = next(name for name in values if [key for key, _ in pairs].count(name) > 1)
+        raise RequestError(f"the parameter {short_repr(repeated_name)} is given twice")
+    return values
 
 
 def segment(raw: str) -> str:
@@ -221,4 +225,4 @@ class Table:
 
 def _content(model: Any) -> dict[str, Schema]:
     models = model if isinstance(model, dict) else {JSON: model}
-    return {media_type: schema_of(each) for media_type, each in models.items() if each is not None}
+    return {media_type: schema_of(content) for media_type, content in models.items() if content is not None}

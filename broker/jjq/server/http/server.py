@@ -64,9 +64,9 @@ class HttpServer:
     def start(self) -> int:
         """Serve and return the port. Raises OSError if it cannot listen, or InvalidArgument for a bad certificate."""
         context = tls_context(self._settings)
-        listening = self._bind()
-        port = int(listening.getsockname()[1])
-        self._thread = threading.Thread(target=self._run, args=(listening, context), name="jjq-http", daemon=True)
+        listener = self._bind()
+        port = int(listener.getsockname()[1])
+        self._thread = threading.Thread(target=self._run, args=(listener, context), name="jjq-http", daemon=True)
         self._thread.start()
         self._ready.wait()
         if self._failure is not None:
@@ -87,30 +87,30 @@ class HttpServer:
         # uvicorn takes whole seconds, and 0 would allow no time at all.
         server.config.timeout_graceful_shutdown = max(1, round(grace))
 
-        def begin() -> None:
+        def begin_shutdown() -> None:
             state.stopping.set()
             server.should_exit = True
             self._cancel_tls_tasks()
 
         with contextlib.suppress(RuntimeError):  # the loop has already exited
-            loop.call_soon_threadsafe(begin)
+            loop.call_soon_threadsafe(begin_shutdown)
         thread.join()
 
     def _bind(self) -> socket.socket:
         host = self._settings.host
         port = self._settings.http_port
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
-        listening = socket.create_server((host, port), family=family, backlog=_BACKLOG)
+        listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
         if hasattr(socket, "TCP_NOTSENT_LOWAT"):
             # Inherited by connections. Unread output then waits in the bounded outbox, not in large kernel buffers.
-            listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
-        return listening
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+        return listener
 
-    def _run(self, listening: socket.socket, context: ssl.SSLContext | None) -> None:
+    def _run(self, listener: socket.socket, context: ssl.SSLContext | None) -> None:
         try:
             with asyncio.Runner(loop_factory=new_loop) as runner:
                 try:
-                    runner.run(self._serve(listening, context))
+                    runner.run(self._serve(listener, context))
                 finally:  # before the runner's cleanup, which may hang after a failure
                     if self._ready.is_set() and not self._stopping:
                         self._ended()
@@ -120,10 +120,10 @@ class HttpServer:
             else:
                 self._failure = error
         finally:
-            listening.close()
+            listener.close()
             self._ready.set()
 
-    async def _serve(self, listening: socket.socket, context: ssl.SSLContext | None) -> None:
+    async def _serve(self, listener: socket.socket, context: ssl.SSLContext | None) -> None:
         loop = self._loop = asyncio.get_running_loop()
         calls = Workers(_CALLS, "jjq-http-call")
         loop.set_default_executor(calls)
@@ -149,22 +149,22 @@ class HttpServer:
             backlog=_BACKLOG,
         )
         server = self._server = uvicorn.Server(config)
-        starting = asyncio.ensure_future(server.serve(sockets=[listening] if context is None else []))
-        while not server.started and not starting.done():
+        serve_task = asyncio.ensure_future(server.serve(sockets=[listener] if context is None else []))
+        while not server.started and not serve_task.done():
             await asyncio.sleep(0.005)
         if context is not None:
             connect = functools.partial(connection, config=config, server_state=server.server_state, app_state={})
             limit = handshake_limit(self._settings.max_connections)
-            accepting = accept_tls(listening, context, connect, limit, state.counters)
+            accept_loop = accept_tls(listener, context, connect, limit, state.counters)
             self._tls_tasks = [
-                asyncio.ensure_future(each) for each in (accepting, reload_certificates(context, self._settings))
+                asyncio.ensure_future(job) for job in (accept_loop, reload_certificates(context, self._settings))
             ]
             # The server is useless without these tasks, so it exits and lets the supervisor restart it.
-            for each in self._tls_tasks:
-                each.add_done_callback(lambda _: setattr(server, "should_exit", True))
+            for task in self._tls_tasks:
+                task.add_done_callback(lambda _: setattr(server, "should_exit", True))
         self._ready.set()
         try:
-            await starting
+            await serve_task
         finally:
             self._cancel_tls_tasks()
             state.stopping.set()
@@ -174,5 +174,5 @@ class HttpServer:
                 leftover.transport.abort()
 
     def _cancel_tls_tasks(self) -> None:
-        for each in self._tls_tasks:
-            each.cancel()
+        for task in self._tls_tasks:
+            task.cancel()

@@ -25,14 +25,14 @@ class SharedCall(Generic[Result]):
     def __init__(self, call: Callable[[], Result]) -> None:
         self._call = call
         self._ended_at = 0.0
-        self._latest: asyncio.Future[Result] | None = None
+        self._future: asyncio.Future[Result] | None = None
 
     async def result(self, fresh_s: float) -> Result:
         """Reuses a result that is at most `fresh_s` old."""
-        if self._latest is None or (self._latest.done() and time.monotonic() - self._ended_at > fresh_s):
-            self._latest = in_own_thread(self._run)
-            self._latest.add_done_callback(asyncio.Future.exception)  # all callers may have given up
-        return await asyncio.shield(self._latest)  # one disconnect must not cancel it for the others
+        if self._future is None or (self._future.done() and time.monotonic() - self._ended_at > fresh_s):
+            self._future = in_own_thread(self._run)
+            self._future.add_done_callback(asyncio.Future.exception)  # all callers may have given up
+        return await asyncio.shield(self._future)  # one disconnect must not cancel it for the others
 
     def _run(self) -> Result:
         result = self._call()

@@ -85,9 +85,9 @@ class Stream:
         self._writing_since: float | None = None
         self._beat_is_due = False
         self._timer: asyncio.TimerHandle | None = None
-        self._cut = False
+        self._is_cut = False
         self._idle = False  # nothing is queued or being written
-        self._again = False
+        self._must_begin_again = False
         self._connection: Any = request.scope.get("extensions", {}).get("jjq.connection")
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -101,48 +101,48 @@ class Stream:
 
     async def _run(self, send: Send) -> None:
         self._task = asyncio.current_task()
-        leaving = asyncio.ensure_future(self.request.gone())
-        leaving.add_done_callback(self._left)
+        client_gone = asyncio.ensure_future(self.request.gone())
+        client_gone.add_done_callback(self._on_client_gone)
         try:
             await self._source.enter(self)
             await send({"type": "http.response.start", "status": 200, "headers": HEADERS})
             self._state.hub.streams.add(self)
             self._tick()
-            await self.send(f"retry: {_RETRY_MS}\n{self._opening()}: jjq\n\n".encode())
+            await self.send(f"retry: {_RETRY_MS}\n{self._opening_fields()}: jjq\n\n".encode())
             try:
                 await self._source.begin(self)
-                await self._follow()
+                await self._send_live_events()
             except JjqError as error:
                 await self._send_end(body_of(error, self._state.store))
         except asyncio.CancelledError:
-            if not self._cut:
+            if not self._is_cut:
                 raise
         finally:
             self._state.hub.streams.discard(self)
             self._source.leave(self)
-            leaving.cancel()
+            client_gone.cancel()
             if self._timer is not None:
                 self._timer.cancel()
 
-    def _opening(self) -> str:
+    def _opening_fields(self) -> str:
         """The fields that tell a client where it starts, as an event if reconnecting would start elsewhere."""
         if not self._begins_at:
             return ""
-        given = self.request.arguments
-        start = (given["start"] or "latest").strip().lower()
-        moves = not given["last_event_id"] and (start in ("latest", "end") or start.startswith(("-", "+")))
-        return f"id: {self._begins_at}\n{_START_EVENT if moves else ''}"
+        arguments = self.request.arguments
+        start = (arguments["start"] or "latest").strip().lower()
+        is_relative = not arguments["last_event_id"] and (start in ("latest", "end") or start.startswith(("-", "+")))
+        return f"id: {self._begins_at}\n{_START_EVENT if is_relative else ''}"
 
     def first_turn(self, among: str, count: int) -> int:
         """Choose the first of `count` topics or partitions to catch up. `among` keeps the choices independent.
 
         It varies with the resume ID, so that a client that keeps reconnecting does not starve the later ones.
         """
-        resumed = self.request.arguments.get("last_event_id")
-        digest = hashlib.blake2b(f"{among} {resumed}".encode(errors="replace"), digest_size=8).digest()
-        return int.from_bytes(digest, "big") % count if resumed and count else 0
+        resume_id = self.request.arguments.get("last_event_id")
+        digest = hashlib.blake2b(f"{among} {resume_id}".encode(errors="replace"), digest_size=8).digest()
+        return int.from_bytes(digest, "big") % count if resume_id and count else 0
 
-    async def _follow(self) -> None:
+    async def _send_live_events(self) -> None:
         while True:
             self._idle = not self.outbox.size
             await self.outbox.ready.wait()
@@ -153,8 +153,8 @@ class Stream:
             elif self.outbox.end is not None:
                 await self._send_end(self.outbox.end)
                 return
-            elif self._again:
-                self._again = False
+            elif self._must_begin_again:
+                self._must_begin_again = False
                 await self._source.begin(self)
             elif self._beat_is_due:
                 self._beat_is_due = False
@@ -163,23 +163,23 @@ class Stream:
     def _tick(self) -> None:
         """Schedule heartbeats and detect stalls with one timer. A timer per write would double a write's cost."""
         now = self._clock()
-        every = self._state.settings.heartbeat_s
+        heartbeat_s = self._state.settings.heartbeat_s
         if self._writing_since is None:
-            left = self._sent_at + every - now
-            if left <= 0:
+            delay_s = self._sent_at + heartbeat_s - now
+            if delay_s <= 0:
                 self._beat_is_due = True
-                left = every
+                delay_s = heartbeat_s
                 self.outbox.ready.set()
         else:
-            left = self._writing_since + _STALLED_S - now
-            if left <= 0:
+            delay_s = self._writing_since + _STALLED_S - now
+            if delay_s <= 0:
                 self.cut("it read nothing for a minute")
                 return
-        self._timer = asyncio.get_running_loop().call_later(min(left, _STALLED_S), self._tick)
+        self._timer = asyncio.get_running_loop().call_later(min(delay_s, _STALLED_S), self._tick)
 
     def begin_again(self) -> None:
         """Call the source's `begin` again once the outbox is empty. The source must put nothing until then."""
-        self._again = True
+        self._must_begin_again = True
         self.outbox.ready.set()
 
     async def _send_end(self, reason: dict[str, Any]) -> None:
@@ -204,7 +204,7 @@ class Stream:
 
     def put(self, data: bytes) -> None:
         """Queue live data, and disconnect the client if its outbox is full."""
-        if self._cut or not data or self._write_now(data):
+        if self._is_cut or not data or self._write_now(data):
             return
         self._idle = False
         if not self.outbox.put(data):
@@ -220,21 +220,23 @@ class Stream:
         self._sent_at = now
         return True
 
-    def cut(self, why: str) -> None:
+    def cut(self, reason: str) -> None:
         """Disconnect a slow client. It can resume from its last event ID."""
-        if self._cut:
+        if self._is_cut:
             return
-        self._cut = True
+        self._is_cut = True
         self._state.counters.slow_clients += 1
-        log.warning("disconnecting a slow client of %s: %s", self.request.scope["path"], why)
+        log.warning("disconnecting a slow client of %s: %s", self.request.scope["path"], reason)
         if self._connection is not None:
             self._connection.end_stream(
-                notice("jjq-end", {"code": "too_slow", "message": f"this client is too slow: {why}", "retryable": True})
+                notice(
+                    "jjq-end", {"code": "too_slow", "message": f"this client is too slow: {reason}", "retryable": True}
+                )
             )
         if self._task is not None:
             self._task.cancel()
 
-    def _left(self, leaving: asyncio.Future[None]) -> None:
+    def _on_client_gone(self, client_gone: asyncio.Future[None]) -> None:
         """Handle a client disconnect or broker shutdown."""
         if self._state.stopping.is_set():
             self.outbox.finish(
@@ -248,18 +250,22 @@ class TopicSource:
     """Feeds one stream from a topic, starting at the given positions and optionally filtered."""
 
     def __init__(
-        self, topic: Topic, encoding: Encoding, places: Mapping[int, Place], record_filter: RecordFilter | None = None
+        self,
+        topic: Topic,
+        encoding: Encoding,
+        positions: Mapping[int, Place],
+        record_filter: RecordFilter | None = None,
     ) -> None:
         self._encoding = encoding
         self.record_filter = record_filter
-        self._move_to(topic, places)
+        self._move_to(topic, positions)
         self.history_partition = -1
         self._stream: Stream | None = None
         self._feed: TopicFeed | None = None
 
-    def _move_to(self, topic: Topic, places: Mapping[int, Place]) -> None:
-        self._topic, self.positions = topic, offsets_of(places)
-        self.lineages = {partition: lineage for partition, (_, lineage) in places.items()}
+    def _move_to(self, topic: Topic, positions: Mapping[int, Place]) -> None:
+        self._topic, self.positions = topic, offsets_of(positions)
+        self.lineages = {partition: lineage for partition, (_, lineage) in positions.items()}
         self._frame = around_offsets(topic.id, self.lineages)
 
     async def enter(self, stream: Stream) -> None:
@@ -273,9 +279,9 @@ class TopicSource:
             except TopicDeleted:
                 self.leave(stream)
                 self._feed = None
-                if (found := await asyncio.to_thread(in_successor, self._topic, self.positions)) is None:
+                if (successor := await asyncio.to_thread(in_successor, self._topic, self.positions)) is None:
                     raise
-                self._move_to(*found)
+                self._move_to(*successor)
 
     async def _catch_up(self, stream: Stream) -> None:
         if self._feed is not None:
@@ -293,8 +299,8 @@ class TopicSource:
             return
         partition = chunk.partition
         if chunk.lineage != self.lineages.get(partition):
-            place = self.positions.get(partition, 0), self.lineages.get(partition, 0)
-            _, loss = await asyncio.to_thread(check_place, self._topic, partition, place)
+            position = self.positions.get(partition, 0), self.lineages.get(partition, 0)
+            _, loss = await asyncio.to_thread(check_place, self._topic, partition, position)
             if loss is not None:
                 raise loss
             self.lineages[partition] = chunk.lineage
@@ -338,11 +344,11 @@ class TopicSource:
         if self._encoding.own_ids:
             data = chunk.joined(position, self.record_filter, None)
         else:
-            around = self._around()
-            chunk = chunk.part(position, sum(map(len, around)) + _POSITION_BYTES * len(self.positions))
-            data = chunk.joined(position, self.record_filter, self.positions, around)
-        lost = min(chunk.first, chunk.end) - position
-        if lost > 0:
-            data = f": {counted(lost, 'record is gone', 'records are gone')}\n\n".encode() + data
+            id_affixes = self._around()
+            chunk = chunk.part(position, sum(map(len, id_affixes)) + _POSITION_BYTES * len(self.positions))
+            data = chunk.joined(position, self.record_filter, self.positions, id_affixes)
+        lost_count = min(chunk.first, chunk.end) - position
+        if lost_count > 0:
+            data = f": {counted(lost_count, 'record is gone', 'records are gone')}\n\n".encode() + data
         self.positions[chunk.partition] = max(position, chunk.end)
         return data

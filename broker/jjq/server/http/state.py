@@ -84,8 +84,8 @@ class HttpState:
                 segment_bytes=settings.events_segment_bytes,
                 retention_segments=settings.events_segments,
             )
-        types = {each.name: each.type for each in topic.schema or ()}
-        if topic.partitions != 1 or any(types.get(each.name) != each.type for each in EVENT_SCHEMA):
+        types = {field.name: field.type for field in topic.schema or ()}
+        if topic.partitions != 1 or any(types.get(field.name) != field.type for field in EVENT_SCHEMA):
             raise InvalidArgument(
                 f"topic {topic.name!r} cannot hold events, which need one partition and the columns type (string) "
                 "and body (binary); name another topic in the setting `events_topic`"
@@ -98,8 +98,8 @@ class HttpState:
                 return self.open_events_topic()
         return self.store.topic_on_first_use(name, push)
 
-    def _push_batch(self, name: str, items: Sequence[Item]) -> Sequence[Position]:
-        values, keys, headers, _ = map(list, zip(*items, strict=True))
+    def _push_batch(self, name: str, records: Sequence[Item]) -> Sequence[Position]:
+        values, keys, headers, _ = map(list, zip(*records, strict=True))
         return self.push(name, lambda topic: topic.push_many(values, keys=if_any(keys), headers=if_any(headers)))
 
     def broker_stats(self) -> dict[str, Any]:
@@ -109,7 +109,7 @@ class HttpState:
             "uptime_s": round(time.time() - counters.started_at, 1),
             "requests": counters.answered.copy().total(),
             "streams": len(streams),
-            "waiting_bytes": sum(each.outbox.size for each in streams),
+            "waiting_bytes": sum(stream.outbox.size for stream in streams),
             "slow_clients": counters.slow_clients,
             "refused_connections": counters.refused_connections,
             "channel_consumers": len(self.consumers),
@@ -134,4 +134,4 @@ class HttpState:
 
 def if_any(values: list[Any]) -> list[Any] | None:
     """Return None instead of a list of only None, which lets a push skip that column."""
-    return values if any(each is not None for each in values) else None
+    return values if any(value is not None for value in values) else None

@@ -26,7 +26,7 @@ def handshake_limit(max_connections: int) -> int:
 
 
 async def accept_tls(
-    listening: socket.socket,
+    listener: socket.socket,
     context: ssl.SSLContext,
     connect: Callable[[], asyncio.Protocol],
     limit: int,
@@ -37,9 +37,9 @@ async def accept_tls(
     asyncio's own TLS listener neither reports nor bounds its unfinished handshakes.
     """
     loop = asyncio.get_running_loop()
-    listening.setblocking(False)
-    pending: dict[asyncio.Task[None], float] = {}  # start times, oldest first
-    finished = asyncio.Event()
+    listener.setblocking(False)
+    handshakes: dict[asyncio.Task[None], float] = {}  # start times, oldest first
+    handshake_ended = asyncio.Event()
 
     async def handshake(client: socket.socket) -> None:
         try:
@@ -50,8 +50,8 @@ async def accept_tls(
             client.close()
 
     def forget(task: asyncio.Task[None]) -> None:
-        del pending[task]
-        finished.set()
+        del handshakes[task]
+        handshake_ended.set()
 
     def evict(task: asyncio.Task[None]) -> None:
         if task.cancel():
@@ -60,7 +60,7 @@ async def accept_tls(
     try:
         while True:
             try:
-                client, _ = await loop.sock_accept(listening)
+                client, _ = await loop.sock_accept(listener)
             except ConnectionAbortedError:
                 continue
             except OSError as error:
@@ -68,16 +68,16 @@ async def accept_tls(
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
             task = loop.create_task(handshake(client))
-            pending[task] = loop.time()
+            handshakes[task] = loop.time()
             task.add_done_callback(forget)
             await asyncio.sleep(0)  # sock_accept does not yield while the backlog has connections
-            if len(pending) > limit:
-                oldest, started = next(iter(pending.items()))
-                eviction = loop.call_at(started + limit / _EVICTIONS_PER_S, evict, oldest)
-                finished.clear()
-                await finished.wait()
+            if len(handshakes) > limit:
+                oldest_task, started_at = next(iter(handshakes.items()))
+                eviction = loop.call_at(started_at + limit / _EVICTIONS_PER_S, evict, oldest_task)
+                handshake_ended.clear()
+                await handshake_ended.wait()
                 eviction.cancel()
     finally:
-        listening.close()
-        for task in pending:
+        listener.close()
+        for task in handshakes:
             task.cancel()

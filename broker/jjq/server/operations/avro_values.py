@@ -30,28 +30,28 @@ def decoded_values(store: Store, records: Sequence[Record]) -> dict[int, Any]:
         return {}
     kind = PROTOBUF if pipe.format == PROTOBUF else "avro"
     lock, decoder = _decoder(Decoding(format=kind, registry=pipe.registry, proto=pipe.proto, message=pipe.message))
-    until = time.monotonic() + _PAGE_S
-    decoded = {}
-    unavailable = set()
+    deadline = time.monotonic() + _PAGE_S
+    values_by_index = {}
+    missing_schemas = set()
     room = RESPONSE_BYTES
     with lock:
         decoder.end_batch()
         for index, value in values.items():
-            data = (
+            message = (
                 header_prefix(dict(records[index].headers or ()).get(VALUE_HEADER) if pipe.registry else None) + value
             )
-            if prefix_of(data) in unavailable or time.monotonic() > until:
+            if prefix_of(message) in missing_schemas or time.monotonic() > deadline:
                 continue
             try:
-                shown = decoder.value(data, f"{records[0].topic}-value")
-                if (left := _room_after(shown, room)) >= 0:
-                    decoded[index] = shown
-                    room = left
+                decoded_value = decoder.value(message, f"{records[0].topic}-value")
+                if (room_left := _room_after(decoded_value, room)) >= 0:
+                    values_by_index[index] = decoded_value
+                    room = room_left
             except JjqError:
-                unavailable.add(prefix_of(data))
+                missing_schemas.add(prefix_of(message))
             except RECORD_ERRORS:
                 continue
-    return decoded
+    return values_by_index
 
 
 def _room_after(value: Any, room: int) -> int:

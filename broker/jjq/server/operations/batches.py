@@ -33,7 +33,7 @@ def check_batch(batch: pa.RecordBatch, max_record_bytes: int, max_request_bytes:
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
         values = column.dictionary if pa.types.is_dictionary(column.type) else column
         if buffer_bytes(values) > max_record_bytes:
-            check_limit(f"a value of column {name!r}", _longest(values), max_record_bytes, "max_record_bytes")
+            check_limit(f"a value of column {name!r}", _max_length(values), max_record_bytes, "max_record_bytes")
     size: int = max(buffer_bytes(batch), batch.num_rows, sum(map(_plain_bytes, batch.columns)))
     check_limit("the batch", size, max_request_bytes, "max_request_bytes")
     return size
@@ -42,15 +42,15 @@ def check_batch(batch: pa.RecordBatch, max_record_bytes: int, max_request_bytes:
 def check_rows(topic: Topic, batch: pa.RecordBatch | pa.Table) -> None:
     """Check the size of a validated batch after widening its types and filling missing columns with nulls."""
     size = batch.num_rows * _ROW_BYTES
-    user = RAW if topic.schema is None else topic.schema
-    by_name = {name: i for i, name in enumerate(match_names(batch.schema.names, user.names))}
-    for field in user:
-        i = by_name.get(field.name, -1)
-        size += batch.num_rows * _width(field.type) if i < 0 else _cast_bytes(batch.column(i), field.type)
+    user_schema = RAW if topic.schema is None else topic.schema
+    indexes = {name: i for i, name in enumerate(match_names(batch.schema.names, user_schema.names))}
+    for field in user_schema:
+        i = indexes.get(field.name, -1)
+        size += batch.num_rows * _null_bytes(field.type) if i < 0 else _cast_bytes(batch.column(i), field.type)
     topic.check_size(size, max(topic.config.max_batch_bytes, _MAX_BYTES), "the batch")
 
 
-def _longest(column: Any) -> int:
+def _max_length(column: Any) -> int:
     return int(pc.max(view_lengths(column)).as_py() or 0) if is_view(column.type) else longest(column)
 
 
@@ -83,13 +83,13 @@ def _dictionary_bytes(column: Any) -> int:
     is_ = pa.types
     if not any(test(kind) for test in (is_.is_primitive, is_.is_decimal, is_.is_fixed_size_binary, is_.is_null)):
         raise InvalidArgument(f"a dictionary of {kind} is not supported; cast the column to {kind}")
-    return len(column) * _width(kind)
+    return len(column) * _null_bytes(kind)
 
 
-def _width(kind: pa.DataType) -> int:
+def _null_bytes(kind: pa.DataType) -> int:
     """Return the bytes that a null of this type occupies."""
     if pa.types.is_struct(kind):
-        return 1 + sum(_width(field.type) for field in kind)
+        return 1 + sum(_null_bytes(field.type) for field in kind)
     try:
         return (int(kind.bit_width) + 7) // 8
     except ValueError:
@@ -102,11 +102,13 @@ def _cast_bytes(column: Any, kind: pa.DataType) -> int:
     chunks = getattr(column, "chunks", None)
     is_ = pa.types
     if chunks is not None:
-        return sum(_cast_bytes(each, kind) for each in chunks)
+        return sum(_cast_bytes(chunk, kind) for chunk in chunks)
     if is_.is_struct(kind) and is_.is_struct(column.type):
         by_name = {name: i for i, name in enumerate(match_names(column.type.names, kind.names))}
-        fields = [(by_name.get(each.name), each.type) for each in kind]
-        return sum(count * _width(one) if i is None else _cast_bytes(column.field(i), one) for i, one in fields)
+        fields = [(by_name.get(field.name), field.type) for field in kind]
+        return sum(
+            count * _null_bytes(type_) if i is None else _cast_bytes(column.field(i), type_) for i, type_ in fields
+        )
     if is_.is_nested(kind) and not is_.is_struct(kind) and hasattr(column, "values"):
         return count * 4 + _cast_bytes(column.values, kind.field(0).type)
-    return count * _width(kind)
+    return count * _null_bytes(kind)

@@ -37,30 +37,30 @@ def browse(
             scans = [_scan(topic, bounds.partition, low, high, backwards) for low, high in ranges]
             partitions.append(itertools.chain(*scans))
     records: list[Record] = []
-    following = dict(positions)
+    next_offsets = dict(positions)
     size = 0
     for record in heapq.merge(*partitions, key=attrgetter("timestamp"), reverse=backwards):
         if len(records) == limit or size >= RESPONSE_BYTES:
-            return Page(records, following, end=False)
+            return Page(records, next_offsets, end=False)
         records.append(record)
         size += bytes_of(record)
-        following[record.partition] = record.offset if backwards else record.offset + 1
-    return Page(records, following, end=True)
+        next_offsets[record.partition] = record.offset if backwards else record.offset + 1
+    return Page(records, next_offsets, end=True)
 
 
 def _scan(topic: Topic, partition: int, start: int, end: int, backwards: bool) -> Iterator[Record]:
     """Yield the surviving records of `[start, end)`. Reads start small, because a page may need only one of them."""
 
-    def nearest(low: int, high: int, count: int) -> tuple[int, int]:
+    def nearest_range(low: int, high: int, count: int) -> tuple[int, int]:
         return (max(low, high - count), high) if backwards else (low, min(high, low + count))
 
     rows = window = 1
     while start < end:
-        low, high = nearest(start, end, window)
+        low, high = nearest_range(start, end, window)
         if slices := topic.plan(partition, low, high, skip_lost=True):
-            closest = slices[-1 if backwards else 0]
-            low, high = nearest(closest.start, closest.end, rows)
-            records = list(topic.records([closest.part(low, high)]))
+            next_slice = slices[-1 if backwards else 0]
+            low, high = nearest_range(next_slice.start, next_slice.end, rows)
+            records = list(topic.records([next_slice.part(low, high)]))
             yield from reversed(records) if backwards else records
             rows = window = min(2 * rows, _MAX_READ_ROWS)
         else:

@@ -46,24 +46,24 @@ class DeliveryTracker:
         if self._identify is None:
             ids = secrets.token_bytes(_ID_BYTES * len(deliveries)).hex(" ", _ID_BYTES).split()
         else:
-            ids = [self._identify(each.record) for each in deliveries]
-        received = dict(zip(ids, deliveries, strict=True))
+            ids = [self._identify(delivery.record) for delivery in deliveries]
+        deliveries_by_id = dict(zip(ids, deliveries, strict=True))
         with self._mutex:
-            self._track(received)
-        return received
+            self._track(deliveries_by_id)
+        return deliveries_by_id
 
     def settle(self, action: str, ids: Sequence[str], **options: Any) -> list[str]:
         """Apply "ack", "requeue", "release", "reject" or "touch". Return the IDs that were unknown or had expired."""
-        known = self._find(ids)
+        deliveries = self._find(ids)
         with contextlib.suppress(DeliveryExpired):  # the unexpired deliveries are still settled
-            getattr(self.channel, f"{action}_many")(known.values(), **options)
-        settled = {name: delivery for name, delivery in known.items() if not delivery.expired}
+            getattr(self.channel, f"{action}_many")(deliveries.values(), **options)
+        settled_deliveries = {name: delivery for name, delivery in deliveries.items() if not delivery.expired}
         with self._mutex:
-            for name in known:
+            for name in deliveries:
                 self._deliveries.pop(name, None)
             if action == "touch":
-                self._track(settled)
-        return [name for name in ids if name not in settled]
+                self._track(settled_deliveries)
+        return [name for name in ids if name not in settled_deliveries]
 
     def mark_started(self, ids: Sequence[str]) -> None:
         """Record that the client's worker has passed these deliveries to its handler."""
@@ -77,13 +77,13 @@ class DeliveryTracker:
 
     def _find(self, ids: Sequence[str]) -> dict[str, Delivery]:
         with self._mutex:
-            return {each: self._deliveries[each][0] for each in ids if each in self._deliveries}
+            return {key: self._deliveries[key][0] for key in ids if key in self._deliveries}
 
     def _track(self, deliveries: Mapping[str, Delivery]) -> None:
         deadline = time.monotonic() + self.channel.ack_timeout + self._grace_s
-        for redelivered in deliveries.keys() & self._deliveries.keys():
-            del self._deliveries[redelivered]  # moves it to the end
-        self._deliveries.update((each, (delivery, deadline)) for each, delivery in deliveries.items())
+        for delivery_id in deliveries.keys() & self._deliveries.keys():
+            del self._deliveries[delivery_id]  # moves it to the end
+        self._deliveries.update((key, (delivery, deadline)) for key, delivery in deliveries.items())
 
     def __contains__(self, delivery_id: str) -> bool:
         return delivery_id in self._deliveries
@@ -92,8 +92,8 @@ class DeliveryTracker:
         """Forget deliveries past their deadline, and return how many remain."""
         now = time.monotonic()
         with self._mutex:
-            for expired in list(itertools.takewhile(lambda each: self._deliveries[each][1] < now, self._deliveries)):
-                del self._deliveries[expired]
+            for delivery_id in list(itertools.takewhile(lambda key: self._deliveries[key][1] < now, self._deliveries)):
+                del self._deliveries[delivery_id]
             return len(self._deliveries)
 
     def close(self) -> None:

@@ -14,21 +14,21 @@ from jjq.store import Store
 def listed(store: Store, caller: Caller, topic: str | None) -> list[GroupInfo]:
     if topic is not None:
         caller.authorize("group.list", topic)
-    return [part for each in store.groups(topic) if (part := _visible(caller, each)) is not None]
+    return [view for group in store.groups(topic) if (view := _limit_to_readable(caller, group)) is not None]
 
 
 def described(store: Store, caller: Caller, name: str) -> GroupInfo:
     group = store.group(name)
-    if (part := _visible(caller, group)) is None:
+    if (view := _limit_to_readable(caller, group)) is None:
         _authorize(caller, "group.list", group.topics)
-    return part or group
+    return view or group
 
 
 def reset(store: Store, caller: Caller, name: str, start: Any, topic: str | None, create: bool) -> GroupInfo:
     _authorize_change(store, caller, "group.reset", name, topic)
     caller.audit("group.reset", topic, group=name)
     group = store.reset_group(name, start, topic=topic, create=create)
-    return _visible(caller, group) or group.limited_to(())
+    return _limit_to_readable(caller, group) or group.limited_to(())
 
 
 def delete(store: Store, caller: Caller, name: str, topic: str | None) -> None:
@@ -39,17 +39,17 @@ def delete(store: Store, caller: Caller, name: str, topic: str | None) -> None:
 
 def abort_transaction(store: Store, caller: Caller, name: str) -> bool:
     """Needs admin permission on the topics of the held records, or on every topic if there are none."""
-    found = transactions_of(store).statistics(None)
-    for topic in next((entry["topics"] for entry in found if entry["id"] == name), None) or (None,):
+    transactions = transactions_of(store).statistics(None)
+    for topic in next((info["topics"] for info in transactions if info["id"] == name), None) or (None,):
         caller.authorize("transaction.abort", topic, named=False)
     return store.abort_transaction(name)
 
 
-def _visible(caller: Caller, group: GroupInfo) -> GroupInfo | None:
+def _limit_to_readable(caller: Caller, group: GroupInfo) -> GroupInfo | None:
     if caller.can(NEEDS["group.list"], None):
         return group
-    readable = {each for each in group.topics if caller.can(NEEDS["group.list"], each)}
-    return group.limited_to(readable) if readable else None
+    readable_topics = {topic for topic in group.topics if caller.can(NEEDS["group.list"], topic)}
+    return group.limited_to(readable_topics) if readable_topics else None
 
 
 def _authorize_change(store: Store, caller: Caller, operation: str, name: str, topic: str | None) -> None:
@@ -67,5 +67,5 @@ def _authorize_change(store: Store, caller: Caller, operation: str, name: str, t
 
 
 def _authorize(caller: Caller, operation: str, topics: list[str]) -> None:
-    for each in topics or (None,):
-        caller.authorize(operation, each, named=False)
+    for topic in topics or (None,):
+        caller.authorize(operation, topic, named=False)

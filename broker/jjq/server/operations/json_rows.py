@@ -16,10 +16,10 @@ def encode_json(content: Any) -> bytes:
     return text.encode("utf-8", "backslashreplace")
 
 
-def row_for(topic: Topic, value: Any, what: str) -> dict[str, Any]:
-    """Convert a JSON value to a row of a topic with a schema. Errors begin with `what`."""
+def row_for(topic: Topic, value: Any, label: str) -> dict[str, Any]:
+    """Convert a JSON value to a row of a topic with a schema. Errors begin with `label`."""
     assert topic.schema is not None
     try:
         return fit_row(value, topic.schema)
     except ValueError as error:
-        raise SchemaMismatch(f"{what}: {error}") from error
+        raise SchemaMismatch(f"{label}: {error}") from error

@@ -32,17 +32,17 @@ def pop_many(pop: Callable[[], Record | None], limit: int) -> list[Record]:
     An error after the first record is left for the next request, because the cursor has already moved past the popped
     records.
     """
-    found: list[Record] = []
+    popped_records: list[Record] = []
     size = 0
-    while len(found) < limit and size < RESPONSE_BYTES:
+    while len(popped_records) < limit and size < RESPONSE_BYTES:
         try:
             record = pop()
         except JjqError:
-            if not found:
+            if not popped_records:
                 raise
             break
         if record is None:
             break
-        found.append(record)
+        popped_records.append(record)
         size += bytes_of(record)
-    return found
+    return popped_records

@@ -20,7 +20,9 @@ def open_object(store: Store, caller: Caller, reference: Record | str) -> tuple[
 
 def check_readable(store: Store, caller: Caller, digest: str) -> None:
     """Require read access to a topic that the object was uploaded to. Any writer can forge a reference header."""
-    needed = NEEDS["read"]
-    names = {each.id: each.name for each in store.topics()}
-    if not any(caller.can(needed, names[topic]) for topic in internals(store).object_topics(digest) if topic in names):
-        caller.may(needed, None)  # only a caller who can read every topic learns that the object is missing
+    permission = NEEDS["read"]
+    names = {topic.id: topic.name for topic in store.topics()}
+    if not any(
+        caller.can(permission, names[topic]) for topic in internals(store).object_topics(digest) if topic in names
+    ):
+        caller.may(permission, None)  # only a caller who can read every topic learns that the object is missing

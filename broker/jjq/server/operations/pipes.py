@@ -25,10 +25,10 @@ _PREVIEW_BYTES = 1 << 20
 
 
 def create_pipe(
-    store: Store, caller: Caller, given: dict[str, Any], name: Any, start: Any, exist_ok: bool
+    store: Store, caller: Caller, options: dict[str, Any], name: Any, start: Any, exist_ok: bool
 ) -> dict[str, Any]:
     """A registry needs admin on every topic, because brokers will send it requests with their credentials."""
-    settings = PipeSettings.of(given | {each: check_name(given.get(each), "topic") for each in ("source", "target")})
+    settings = PipeSettings.of(options | {key: check_name(options.get(key), "topic") for key in ("source", "target")})
     name = None if name is None else check_name(name, "pipe")
     caller.may(NEEDS["read"], settings.source)
     if settings.registry is not None:
@@ -39,12 +39,14 @@ def create_pipe(
         if not is_own:
             caller.may(NEEDS["push"], topic)
 
-    created = internals(store).pipes.create(settings, name, start, exist_ok, check_dead_letter)
+    pipe = internals(store).pipes.create(settings, name, start, exist_ok, check_dead_letter)
     forget_letter_routes()
-    return _shown(store, caller, created.to_dict())
+    return _redact_pipe(store, caller, pipe.to_dict())
 
 
-def _to_change(store: Store, caller: Caller, name: Any, changes: dict[str, Any], operation: str) -> dict[str, Any]:
+def _authorize_change(
+    store: Store, caller: Caller, name: Any, changes: dict[str, Any], operation: str
+) -> dict[str, Any]:
     pipe = _authorized_pipe(store, caller, name, operation)
     caller.may(NEEDS["read"], pipe["source"], named=False)
     if changes.get("registry") is not None:
@@ -54,15 +56,15 @@ def _to_change(store: Store, caller: Caller, name: Any, changes: dict[str, Any],
 
 def alter_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any]) -> dict[str, Any]:
     """Needs the same permissions as creating the pipe."""
-    _to_change(store, caller, name, changes, "pipe.alter")
-    altered = internals(store).pipes.alter(name, changes, lambda topic, _: caller.may(NEEDS["push"], topic))
+    _authorize_change(store, caller, name, changes, "pipe.alter")
+    pipe = internals(store).pipes.alter(name, changes, lambda topic, _: caller.may(NEEDS["push"], topic))
     forget_letter_routes()
-    return _shown(store, caller, altered.to_dict())
+    return _redact_pipe(store, caller, pipe.to_dict())
 
 
 def rebuild_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any], accept_loss: bool) -> None:
     """The dead letters are replaced too, which needs admin on their topic unless the pipe has created it."""
-    pipe = _to_change(store, caller, name, changes, "pipe.rebuild")
+    pipe = _authorize_change(store, caller, name, changes, "pipe.rebuild")
     pipes = internals(store).pipes
     if pipe["dead_letter"] not in pipes.letter_routes():
         caller.may(NEEDS["pipe.rebuild"], pipe["dead_letter"], named=False)
@@ -85,26 +87,30 @@ forget_letter_routes = _letter_routes.cache_clear
 
 def visible_pipes(store: Store, caller: Caller, pipes: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """The reason for a stop quotes the source's records, so a pipe is shown only to those who may read them."""
-    return [_shown(store, caller, pipe) for pipe in pipes if may_see_reader(caller, [pipe["source"]], [pipe["target"]])]
+    return [
+        _redact_pipe(store, caller, pipe)
+        for pipe in pipes
+        if may_see_reader(caller, [pipe["source"]], [pipe["target"]])
+    ]
 
 
-def _shown(store: Store, caller: Caller, pipe: Mapping[str, Any]) -> dict[str, Any]:
+def _redact_pipe(store: Store, caller: Caller, pipe: Mapping[str, Any]) -> dict[str, Any]:
     return hide_location(store, hide_dead_letter(caller, pipe, f"{pipe['name']}.dead"))
 
 
 def list_pipes(store: Store, caller: Caller) -> list[dict[str, Any]]:
-    return visible_pipes(store, caller, [each.to_dict() for each in store.pipes()])
+    return visible_pipes(store, caller, [pipe.to_dict() for pipe in store.pipes()])
 
 
 def find_pipe(store: Store, caller: Caller, name: Any, operation: str | None = None) -> dict[str, Any]:
     """A pipe, after authorizing the operation on its target or, without one, the caller to see it."""
-    return _shown(store, caller, _authorized_pipe(store, caller, name, operation))
+    return _redact_pipe(store, caller, _authorized_pipe(store, caller, name, operation))
 
 
 def _authorized_pipe(store: Store, caller: Caller, name: Any, operation: str | None) -> dict[str, Any]:
-    pipes = {each.name: each.to_dict() for each in store.pipes()}
+    pipes = {info.name: info.to_dict() for info in store.pipes()}
     if (pipe := pipes.get(check_name(name, "pipe"))) is None:
-        raise not_found(name, [each["name"] for each in visible_pipes(store, caller, pipes.values())])
+        raise not_found(name, [info["name"] for info in visible_pipes(store, caller, pipes.values())])
     if operation is None:
         caller.may(NEEDS["pipe.list"], pipe["source"], named=False)
         caller.may(ANY, pipe["target"], named=False)
@@ -119,20 +125,22 @@ def preview(topic: Topic, rescue: bool) -> dict[str, Any]:
 
     if topic.schema is not None:
         raise SchemaMismatch(f"topic {topic.name!r} already has columns; a pipe decodes a topic without a schema")
-    filled = [each for each in topic.offsets() if each.end > each.start][:8]
-    ends = {each.partition: min(each.end, each.start + _PREVIEW_RECORDS // len(filled)) for each in filled}
+    partitions = [bounds for bounds in topic.offsets() if bounds.end > bounds.start][:8]
+    end_offsets = {
+        bounds.partition: min(bounds.end, bounds.start + _PREVIEW_RECORDS // len(partitions)) for bounds in partitions
+    }
     values: list[bytes] = []
     size = 0
-    for batch in topic.read(end=ends, partitions=list(ends), columns=["value"]) if ends else ():
-        found = batch.column(0).drop_null().to_pylist()
-        values += [each for each in found if (size := size + len(each)) <= _PREVIEW_BYTES]
+    for batch in topic.read(end=end_offsets, partitions=list(end_offsets), columns=["value"]) if end_offsets else ():
+        batch_values = batch.column(0).drop_null().to_pylist()
+        values += [value for value in batch_values if (size := size + len(value)) <= _PREVIEW_BYTES]
         if size > _PREVIEW_BYTES:
             break
-    decoded = Decoder(Decoding(), rescue=rescue).decode(pa.array(values, pa.binary()))
+    sample = Decoder(Decoding(), rescue=rescue).decode(pa.array(values, pa.binary()))
     return {
-        "columns": [{"name": each.name, "type": str(each.type)} for each in decoded.schema],
+        "columns": [{"name": field.name, "type": str(field.type)} for field in sample.schema],
         "sampled": len(values),
-        "rejected": len(decoded.rejected),
-        "rescued": len(decoded.columns[-1].drop_null()) if rescue else 0,
-        "problem": decoded.rejected[min(decoded.rejected)] if decoded.rejected else None,
+        "rejected": len(sample.rejected),
+        "rescued": len(sample.columns[-1].drop_null()) if rescue else 0,
+        "problem": sample.rejected[min(sample.rejected)] if sample.rejected else None,
     }

@@ -24,8 +24,8 @@ def get_channel(
     store: Store, caller: Caller, topic: Any, name: Any, *, create: bool, settings: Mapping[str, Any]
 ) -> Channel:
     """Call `Store.channel`. Creating the topic or choosing a dead-letter topic requires write permission on it."""
-    needed = NEEDS["push"]
-    if create and isinstance(topic, str) and not caller.can(needed, topic):
+    permission = NEEDS["push"]
+    if create and isinstance(topic, str) and not caller.can(permission, topic):
         store.topic(topic)
     if settings.get("dead_letter") is not None:
         check_name(settings["dead_letter"], "topic")
@@ -56,7 +56,7 @@ def _with_dead_letter(
 def check_may_write_as(store: Store, caller: Caller, writer_id: Any) -> None:
     """Require write permission on all of a writer's topics, since a higher batch ID would block its owner."""
     topics = internals(store).writer_topics(writer_id) if isinstance(writer_id, str) else ()
-    if not all(caller.can(NEEDS["commit"], each) for each in topics):
+    if not all(caller.can(NEEDS["commit"], topic) for topic in topics):
         raise Forbidden(
             f"token {caller.name!r} lacks write permission for topics of writer {writer_id!r}; use another writer_id"
         )
@@ -84,38 +84,40 @@ def check_former_name(caller: Caller, operation: str, topic: TopicRow) -> None:
             raise Forbidden(f"the replaced topic keeps the permissions of its former name: {error.message}") from None
 
 
-def visible_versions(store: Store, caller: Caller, topic: Topic, found: list[Version]) -> list[Version]:
+def visible_versions(store: Store, caller: Caller, topic: Topic, versions: list[Version]) -> list[Version]:
     """Hide the writers of versions from under a name that the caller may not read, and mark those it cannot read.
 
     Only a replaced topic that is still kept tells a former name. Without that, the caller must be able to read every topic.
     """
-    if caller.can(NEEDS["read"], None) or not any(v.writer or (v.readable and v.topic_id != topic.id) for v in found):
-        return found
-    listed = topic.versions(up_to=ANY_VERSION)
-    if not any(version.operation == "rename" for version in listed):
-        return found
+    if caller.can(NEEDS["read"], None) or not any(
+        v.writer or (v.readable and v.topic_id != topic.id) for v in versions
+    ):
+        return versions
+    all_versions = topic.versions(up_to=ANY_VERSION)
+    if not any(version.operation == "rename" for version in all_versions):
+        return versions
     may_read: dict[str, bool] = {}
-    for topic_id in {version.topic_id for version in listed if version.readable}:
+    for topic_id in {version.topic_id for version in all_versions if version.readable}:
         with contextlib.suppress(TopicDeleted):
             if is_replaced((row := store.topic_by_id(topic_id).row).name):
                 may_read[topic_id] = caller.can(NEEDS["read"], row.last_visible_as)
-    shown = set()
-    seen = set()
+    visible_numbers = set()
+    seen_topic_ids = set()
     is_shown = True
-    for version in listed:  # newest first
-        if version.topic_id not in seen:  # the topic's last version, under the name that it last had
-            seen.add(version.topic_id)
+    for version in all_versions:  # newest first
+        if version.topic_id not in seen_topic_ids:  # the topic's last version, under the name that it last had
+            seen_topic_ids.add(version.topic_id)
             is_shown = may_read.get(version.topic_id, is_shown)
         if is_shown:
-            shown.add(version.version)
+            visible_numbers.add(version.version)
         is_shown &= version.operation != "rename"
     return [
         replace(
             version,
-            writer=version.writer if version.version in shown else None,
+            writer=version.writer if version.version in visible_numbers else None,
             readable=version.readable and may_read.get(version.topic_id, True),
         )
-        for version in found
+        for version in versions
     ]
 
 
@@ -125,14 +127,14 @@ def revert_topic(store: Store, caller: Caller, name: Any, force: Any) -> Topic:
         store,
         check_name(name, "topic"),
         flag(force, "force"),
-        lambda kept: check_former_name(caller, "topic.revert", kept),
+        lambda old_topic: check_former_name(caller, "topic.revert", old_topic),
     )
 
 
 def rename_topic(store: Store, caller: Caller, name: Any, new_name: Any) -> Topic:
     """Call `Store.rename_topic` with admin on both names."""
-    for given in (name, new_name):
-        caller.may(NEEDS["topic.rename"], given if isinstance(given, str) else None)
+    for topic in (name, new_name):
+        caller.may(NEEDS["topic.rename"], topic if isinstance(topic, str) else None)
     caller.audit("topic.rename", check_name(name, "topic"), new_name=check_name(new_name, "topic"))
     caller.audit("topic.create", new_name)
     return store.rename_topic(name, new_name)

@@ -35,12 +35,12 @@ class SharedPolls:
         while self._waits:
             positions = self._positions
             waits = self._waits
-            done = self._done
+            update_done = self._done
             self._positions, self._waits, self._done = [], [], asyncio.Event()
-            strictest = Wait(max(wait.began for wait in waits), any(wait.is_last for wait in waits))
+            strictest_wait = Wait(max(wait.began for wait in waits), any(wait.is_last for wait in waits))
             try:
                 with contextlib.suppress(JjqError, TimeoutError):
                     async with asyncio.timeout(_PATIENCE_S):
-                        await asyncio.to_thread(self._followers.unread, positions, strictest)
+                        await asyncio.to_thread(self._followers.unread, positions, strictest_wait)
             finally:
-                done.set()
+                update_done.set()

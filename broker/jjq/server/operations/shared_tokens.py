@@ -50,7 +50,7 @@ class SharedTokens(TokenFile):
     @contextlib.contextmanager
     def _changing(self) -> Iterator[dict[str, Token]]:
         with self._stored.changing() as (text, write):
-            tokens = {each.name: each for each in ([] if text is None else self._parse(text))}
+            tokens = {token.name: token for token in ([] if text is None else self._parse(text))}
             yield tokens
             write(self._format(tokens))
         self._text = self._format(tokens)

@@ -39,7 +39,7 @@ def fingerprint(file: StagedFile) -> StagedFile:
     return replace(file, data=hashlib.sha256(file.data).digest()) if isinstance(file, StagedRows) else file
 
 
-def _check_carried(topic: Topic, rows: StagedRows, now_us: int) -> None:
+def _check_inline_rows(topic: Topic, rows: StagedRows, now_us: int) -> None:
     """Apply a stage's rules to valid rows that come in a commit request, since no broker may have seen them."""
     if rows.schema_version != topic.schema_version:
         raise StagedFileMissing(f"topic {topic.name!r} has changed since these rows were staged; write them again")
@@ -48,8 +48,8 @@ def _check_carried(topic: Topic, rows: StagedRows, now_us: int) -> None:
     age_us = now_us - rows.min_ts, now_us - rows.max_ts
     is_valid = topic.config.timestamps != "broker" or (age_us[0] <= _MAX_AGE_US and age_us[1] >= -_CLOCK_ERROR_US)
     if topic.key:
-        user = pa.Table.from_batches([batch]).select(range(len(SYSTEM_FIELDS), batch.num_columns))
-        keys, _ = with_declared_keys(topic, user, batch.column("_key"))
+        user_columns = pa.Table.from_batches([batch]).select(range(len(SYSTEM_FIELDS), batch.num_columns))
+        keys, _ = with_declared_keys(topic, user_columns, batch.column("_key"))
         check_route(topic, keys, rows.partition)
         is_valid &= not (batch.column("_key").null_count or batch.column(DELETED).null_count)
     if not is_valid:
@@ -74,16 +74,16 @@ def commit(
     check_may_write_as(store, caller, options.get("writer_id"))
     for name in sorted({file.topic for file in files if isinstance(file, MergingFile)}):
         caller.authorize("topic.alter", name)
-    conditional = {point.topic_id for point in options.get("read_at") or ()}
-    for name in sorted({file.topic for file in files if file.topic_id in conditional}):
+    checked_topic_ids = {point.topic_id for point in options.get("read_at") or ()}
+    for name in sorted({file.topic for file in files if file.topic_id in checked_topic_ids}):
         caller.audit("topic.correct", name, records=sum(file.rows for file in files if file.topic == name))
-    unknown = [file for file in files if trusted.get(file.uuid) != fingerprint(file)]
-    if carried := [file for file in unknown if isinstance(file, StagedRows)]:
-        caller.spend(sum(max(0, each.rows) for each in carried), sum(len(each.data) for each in carried))
-    for file in unknown:
+    untrusted_files = [file for file in files if trusted.get(file.uuid) != fingerprint(file)]
+    if inline_files := [file for file in untrusted_files if isinstance(file, StagedRows)]:
+        caller.spend(sum(max(0, file.rows) for file in inline_files), sum(len(file.data) for file in inline_files))
+    for file in untrusted_files:
         internals(store).check_staged(file)
-    topics = {topic_id: store.topic_by_id(topic_id) for topic_id in {each.topic_id for each in carried}}
-    for rows in carried:
-        _check_carried(topics[rows.topic_id], rows, store_time_us(store))
-    result = store.commit(files, **options)
-    return {"positions": result.positions, "duplicate": result.duplicate, "transaction": result.transaction}
+    topics = {topic_id: store.topic_by_id(topic_id) for topic_id in {file.topic_id for file in inline_files}}
+    for rows in inline_files:
+        _check_inline_rows(topics[rows.topic_id], rows, store_time_us(store))
+    receipt = store.commit(files, **options)
+    return {"positions": receipt.positions, "duplicate": receipt.duplicate, "transaction": receipt.transaction}

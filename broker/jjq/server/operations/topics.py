@@ -30,9 +30,9 @@ class RecentHandles:
     def add(self, key: str, topic: Topic) -> None:
         if (now := time.monotonic()) - self._pruned_at >= _FRESH_S:
             self._pruned_at = now
-            for other in self._topics.copy():
-                if self.get(other) is None:
-                    self.forget(other)
+            for cached_key in self._topics.copy():
+                if self.get(cached_key) is None:
+                    self.forget(cached_key)
         if key == topic.id:  # the client that names the ID switches to a successor, so a resent push stays in one topic
             topic.stay()
         self._topics[key] = topic, now
@@ -50,7 +50,7 @@ class TopicHandles:
         self.get = self._topics.get
         self.forget = self._topics.forget
         self._asked: set[str] = set()  # of `get_all`, since it last opened topics
-        self._renewing = threading.Lock()
+        self._renewal_lock = threading.Lock()
 
     def get_asked(self, name: str) -> Topic | None:
         """Like `get`, and the next renewal by `get_all` includes the topic."""
@@ -59,22 +59,22 @@ class TopicHandles:
 
     def get_all(self, names: Iterable[str], open_all: Callable[[Collection[str]], list[Topic]]) -> dict[str, Topic]:
         """Those of the topics that exist. The handles of all recent callers are renewed together."""
-        found = {name: self.get(name) for name in names}
-        self._asked.update(found)
-        if None in found.values():
+        topics = {name: self.get(name) for name in names}
+        self._asked.update(topics)
+        if None in topics.values():
             # Callers that find the handles expired at the same moment wait for one query, unless that hangs.
-            is_alone = self._renewing.acquire(timeout=_PATIENCE_S)
+            has_lock = self._renewal_lock.acquire(timeout=_PATIENCE_S)
             try:
-                found = {name: self.get(name) for name in found}
-                if None in found.values():
-                    asked = {*self._asked.copy(), *found}
+                topics = {name: self.get(name) for name in topics}
+                if None in topics.values():
+                    names_to_open = {*self._asked.copy(), *topics}
                     self._asked = set()
-                    opened = {topic.name: self.add(topic) for topic in open_all(asked)}
-                    found = {name: opened.get(name) for name in found}
+                    fresh_topics = {topic.name: self.add(topic) for topic in open_all(names_to_open)}
+                    topics = {name: fresh_topics.get(name) for name in topics}
             finally:
-                if is_alone:
-                    self._renewing.release()
-        return {name: topic for name, topic in found.items() if topic is not None}
+                if has_lock:
+                    self._renewal_lock.release()
+        return {name: topic for name, topic in topics.items() if topic is not None}
 
     def add(self, topic: Topic) -> Topic:
         self._topics.add(topic.name, topic)

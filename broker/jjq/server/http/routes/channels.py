@@ -31,12 +31,12 @@ _NAMES = [TOPIC, path("channel", "Channel name.", pattern=TOPIC_NAME)]
 def _described(request: Request, channel: Channel) -> dict[str, Any]:
     info = visible_channel(request.caller, channel.describe())
     del info["id"], info["topic_paused"]
-    consumers = [each | {"started_at": instant(each["started_at"])} for each in info["consumers"]]
+    consumers = [consumer | {"started_at": instant(consumer["started_at"])} for consumer in info["consumers"]]
     lag = {"lag": channel.fetch_lag(), "seconds": channel.oldest_seconds()}
     return info | {"created_at": instant(info["created_at"]), "consumers": consumers, **lag}
 
 
-def _open(request: Request) -> Channel:
+def _open_channel(request: Request) -> Channel:
     return request.store.channel(request.arguments["topic"], request.arguments["channel"])
 
 
@@ -51,8 +51,8 @@ def _open(request: Request) -> Channel:
 )
 async def list_channels(request: Request) -> dict[str, Any]:
     channels = await request.run(request.store.channels, request.topic_filter())
-    readable = (each for each in channels if request.can_read(each.topic.name))
-    return await request.run(request.listing, "channels", readable, functools.partial(_described, request))
+    visible_channels = (channel for channel in channels if request.can_read(channel.topic.name))
+    return await request.run(request.listing, "channels", visible_channels, functools.partial(_described, request))
 
 
 @table.operation(
@@ -65,15 +65,13 @@ async def list_channels(request: Request) -> dict[str, Any]:
     returns=CHANNEL,
 )
 async def put_channel(request: Request) -> dict[str, Any]:
-    given = await request.document()
-    if "start" in given:
-        given["start"] = await request.run(checked_start, given["start"], request.topic)
+    body = await request.document()
+    if "start" in body:
+        body["start"] = await request.run(checked_start, body["start"], request.topic)
     topic = request.arguments["topic"]
     name = request.arguments["channel"]
     return await request.run(
-        lambda: _described(
-            request, get_channel(request.store, request.caller, topic, name, create=True, settings=given)
-        )
+        lambda: _described(request, get_channel(request.store, request.caller, topic, name, create=True, settings=body))
     )
 
 
@@ -81,7 +79,7 @@ async def put_channel(request: Request) -> dict[str, Any]:
     "GET", _PATH, "channel.use", "Get a channel's settings, counts and consumers.", parameters=_NAMES, returns=CHANNEL
 )
 async def describe_channel(request: Request) -> dict[str, Any]:
-    return await request.run(lambda: _described(request, _open(request)))
+    return await request.run(lambda: _described(request, _open_channel(request)))
 
 
 @table.operation("DELETE", _PATH, "channel.delete", "Delete a channel. The topic keeps its records.", parameters=_NAMES)
@@ -91,7 +89,7 @@ async def delete_channel(request: Request) -> None:
 
 def _control_route(method: str, about: str) -> None:
     async def control(request: Request) -> None:
-        await request.run(lambda: getattr(_open(request), method)())
+        await request.run(lambda: getattr(_open_channel(request), method)())
 
     control.__name__ = f"{method}_channel"
     table.operation("POST", f"{_PATH}/{method}", f"channel.{method}", about, parameters=_NAMES)(control)
@@ -111,7 +109,7 @@ _control_route("empty", "Skip the backlog.")
     returns=shape("Revived", "The number of dead letters requeued.", revived=int),
 )
 async def revive_channel(request: Request) -> dict[str, int]:
-    return {"revived": await request.run(lambda: _open(request).revive())}
+    return {"revived": await request.run(lambda: _open_channel(request).revive())}
 
 
 @table.operation(
@@ -133,30 +131,31 @@ async def revive_channel(request: Request) -> dict[str, int]:
 )
 async def receive(request: Request) -> Any:
     try:
-        found = await _receive(request)
+        deliveries_by_id = await _receive(request)
     except (ChannelNotFound, TopicDeleted):
-        found = await _receive(request)  # the channel may have been recreated
+        deliveries_by_id = await _receive(request)  # the channel may have been recreated
     deliveries = [
-        {"id": name, "attempts": each.attempts, "record": record_json(each.record)} for name, each in found.items()
+        {"id": name, "attempts": delivery.attempts, "record": record_json(delivery.record)}
+        for name, delivery in deliveries_by_id.items()
     ]
     return await request.answer({"deliveries": deliveries})
 
 
 async def _receive(request: Request) -> dict[str, Delivery]:
-    given = request.arguments
+    arguments = request.arguments
     consumers = request.state.consumers
-    max_bytes = response_bytes(given["max_bytes"])
+    max_bytes = response_bytes(arguments["max_bytes"])
     consumer = await request.run(
-        consumers.get, given["topic"], given["channel"], given["consumer"] or "", given["max_in_flight"]
+        consumers.get, arguments["topic"], arguments["channel"], arguments["consumer"] or "", arguments["max_in_flight"]
     )
     tracker = consumer.tracker
-    timeout = given["timeout"]
+    timeout = arguments["timeout"]
     consumer.waiting += 1
     try:
         if timeout <= 0:
-            return await request.run(tracker.receive, given["max"], max_bytes)
+            return await request.run(tracker.receive, arguments["max"], max_bytes)
         tracker.prune()
-        return tracker.add(await _wait(request, tracker.channel, given["max"], max_bytes, timeout))
+        return tracker.add(await _await_batch(request, tracker.channel, arguments["max"], max_bytes, timeout))
     except (ChannelNotFound, TopicDeleted):
         await request.run(consumers.drop, consumer)
         raise
@@ -165,30 +164,32 @@ async def _receive(request: Request) -> dict[str, Delivery]:
         consumer.waiting -= 1
 
 
-async def _wait(request: Request, channel: Channel, most: int, max_bytes: int, timeout: float) -> list[Delivery]:
+async def _await_batch(
+    request: Request, channel: Channel, limit: int, max_bytes: int, timeout: float
+) -> list[Delivery]:
     """Wait in the channel's queue. A client that disconnects or loses its token uses no delivery attempt."""
-    receiving = asyncio.ensure_future(channel.areceive(most, timeout, max_bytes=max_bytes))
-    gone = asyncio.ensure_future(request.gone())
+    receive_task = asyncio.ensure_future(channel.areceive(limit, timeout, max_bytes=max_bytes))
+    client_gone = asyncio.ensure_future(request.gone())
     is_answered = False
     try:
         while True:
-            await asyncio.wait((receiving, gone), timeout=_AUTHORIZE_S, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((receive_task, client_gone), timeout=_AUTHORIZE_S, return_when=asyncio.FIRST_COMPLETED)
             request.caller.authorize("channel.use", channel.topic.name)
-            if gone.done():
+            if client_gone.done():
                 return []
-            if is_answered := receiving.done():
-                return receiving.result()
+            if is_answered := receive_task.done():
+                return receive_task.result()
     finally:
-        gone.cancel()
-        if not (is_answered or receiving.cancel() or receiving.exception()):
+        client_gone.cancel()
+        if not (is_answered or receive_task.cancel() or receive_task.exception()):
             with contextlib.suppress(JjqError):  # then they return when they time out
-                await request.run(channel.release_many, receiving.result())
+                await request.run(channel.release_many, receive_task.result())
 
 
 def _settle_route(action: str, about: str, body: type[DeliveryIds]) -> None:
     async def settle(request: Request) -> dict[str, int]:
-        given = request.arguments | await request.document()
-        return {"settled": await request.run(request.state.consumers.settle, action=action, **given)}
+        options = request.arguments | await request.document()
+        return {"settled": await request.run(request.state.consumers.settle, action=action, **options)}
 
     settle.__name__ = f"{action}_deliveries"
     table.operation(

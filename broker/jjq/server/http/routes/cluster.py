@@ -21,5 +21,5 @@ table = Table("Cluster")
     returns=shape("Cluster", "Each broker with its addresses and load; none for a directory store.", brokers=OBJECTS),
 )
 async def list_brokers(request: Request) -> dict[str, Any]:
-    found = await request.run(request.store.brokers)
-    return {"brokers": [asdict(each) | {"urls": each.urls, "started_at": instant(each.started_at)} for each in found]}
+    brokers = await request.run(request.store.brokers)
+    return {"brokers": [asdict(info) | {"urls": info.urls, "started_at": instant(info.started_at)} for info in brokers]}

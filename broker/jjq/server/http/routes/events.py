@@ -32,8 +32,8 @@ table = Table("Events")
 
 BASE64 = "base64"
 _HEADER = "encoding"  # marks records that the sender declared binary
-_KNOWN_TYPES = 10_000
-_MARK = b"encoding: base64\n"
+_MAX_CACHED_TYPES = 10_000
+_BASE64_FIELD = b"encoding: base64\n"
 
 
 @table.operation(
@@ -53,7 +53,7 @@ async def post_event(request: Request) -> Response:
     state = request.state
     name = state.settings.events_topic
     request.allow("push", name)
-    kind = checked_type(request.arguments["type"])
+    event_type = checked_type(request.arguments["type"])
     body = await request.body()
     headers = None
     if request.arguments["encoding"] == BASE64:
@@ -61,16 +61,16 @@ async def post_event(request: Request) -> Response:
     elif not _is_utf8(body):
         raise RequestError("the body is not UTF-8; add encoding=base64 to store it unchanged and serve it as base64")
     request.admit_record(len(body))
-    if (cached := state.cached_topic(name)) is None or cached.schema is None:
+    if (cached_topic := state.cached_topic(name)) is None or cached_topic.schema is None:
         await request.run(state.open_events_topic)
-    position = await state.batcher.push(name, Item({"type": kind, "body": body}, None, headers, len(body) + 64))
+    position = await state.batcher.push(name, Item({"type": event_type, "body": body}, None, headers, len(body) + 64))
     assert position.timestamp is not None  # None only for a duplicate writer batch
-    found = event_id(position.timestamp, position.partition, position.offset)
-    return Response(b'{"id":"%b"}' % found.encode(), media_type=JSON)
+    new_id = event_id(position.timestamp, position.partition, position.offset)
+    return Response(b'{"id":"%b"}' % new_id.encode(), media_type=JSON)
 
 
 def checked_type(kind: str) -> str:
-    if not kind.isprintable() and any(unicodedata.category(each) == "Cc" for each in kind):
+    if not kind.isprintable() and any(unicodedata.category(character) == "Cc" for character in kind):
         raise RequestError("the type must not contain control characters, such as line breaks")
     return kind
 
@@ -90,31 +90,31 @@ class EventEncoding:
     own_ids = True
 
     def encode(self, records: Sequence[Record]) -> list[bytes]:
-        return [encode_event(each) for each in records]
+        return [encode_event(record) for record in records]
 
     def kinds(self, records: Sequence[Record]) -> list[str] | None:
-        return [str(each.value["type"] or "") for each in records]
+        return [str(record.value["type"] or "") for record in records]
 
 
 def encode_event(record: Record) -> bytes:
     """Encode an event so that no record content can inject fields."""
-    kind = record.value["type"]
+    event_type = record.value["type"]
     body = record.value["body"] or b""
     head = f"id: {event_id(record.timestamp, record.partition, record.offset)}\n"
-    if kind:
-        head += f"event: {_printable(kind)}\n"
+    if event_type:
+        head += f"event: {_replace_controls(event_type)}\n"
     if (_HEADER, BASE64.encode()) not in (record.headers or ()) and _is_utf8(body):
         if b"\n" not in body and b"\r" not in body:  # the common case
             return b"%bdata: %b\n\n" % (head.encode(), body)
         return head.encode() + field_lines("data", body.decode()) + b"\n"
-    return head.encode() + _MARK + b"data: " + base64.b64encode(body) + b"\n\n"
+    return head.encode() + _BASE64_FIELD + b"data: " + base64.b64encode(body) + b"\n\n"
 
 
-def _printable(kind: str) -> str:
+def _replace_controls(event_type: str) -> str:
     """Replace control characters, which records pushed through other interfaces may contain."""
-    if kind.isprintable():
-        return kind
-    return "".join("�" if unicodedata.category(each) == "Cc" else each for each in kind)
+    if event_type.isprintable():
+        return event_type
+    return "".join("�" if unicodedata.category(character) == "Cc" else character for character in event_type)
 
 
 class TypeFilter:
@@ -124,9 +124,9 @@ class TypeFilter:
 
     def __init__(self, pattern: str) -> None:
         self.key = pattern
-        self._known: dict[str, bool] = {}
+        self._match_cache: dict[str, bool] = {}
         try:
-            self._takes_none = bool(self._match(pa.array([""], pa.string()))[0].as_py())
+            self._matches_null = bool(self._match(pa.array([""], pa.string()))[0].as_py())
         except pa.ArrowInvalid as error:
             raise RequestError(f"typeMatcher is not a valid RE2 pattern: {str(error).splitlines()[0]}") from error
 
@@ -134,20 +134,20 @@ class TypeFilter:
         return pc.match_substring_regex(types, pattern=self.key)
 
     def rows(self, kinds: Sequence[str]) -> list[int]:
-        known = self._known
-        new = [each for each in set(kinds) if each not in known]
-        if new:
-            if len(known) + len(new) > _KNOWN_TYPES:
-                known.clear()
-                new = list(set(kinds))
-            known.update(zip(new, self._match(pa.array(new, pa.string())).to_pylist(), strict=True))
-        return [i for i, each in enumerate(kinds) if known[each]]
+        match_cache = self._match_cache
+        new_types = [kind for kind in set(kinds) if kind not in match_cache]
+        if new_types:
+            if len(match_cache) + len(new_types) > _MAX_CACHED_TYPES:
+                match_cache.clear()
+                new_types = list(set(kinds))
+            match_cache.update(zip(new_types, self._match(pa.array(new_types, pa.string())).to_pylist(), strict=True))
+        return [i for i, kind in enumerate(kinds) if match_cache[kind]]
 
     def mask(self, column: pa.Array) -> pa.Array:
         """Match each distinct type once."""
         encoded = column.dictionary_encode()
-        found = self._match(encoded.dictionary).take(encoded.indices)
-        return pc.fill_null(found, self._takes_none)
+        matches = self._match(encoded.dictionary).take(encoded.indices)
+        return pc.fill_null(matches, self._matches_null)
 
 
 @table.operation(
@@ -187,15 +187,15 @@ async def follow_events(request: Request) -> Stream:
     )
 
 
-def start_offset(topic: Topic, last: str | None, start: str) -> int:
-    """Return the offset after the event ID `last` if given, or else the offset of `start`."""
-    if last is not None:
-        found = after_id(topic, last)
-        if found is None:
+def start_offset(topic: Topic, last_event_id: str | None, start: str) -> int:
+    """Return the offset after the event ID `last_event_id` if given, or else the offset of `start`."""
+    if last_event_id is not None:
+        offset = after_id(topic, last_event_id)
+        if offset is None:
             raise RequestError("invalid Last-Event-ID: expected a version 6 UUID from this broker")
-        return found
-    found = after_id(topic, start, including=True)
-    return topic.resolve(as_integer(start))[0] if found is None else found
+        return offset
+    offset = after_id(topic, start, including=True)
+    return topic.resolve(as_integer(start))[0] if offset is None else offset
 
 
 def after_id(topic: Topic, text: str, *, including: bool = False) -> int | None:
@@ -207,31 +207,31 @@ def after_id(topic: Topic, text: str, *, including: bool = False) -> int | None:
     if event is None:
         return None
     bounds = topic.offsets()[0]
-    after = event.offset if including else event.offset + 1
-    stamp, rest = divmod(event.time_100ns, 10)
-    record = _record(topic, event.offset) if bounds.start <= event.offset < bounds.end and not rest else None
+    next_offset = event.offset if including else event.offset + 1
+    stamp, fraction = divmod(event.time_100ns, 10)
+    record = _read_record(topic, event.offset) if bounds.start <= event.offset < bounds.end and not fraction else None
     if record is not None and record.timestamp == stamp:
-        return after
+        return next_offset
     # IDs sort by time, then by offset.
-    seek = functools.partial(_seek, topic, bounds.end)
-    later = seek(stamp + 1)
-    if rest:
-        return later
-    found = min(max(seek(stamp), after), later)
+    seek = functools.partial(_seek_time, topic, bounds.end)
+    later_offset = seek(stamp + 1)
+    if fraction:
+        return later_offset
+    offset = min(max(seek(stamp), next_offset), later_offset)
     if not including and event.partition == 0 and (record is not None or event.offset >= bounds.end):
         # The event was lost. After a failover to a slower clock, the events that replaced it have earlier times.
         restart = _last_restart(topic, event.offset)
-        return found if restart is None else min(found, restart)
-    return found
+        return offset if restart is None else min(offset, restart)
+    return offset
 
 
 def _last_restart(topic: Topic, offset: int) -> int | None:
     """Return the start of the latest lineage that began at or before an offset."""
-    reused = functools.partial(topic.reader.check_lineage, 0, offset + 1)
-    if reused(0) is None:
+    reuse_start = functools.partial(topic.reader.check_lineage, 0, offset + 1)
+    if reuse_start(0) is None:
         return None
     lineages = range(topic.reader.offsets(0).lineage)
-    return reused(bisect.bisect_left(lineages, True, key=lambda each: reused(each) is None) - 1)
+    return reuse_start(bisect.bisect_left(lineages, True, key=lambda lineage: reuse_start(lineage) is None) - 1)
 
 
 def id_before(store: Store, topic: Topic, position: int) -> str:
@@ -239,17 +239,17 @@ def id_before(store: Store, topic: Topic, position: int) -> str:
     bounds = topic.offsets()[0]
     if position <= bounds.start:
         return event_id(0, 0, 0)  # precedes every event, whatever clock stamps it
-    record = _record(topic, position - 1)
+    record = _read_record(topic, position - 1)
     if record is not None:
         return event_id(record.timestamp, 0, record.offset)
-    record = _record(topic, position) if position < bounds.end else None
+    record = _read_record(topic, position) if position < bounds.end else None
     return event_id((store_time_us(store) if record is None else record.timestamp) - 1, 0, 0)
 
 
-def _record(topic: Topic, offset: int) -> Record | None:
+def _read_record(topic: Topic, offset: int) -> Record | None:
     return next(iter(topic.records(topic.plan(0, offset, offset + 1, skip_lost=True))), None)
 
 
-def _seek(topic: Topic, end: int, stamp: int) -> int:
-    found = topic.reader.seek_time(0, max(min(stamp, 1 << 61), -(1 << 61)))
-    return end if found is None else found
+def _seek_time(topic: Topic, end: int, stamp: int) -> int:
+    offset = topic.reader.seek_time(0, max(min(stamp, 1 << 61), -(1 << 61)))
+    return end if offset is None else offset

@@ -39,7 +39,7 @@ class GroupReset(Body):
     create: bool = False
 
 
-def _document(group: GroupInfo) -> dict[str, Any]:
+def _to_json(group: GroupInfo) -> dict[str, Any]:
     return group.to_dict() | {"used_at": instant(group.used_at)}
 
 
@@ -54,7 +54,7 @@ def _document(group: GroupInfo) -> dict[str, Any]:
 )
 async def list_groups(request: Request) -> dict[str, Any]:
     topic = request.arguments["topic"]
-    return {"groups": await request.run(lambda: [*map(_document, groups.listed(request.store, request.caller, topic))])}
+    return {"groups": await request.run(lambda: [*map(_to_json, groups.listed(request.store, request.caller, topic))])}
 
 
 @table.operation(
@@ -67,7 +67,7 @@ async def list_groups(request: Request) -> dict[str, Any]:
     scope="group",
 )
 async def describe_group(request: Request) -> dict[str, Any]:
-    return _document(await request.run(groups.described, request.store, request.caller, request.arguments["group"]))
+    return _to_json(await request.run(groups.described, request.store, request.caller, request.arguments["group"]))
 
 
 @table.operation(
@@ -81,12 +81,12 @@ async def describe_group(request: Request) -> dict[str, Any]:
     scope="group",
 )
 async def reset_group(request: Request) -> dict[str, Any]:
-    given = await request.document()
+    body = await request.document()
     name = request.arguments["group"]
-    start = start_in(given["start"])
-    topic = given.get("topic")
-    create = given.get("create", False)
-    return _document(await request.run(groups.reset, request.store, request.caller, name, start, topic, create))
+    start = start_in(body["start"])
+    topic = body.get("topic")
+    create = body.get("create", False)
+    return _to_json(await request.run(groups.reset, request.store, request.caller, name, start, topic, create))
 
 
 @table.operation(
@@ -98,8 +98,8 @@ async def reset_group(request: Request) -> dict[str, Any]:
     scope="group",
 )
 async def delete_group(request: Request) -> None:
-    given = request.arguments
-    await request.run(groups.delete, request.store, request.caller, given["group"], given["topic"])
+    arguments = request.arguments
+    await request.run(groups.delete, request.store, request.caller, arguments["group"], arguments["topic"])
 
 
 @table.operation(

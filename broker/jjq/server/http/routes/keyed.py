@@ -34,7 +34,7 @@ from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 
 table = Table("Records")
 # Joins the parts of a page's `next`: where to continue, where the table ends, and any end and start times that still matter.
-_UNTIL = "~"
+_CURSOR_SEPARATOR = "~"
 _DECODED_ROWS = 256  # at a time, since a page may end early
 
 
@@ -76,98 +76,98 @@ class DeletedKeys(Body):
 async def read_table(request: Request) -> Any:
     topic = await request.run(request.topic)
     if request.arguments["key"] is not None and topic.key:
-        return await request.answer(await request.run(_row, topic, request.arguments))
+        return await request.answer(await request.run(_get_row, topic, request.arguments))
     async with request.state.searches:  # reads every key
         if request.arguments["key"] is not None:
-            return await request.answer(await request.read_topic(lambda current: _row(current, request.arguments)))
-        return await request.answer(await request.read_topic(lambda current: _page(request, current)))
+            return await request.answer(await request.read_topic(lambda handle: _get_row(handle, request.arguments)))
+        return await request.answer(await request.read_topic(lambda handle: _read_page(request, handle)))
 
 
-def _row(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
+def _get_row(topic: Topic, arguments: dict[str, Any]) -> dict[str, Any]:
     if (
-        given["start"] not in (None, "earliest")
-        or given["end"] not in (None, "latest")
-        or given["version"] is not None
-        or given["partition"] is not None
-        or given["where"] is not None
-        or given["all_records"]
+        arguments["start"] not in (None, "earliest")
+        or arguments["end"] not in (None, "latest")
+        or arguments["version"] is not None
+        or arguments["partition"] is not None
+        or arguments["where"] is not None
+        or arguments["all_records"]
     ):
         raise RequestError(
             "key looks up the current row, so it takes no start, end, version, partition, where or all_records"
         )
     topic.refresh()
-    key = from_text(topic, given["key"])
-    columns = names_in(given["columns"])
-    policy = given["on_data_loss"] or "error"
+    key = from_text(topic, arguments["key"])
+    columns = names_in(arguments["columns"])
+    policy = arguments["on_data_loss"] or "error"
     rows = topic.get_many([key], columns=columns, metadata=METADATA, on_data_loss=policy)
-    records = (to_records(topic.name, each, topic.schema is None and columns != []) for each in rows.to_batches())
-    return _answer(topic, [record for some in records for record in some], None)
+    batches = (to_records(topic.name, batch, topic.schema is None and columns != []) for batch in rows.to_batches())
+    return _page_json(topic, [record for batch in batches for record in batch], None)
 
 
-def _answer(topic: Topic, records: list[Record], following: str | None) -> dict[str, Any]:
-    return {"records": list(map(record_json, records)), "next": following, "columns": described_columns(topic)}
+def _page_json(topic: Topic, records: list[Record], next_cursor: str | None) -> dict[str, Any]:
+    return {"records": list(map(record_json, records)), "next": next_cursor, "columns": described_columns(topic)}
 
 
-def _page(request: Request, topic: Topic) -> dict[str, Any]:
+def _read_page(request: Request, topic: Topic) -> dict[str, Any]:
     """Read one page of a table's rows.
 
     A later page is a read from a later start: the records that survive there are those of the whole range.
     """
-    given = request.arguments
-    start, _, until = (given["start"] or "earliest").partition(_UNTIL)
-    until, _, moment = until.partition(_UNTIL)
-    moment, _, since = moment.partition(_UNTIL)
-    if until:
-        cursor = parse_cursor(until) or {}
+    arguments = request.arguments
+    start, _, end_cursor = (arguments["start"] or "earliest").partition(_CURSOR_SEPARATOR)
+    end_cursor, _, end_time = end_cursor.partition(_CURSOR_SEPARATOR)
+    end_time, _, start_time = end_time.partition(_CURSOR_SEPARATOR)
+    if end_cursor:
+        cursor = parse_cursor(end_cursor) or {}
         if topic_key(topic.id) not in cursor:  # the topic may have been replaced since the first page
-            kept = (topic_id for topic_id in replaced_ids(topic) if topic_key(topic_id) in cursor)
-            topic = topic_of_table(request, topic, next(kept, topic.id))
+            matching_ids = (topic_id for topic_id in replaced_ids(topic) if topic_key(topic_id) in cursor)
+            topic = topic_of_table(request, topic, next(matching_ids, topic.id))
     scan = Scan(
         topic,
-        start=since or checked_start(start, lambda: topic),
-        starts=offsets_of(places_of(topic, start)) if since else {},
-        end=moment or checked_start(until or given["end"] or "latest", lambda: topic),
-        columns=names_in(given["columns"]),
+        start=start_time or checked_start(start, lambda: topic),
+        starts=offsets_of(places_of(topic, start)) if start_time else {},
+        end=end_time or checked_start(end_cursor or arguments["end"] or "latest", lambda: topic),
+        columns=names_in(arguments["columns"]),
         metadata=METADATA,
-        partitions=None if given["partition"] is None else [given["partition"]],
-        where=given["where"],
-        current=not given["all_records"],
-        skip=given["on_data_loss"] == "skip",
-        ends=places_of(topic, until) if moment else {},
-        version=None if until else given["version"],
+        partitions=None if arguments["partition"] is None else [arguments["partition"]],
+        where=arguments["where"],
+        current=not arguments["all_records"],
+        skip=arguments["on_data_loss"] == "skip",
+        ends=places_of(topic, end_cursor) if end_time else {},
+        version=None if end_cursor else arguments["version"],
         as_of=True,
-        exact=bool(given["exact"]),
+        exact=bool(arguments["exact"]),
     )
     scan = resolve_scan(scan)  # before the read, whose errors may describe a topic that the caller must not see
     topic = topic_of_table(request, topic, scan.topic.id)
     records: list[Record] = []
     size = 0
     raw = topic.schema is None and scan.columns != []
-    parts, rows = open_scan(scan)
+    tasks, rows = open_scan(scan)
     with rows:
-        chunks = (batch.slice(at, _DECODED_ROWS) for batch in rows for at in range(0, len(batch), _DECODED_ROWS))
+        chunks = (batch.slice(row, _DECODED_ROWS) for batch in rows for row in range(0, len(batch), _DECODED_ROWS))
         for chunk in chunks:
             for record in to_records(topic.name, chunk, raw):
-                if len(records) == given["max"] or size >= RESPONSE_BYTES:
-                    return _answer(topic, records, _next_page(scan, parts, record))
+                if len(records) == arguments["max"] or size >= RESPONSE_BYTES:
+                    return _page_json(topic, records, _format_next_cursor(scan, tasks, record))
                 records.append(record)
                 size += bytes_of(record)
-    return _answer(topic, records, None)
+    return _page_json(topic, records, None)
 
 
-def _next_page(scan: Scan, parts: list[Part], record: Record) -> str:
-    last = {each.rows.partition: (each.rows.end, each.rows.lineage or 0) for each in parts}
-    unread = {each.rows.partition: each.first for each in parts if each.rows.partition > record.partition}
-    following = last | moved(last, unread | {record.partition: record.offset})
-    cursors = [format_cursor({parts[0].topic_id: each}) for each in (following, last)]
-    since = None
-    until = parts[0].rows.before  # a producer time, which is the same in all partitions
+def _format_next_cursor(scan: Scan, tasks: list[Part], record: Record) -> str:
+    end_positions = {task.rows.partition: (task.rows.end, task.rows.lineage or 0) for task in tasks}
+    unread_starts = {task.rows.partition: task.first for task in tasks if task.rows.partition > record.partition}
+    next_positions = end_positions | moved(end_positions, unread_starts | {record.partition: record.offset})
+    cursors = [format_cursor({tasks[0].topic_id: positions}) for positions in (next_positions, end_positions)]
+    start_us = None
+    end_us = tasks[0].rows.before  # a producer time, which is the same in all partitions
     if scan.topic.row.swap.backdated:  # offsets alone cannot select those rows
-        since = times_of(scan.topic, scan.start).get(record.partition)
+        start_us = times_of(scan.topic, scan.start).get(record.partition)
         if not scan.current:
-            until = times_of(scan.topic, scan.end).get(record.partition)
-    times = ["" if time is None else iso(time) for time in (until, since)]
-    return _UNTIL.join([*cursors, *times]).rstrip(_UNTIL)
+            end_us = times_of(scan.topic, scan.end).get(record.partition)
+    times = ["" if time is None else iso(time) for time in (end_us, start_us)]
+    return _CURSOR_SEPARATOR.join([*cursors, *times]).rstrip(_CURSOR_SEPARATOR)
 
 
 @table.operation(
@@ -182,10 +182,10 @@ def _next_page(scan: Scan, parts: list[Part], record: Record) -> str:
 async def delete_keys(request: Request) -> dict[str, Any]:
     if request.media_type != JSON:
         raise RequestError(f"the Content-Type header must be {JSON}", "unsupported_media_type")
-    return pushed(await request.run(functools.partial(_delete, request, await request.body())))
+    return pushed(await request.run(functools.partial(_push_deletes, request, await request.body())))
 
 
-def _delete(request: Request, data: bytes) -> Positions:
+def _push_deletes(request: Request, data: bytes) -> Positions:
     body = parse_json(data, exact=True)  # a decimal key needs every digit
     check(body, DeletedKeys)
     request.caller.spend(len(body["keys"]), len(data))

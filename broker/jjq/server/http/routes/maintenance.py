@@ -20,7 +20,7 @@ table = Table("Maintenance")
 
 @table.operation("POST", "/api/maintain", "maintain", "Run maintenance now.", returns=dict)
 async def maintain_store(request: Request) -> dict[str, Any]:
-    return await _reported(request, lambda: request.store.maintain().to_dict())
+    return await _run_and_report(request, lambda: request.store.maintain().to_dict())
 
 
 @table.operation(
@@ -33,7 +33,7 @@ async def maintain_store(request: Request) -> dict[str, Any]:
 )
 async def verify_store(request: Request) -> dict[str, Any]:
     sample = request.arguments["sample"]
-    return await _reported(request, lambda: request.store.verify(sample=sample).to_dict())
+    return await _run_and_report(request, lambda: request.store.verify(sample=sample).to_dict())
 
 
 @table.operation(
@@ -46,14 +46,14 @@ async def verify_store(request: Request) -> dict[str, Any]:
     returns=shape("Redacted", "`copies` names other topics that may have the values.", records=int, copies=list),
 )
 async def redact_records(request: Request) -> dict[str, Any]:
-    given = await request.document()
-    checked = check_request(request.arguments["topic"], given["where"], given.get("columns"))
+    body = await request.document()
+    selection = check_request(request.arguments["topic"], body["where"], body.get("columns"))
     async with request.state.searches:
-        result = await request.run(lambda: run_steps(internals(request.store).redact(*checked, False), None))
-    copies = [copy for copy in result.copies or () if request.caller.can(NEEDS["topic.list"], copy["topic"])]
-    return {"records": result.records, "copies": copies}
+        redaction = await request.run(lambda: run_steps(internals(request.store).redact(*selection, False), None))
+    copies = [copy for copy in redaction.copies or () if request.caller.can(NEEDS["topic.list"], copy["topic"])]
+    return {"records": redaction.records, "copies": copies}
 
 
-async def _reported(request: Request, act: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+async def _run_and_report(request: Request, act: Callable[[], dict[str, Any]]) -> dict[str, Any]:
     async with request.state.searches:
         return hide_location(request.store, await request.run(act))

@@ -37,7 +37,7 @@ from jjq.store import Store
 table = Table("Records")
 
 _MAX_PARTITIONS = 1024  # the same limit as for one topic
-_MAX_WANTED = 100
+_MAX_TERMS = 100
 _MAX_CHARACTERS = 250
 _IS_PATTERN = re.compile(r"[*?\[\\]")
 
@@ -47,7 +47,7 @@ TOPICS = query(
     "Patterns match only readable topics.",
     required=True,
     min_length=1,
-    max_length=_MAX_WANTED * (_MAX_CHARACTERS + 1),
+    max_length=_MAX_TERMS * (_MAX_CHARACTERS + 1),
 )
 _STARTS = (
     "`earliest`, `latest`, -N for the last N records of each partition, an ISO-8601 time with a zone, `-10 "
@@ -59,17 +59,17 @@ class TopicSelection:
     """The requested topics. Named topics must be readable, while patterns skip unreadable ones."""
 
     def __init__(self, text: str) -> None:
-        each = list(dict.fromkeys(part.strip() for part in text.split(",")))
-        if len(each) > _MAX_WANTED:
-            raise RequestError(f"topics has {len(each)} names and patterns; the limit is {_MAX_WANTED}")
-        self.names = frozenset(check_name(part, "topic") for part in each if not _IS_PATTERN.search(part))
-        self.patterns = [check_pattern(part) for part in each if _IS_PATTERN.search(part)]
+        terms = list(dict.fromkeys(term.strip() for term in text.split(",")))
+        if len(terms) > _MAX_TERMS:
+            raise RequestError(f"topics has {len(terms)} names and patterns; the limit is {_MAX_TERMS}")
+        self.names = frozenset(check_name(term, "topic") for term in terms if not _IS_PATTERN.search(term))
+        self.patterns = [check_pattern(term) for term in terms if _IS_PATTERN.search(term)]
         if any(len(pattern) > _MAX_CHARACTERS for pattern in self.patterns):
             raise RequestError(f"a topic pattern is limited to {_MAX_CHARACTERS} characters")
         self._globs = [glob(pattern) for pattern in self.patterns]
 
     def matches(self, name: str) -> bool:
-        return name in self.names or any(each.match(name) for each in self._globs)
+        return name in self.names or any(pattern.match(name) for pattern in self._globs)
 
     def check(self, request: Request) -> None:
         """Raise unless the token is still valid and may read every named topic."""
@@ -80,48 +80,50 @@ class TopicSelection:
     def held(self, request: Request) -> dict[str, TopicOffsets]:
         """Return the offsets of the matching topics by ID."""
         self.check(request)
-        found = request.store.offsets(
+        topics = request.store.offsets(
             None if self.patterns else sorted(self.names),
             matching=lambda name: self.matches(name) and request.can_read(name),
         )
-        count = sum(len(each.partitions) for each in found.values())
+        count = sum(len(topic.partitions) for topic in topics.values())
         if count > _MAX_PARTITIONS:
             raise RequestError(
-                f"the {len(found):,} matching topics have {count:,} partitions, over the limit of "
+                f"the {len(topics):,} matching topics have {count:,} partitions, over the limit of "
                 f"{_MAX_PARTITIONS:,}; split them across several requests"
             )
-        return {each.id: each for each in found.values()}
+        return {topic.id: topic for topic in topics.values()}
 
     def places(self, request: Request, start: str) -> dict[str, Places]:
         """Resolve `start` for each matching topic."""
         self.check(request)
-        known = cursors.parse_cursor(start)
-        if known is not None:
-            return across_replacements(lambda: self._places_of_cursor(request, known))
-        begin = start_of(start)
-        if isinstance(begin, dict) or (isinstance(begin, int) and begin >= 0):
+        client_cursors = cursors.parse_cursor(start)
+        if client_cursors is not None:
+            return across_replacements(lambda: self._resume_cursor(request, client_cursors))
+        position = start_of(start)
+        if isinstance(position, dict) or (isinstance(position, int) and position >= 0):
             raise RequestError(f"start {start!r} applies to a single topic; use {_STARTS}")
-        resolved: dict[str, Places] = {}  # kept between attempts, so that a repeat resolves only the new topics
+        starts_by_id: dict[str, Places] = {}  # kept between attempts, so that a repeat resolves only the new topics
 
         def resolve_all() -> dict[str, Places]:
-            held = self.held(request)
-            for topic_id, offsets in held.items():
-                if topic_id not in resolved:
-                    resolved[topic_id] = _resolve_start(request, offsets, begin)
-            return {topic_id: resolved[topic_id] for topic_id in held}
+            topics = self.held(request)
+            for topic_id, offsets in topics.items():
+                if topic_id not in starts_by_id:
+                    starts_by_id[topic_id] = _resolve_start(request, offsets, position)
+            return {topic_id: starts_by_id[topic_id] for topic_id in topics}
 
         return across_replacements(resolve_all)
 
-    def _places_of_cursor(self, request: Request, known: Mapping[str, cursors.TopicCursor]) -> dict[str, Places]:
+    def _resume_cursor(self, request: Request, client_cursors: Mapping[str, cursors.TopicCursor]) -> dict[str, Places]:
         """Return the positions at which a client's cursor continues in each matching topic."""
-        held = self.held(request)
+        topics = self.held(request)
         resumption = cursors.Resumption()
-        gone = {key: known[key] for key in known.keys() - map(cursors.topic_key, held)}
-        for topic_id, offsets in held.items():
+        orphan_cursors = {key: client_cursors[key] for key in client_cursors.keys() - map(cursors.topic_key, topics)}
+        for topic_id, offsets in topics.items():
             opener = functools.cache(functools.partial(request.store.topic_by_id, topic_id))
-            cursor = known.get(cursors.topic_key(topic_id))
-            if cursor is None and gone:
-                cursor = cursors.continued(opener(), gone) or _translated(opener().row, offsets, gone)
+            cursor = client_cursors.get(cursors.topic_key(topic_id))
+            if cursor is None and orphan_cursors:
+                cursor = cursors.continued(opener(), orphan_cursors) or _translate_cursor(
+                    opener().row, offsets, orphan_cursors
+                )
             cursor = cursor or cursors.TopicCursor({}, {})
             if not cursor.lineages:
                 _check_range(offsets, cursor.offsets)
@@ -129,37 +131,37 @@ class TopicSelection:
         return resumption.places()
 
 
-def _resolve_start(request: Request, held: TopicOffsets, begin: Any) -> Places:
+def _resolve_start(request: Request, topic_offsets: TopicOffsets, start: Any) -> Places:
     """Return the positions of a start such as `latest` in one topic, and count the base rows that it omits."""
-    topic = request.store.topic_by_id(held.id)
-    earliest = _from_start(held)
-    offsets = topic.resolve(begin, partitions=list(earliest))
-    if any(bounds.start for bounds in held.partitions):
-        request.omitted_base_rows += omitted_base_rows(topic, begin)
-    return cursors.moved(earliest, offsets)
+    topic = request.store.topic_by_id(topic_offsets.id)
+    first_positions = _first_positions(topic_offsets)
+    offsets = topic.resolve(start, partitions=list(first_positions))
+    if any(bounds.start for bounds in topic_offsets.partitions):
+        request.omitted_base_rows += omitted_base_rows(topic, start)
+    return cursors.moved(first_positions, offsets)
 
 
-def _translated(
-    row: TopicRow, held: TopicOffsets, known: Mapping[str, cursors.TopicCursor]
+def _translate_cursor(
+    row: TopicRow, topic_offsets: TopicOffsets, client_cursors: Mapping[str, cursors.TopicCursor]
 ) -> cursors.TopicCursor | None:
     """Convert a client's cursor from before a correction to the topic's current offsets. Returns None if it has none."""
-    for old_id, cursor in cursors.earlier_cursors(row, known):
-        reached = {partition: (offset, 0) for partition, offset in cursor.offsets.items()}
-        places = resumed(row, held.partitions, old_id, reached)
-        return cursors.TopicCursor({partition: offset for partition, (offset, _) in places.items()}, {})
+    for old_id, cursor in cursors.earlier_cursors(row, client_cursors):
+        old_positions = {partition: (offset, 0) for partition, offset in cursor.offsets.items()}
+        positions = resumed(row, topic_offsets.partitions, old_id, old_positions)
+        return cursors.TopicCursor({partition: offset for partition, (offset, _) in positions.items()}, {})
     return None
 
 
-def _from_start(held: TopicOffsets) -> Places:
-    return {each.partition: (each.start, each.lineage) for each in held.partitions}
+def _first_positions(topic: TopicOffsets) -> Places:
+    return {bounds.partition: (bounds.start, bounds.lineage) for bounds in topic.partitions}
 
 
-def _check_range(held: TopicOffsets, offsets: Mapping[int, int]) -> None:
+def _check_range(topic: TopicOffsets, offsets: Mapping[int, int]) -> None:
     for partition, offset in offsets.items():
-        end = held.partitions[partition].end if partition < len(held.partitions) else 0
+        end = topic.partitions[partition].end if partition < len(topic.partitions) else 0
         if offset > end:
             raise OffsetOutOfRange(
-                f"offset {offset} is beyond the end ({end}) of partition {partition} of topic {held.name!r}; restart "
+                f"offset {offset} is beyond the end ({end}) of partition {partition} of topic {topic.name!r}; restart "
                 "from a time or from the last records"
             )
 
@@ -167,10 +169,10 @@ def _check_range(held: TopicOffsets, offsets: Mapping[int, int]) -> None:
 class _Member(TopicSource):
     """One topic of a multi-topic stream. Its event IDs include the positions of all topics."""
 
-    def __init__(self, all_: _MultiTopicSource, topic: Topic, places: Places) -> None:
-        super().__init__(topic, RecordEncoding(), places)
+    def __init__(self, parent: _MultiTopicSource, topic: Topic, positions: Places) -> None:
+        super().__init__(topic, RecordEncoding(), positions)
         self.topic = topic
-        self._all = all_
+        self._parent = parent
         self.holder: Holder | None = None
 
     def cursor(self) -> str:
@@ -191,18 +193,18 @@ class _Member(TopicSource):
         return self._feed
 
     def again(self) -> None:
-        self._all.again()
+        self._parent.again()
 
     def taken(self, chunk: Chunk) -> bytes:
         data = super().taken(chunk)
-        self._all.moved(self)
+        self._parent.moved(self)
         if self.holder is not None:
             self.holder.at(self.positions)
         return data
 
     def _around(self) -> tuple[str, str]:
-        before, after = self._all.around(self)
-        return before + self._frame[0], self._frame[1] + after
+        prefix, suffix = self._parent.around(self)
+        return prefix + self._frame[0], self._frame[1] + suffix
 
 
 class _MultiTopicSource:
@@ -212,61 +214,67 @@ class _MultiTopicSource:
     from its current positions.
     """
 
-    def __init__(self, request: Request, selection: TopicSelection, places: dict[str, Places]) -> None:
+    def __init__(self, request: Request, selection: TopicSelection, positions: dict[str, Places]) -> None:
         self._request = request
         self._selection = selection
-        self._begins_at = places
-        self._left: dict[str, tuple[TopicRow, Places]] = {}  # by name, the topics that may have a successor
+        self._begins_at = positions
+        self._former_topics: dict[str, tuple[TopicRow, Places]] = {}  # by name, the topics that may have a successor
         self._subscription = internals(request.store).subscription()
         self._members: dict[str, _Member] = {}  # by topic id
         self._cursors: dict[str, str] = {}  # rendered positions, in event ID order
         self._stream: Stream | None = None
         self._stale = False  # the topic list has changed since it was read
-        self._first = 0  # the index of the topic that begins each pass over the history
+        self._first_index = 0  # the index of the topic that begins each pass over the history
 
     async def enter(self, stream: Stream) -> None:
-        self._stream, self._first = stream, stream.first_turn("topics", len(self._begins_at))
+        self._stream, self._first_index = stream, stream.first_turn("topics", len(self._begins_at))
         if not self._request.store.read_only:
             await self._request.run(self._subscription.announce, self._selection.names, self._selection.patterns)
         await self._request.state.hub.watcher.start(self)
 
     async def begin(self, stream: Stream) -> None:
-        self._part()
+        self._suspend_feeds()
         self._stale = True
-        while stream.outbox.end is None and (self._stale or not self._join()):
+        while stream.outbox.end is None and (self._stale or not self._join_feeds()):
             if self._stale:
                 self._stale = False
                 await self._refresh_topics(stream)
             members = list(self._members.values())
-            for member in members[self._first :] + members[: self._first]:
+            for member in members[self._first_index :] + members[: self._first_index]:
                 try:
                     await member.send_history(stream)
                 except TopicDeleted:
                     await self._request.run(_release, [self._forget(member.topic.id)])
 
     async def _refresh_topics(self, stream: Stream) -> None:
-        held = await self._request.run(self._selection.held, self._request)
-        gone = [key for key, each in self._members.items() if key not in held or held[key].name != each.topic.name]
-        await self._request.run(_release, list(map(self._forget, gone)))
-        for topic_id, each in held.items():
+        topics = await self._request.run(self._selection.held, self._request)
+        gone_ids = [
+            key for key, member in self._members.items() if key not in topics or topics[key].name != member.topic.name
+        ]
+        await self._request.run(_release, list(map(self._forget, gone_ids)))
+        for topic_id, offsets in topics.items():
             if topic_id not in self._members:
                 with contextlib.suppress(TopicDeleted):
-                    places = self._begins_at.get(topic_id)
-                    if not places:
-                        left = self._left.get(each.name)
-                        places = await self._request.run(_begin, self._request, each, self._begins_at, left)
-                    self._members[topic_id] = await self._opened(stream, topic_id, places)
+                    positions = self._begins_at.get(topic_id)
+                    if not positions:
+                        predecessor = self._former_topics.get(offsets.name)
+                        positions = await self._request.run(
+                            _begin, self._request, offsets, self._begins_at, predecessor
+                        )
+                    self._members[topic_id] = await self._opened(stream, topic_id, positions)
                     self._begins_at.pop(topic_id, None)
-        missed = {topic.name for topic_id, topic in held.items() if topic_id not in self._members}  # corrected again
-        if not missed:
+        missed_names = {
+            topic.name for topic_id, topic in topics.items() if topic_id not in self._members
+        }  # corrected again
+        if not missed_names:
             self._begins_at.clear()
-        self._left = {name: left for name, left in self._left.items() if name in missed}
+        self._former_topics = {name: state for name, state in self._former_topics.items() if name in missed_names}
         self._members = dict(sorted(self._members.items()))
-        self._cursors = {topic_id: each.cursor() for topic_id, each in self._members.items()}
+        self._cursors = {topic_id: member.cursor() for topic_id, member in self._members.items()}
 
-    async def _opened(self, stream: Stream, topic_id: str, places: Places) -> _Member:
+    async def _opened(self, stream: Stream, topic_id: str, positions: Places) -> _Member:
         store = self._request.store
-        member = _Member(self, await self._request.run(lambda: store.topic_by_id(topic_id)), places)
+        member = _Member(self, await self._request.run(lambda: store.topic_by_id(topic_id)), positions)
         try:
             await member.start(stream)
             await self._request.run(member.open, store)
@@ -275,24 +283,24 @@ class _MultiTopicSource:
             raise
         return member
 
-    def _join(self) -> bool:
+    def _join_feeds(self) -> bool:
         """Join all feeds or none. No record can arrive in between, because this never yields."""
-        if not all(each.feed.reached(each) for each in self._members.values()):
+        if not all(member.feed.reached(member) for member in self._members.values()):
             return False
-        return all(each.feed.join(each) for each in self._members.values())
+        return all(member.feed.join(member) for member in self._members.values())
 
-    def _part(self) -> None:
-        for each in self._members.values():
-            each.feed.part(each)
+    def _suspend_feeds(self) -> None:
+        for member in self._members.values():
+            member.feed.part(member)
 
     def again(self) -> None:
         assert self._stream is not None
         self._stale = True
-        self._part()
+        self._suspend_feeds()
         self._stream.begin_again()
 
-    def topics_changed(self, created: Collection[str], gone: Collection[str]) -> None:
-        if any(topic_id in self._members for topic_id in gone) or any(map(self._selection.matches, created)):
+    def topics_changed(self, created: Collection[str], deleted: Collection[str]) -> None:
+        if any(topic_id in self._members for topic_id in deleted) or any(map(self._selection.matches, created)):
             self.again()
 
     def moved(self, member: _Member) -> None:
@@ -300,17 +308,17 @@ class _MultiTopicSource:
 
     def around(self, member: _Member) -> tuple[str, str]:
         """Return the parts of an event ID before and after one topic's cursor."""
-        each = list(self._cursors.values())
-        at = list(self._cursors).index(member.topic.id)
-        before = "".join(f"{cursor};" for cursor in each[:at])
-        after = "".join(f";{cursor}" for cursor in each[at + 1 :])
-        return before, after
+        topic_cursors = list(self._cursors.values())
+        index = list(self._cursors).index(member.topic.id)
+        prefix = "".join(f"{cursor};" for cursor in topic_cursors[:index])
+        suffix = "".join(f";{cursor}" for cursor in topic_cursors[index + 1 :])
+        return prefix, suffix
 
     def check(self) -> None:
         """Raise if the caller has lost access to any streamed topic."""
         self._selection.check(self._request)
-        for each in self._members.values():
-            self._request.allow("read", each.topic.name)
+        for member in self._members.values():
+            self._request.allow("read", member.topic.name)
 
     def finish(self, reason: dict[str, Any]) -> None:
         if self._stream is not None:
@@ -325,35 +333,38 @@ class _MultiTopicSource:
         assert self._stream is not None
         member = self._members.pop(topic_id)
         self._cursors.pop(topic_id, None)
-        places = {partition: (offset, 0) for partition, offset in member.positions.items()}
-        self._left[member.topic.name] = member.topic.row, places
+        positions = {partition: (offset, 0) for partition, offset in member.positions.items()}
+        self._former_topics[member.topic.name] = member.topic.row, positions
         member.leave(self._stream)
         return member.holder
 
 
 def _begin(
-    request: Request, topic: TopicOffsets, earlier: Mapping[str, Places], left: tuple[TopicRow, Places] | None = None
+    request: Request,
+    topic: TopicOffsets,
+    old_positions: Mapping[str, Places],
+    predecessor: tuple[TopicRow, Places] | None = None,
 ) -> Places:
     """Return the positions at which the client starts reading a topic.
 
     These are normally the first offsets. If the client read the topic before a correction, it resumes where it stopped.
     """
-    if left or earlier:
+    if predecessor or old_positions:
         row = request.store.topic_by_id(topic.id).row
-        if left and row.continues(left[0]):
-            return resumed(row, topic.partitions, *left)
-        for old_id in filter(row.continues, earlier):
-            return resumed(row, topic.partitions, old_id, earlier[old_id])
-    return _from_start(topic)
+        if predecessor and row.continues(predecessor[0]):
+            return resumed(row, topic.partitions, *predecessor)
+        for old_id in filter(row.continues, old_positions):
+            return resumed(row, topic.partitions, old_id, old_positions[old_id])
+    return _first_positions(topic)
 
 
 def _release(holders: Iterable[Holder | None], withdraw: Callable[[], None] | None = None) -> None:
-    with contextlib.ExitStack() as rest:  # releases all of them even if one fails
+    with contextlib.ExitStack() as cleanup:  # releases all of them even if one fails
         for holder in holders:
             if holder is not None:
-                rest.callback(holder.release)
+                cleanup.callback(holder.release)
         if withdraw is not None:
-            rest.callback(withdraw)  # runs first, because a subscription also keeps topics alive
+            cleanup.callback(withdraw)  # runs first, because a subscription also keeps topics alive
 
 
 @table.operation(
@@ -367,12 +378,12 @@ def _release(holders: Iterable[Holder | None], withdraw: Callable[[], None] | No
     scope="list",
 )
 async def follow_several(request: Request) -> Stream:
-    given = request.arguments
-    selection = TopicSelection(given["topics"])
-    start = given["last_event_id"] or given["start"] or "latest"
-    places = await request.run(selection.places, request, start)
-    source = _MultiTopicSource(request, selection, places)
-    return Stream(request, source, source.check, format_cursor(places))
+    arguments = request.arguments
+    selection = TopicSelection(arguments["topics"])
+    start = arguments["last_event_id"] or arguments["start"] or "latest"
+    positions = await request.run(selection.places, request, start)
+    source = _MultiTopicSource(request, selection, positions)
+    return Stream(request, source, source.check, format_cursor(positions))
 
 
 class _Page:
@@ -384,108 +395,111 @@ class _Page:
         self._limit = limit
         self.places = selection.places(request, start)
         self._topics: dict[str, Topic] = {}
-        self._feeds: dict[str, Feed] = {}
+        self._fetchers: dict[str, Feed] = {}
         self.records: list[Record] = []
         self.lost: list[dict[str, Any]] = []
 
     def poll(self) -> bool:
         """Take the available records, and return whether there is anything to report."""
-        held = self._held()
-        waiting = [
+        topics = self._list_topics()
+        ready_ids = [
             topic_id
-            for topic_id, each in sorted(held.items())
-            if any(self.places[topic_id].get(bounds.partition, (0, 0))[0] < bounds.end for bounds in each.partitions)
+            for topic_id, topic in sorted(topics.items())
+            if any(self.places[topic_id].get(bounds.partition, (0, 0))[0] < bounds.end for bounds in topic.partitions)
         ]
-        if not waiting:
+        if not ready_ids:
             return False
         # Rotate the first topic with the position, so that single-record requests starve no topic.
-        first = sum(offset for places in self.places.values() for offset, _ in places.values()) % len(waiting)
-        self._take(waiting[first:] + waiting[:first], held)
+        first = sum(offset for places in self.places.values() for offset, _ in places.values()) % len(ready_ids)
+        self._fetch_shares(ready_ids[first:] + ready_ids[:first], topics)
         return bool(self.records or self.lost)
 
-    def _held(self) -> dict[str, TopicOffsets]:
-        return across_replacements(self._update_places)
+    def _list_topics(self) -> dict[str, TopicOffsets]:
+        return across_replacements(self._update_positions)
 
-    def _update_places(self) -> dict[str, TopicOffsets]:
+    def _update_positions(self) -> dict[str, TopicOffsets]:
         """Give each matching topic its positions, and return the topics' offsets. Raises TopicDeleted."""
-        held = self._selection.held(self._request)
+        topics = self._selection.held(self._request)
         self.places = {
-            topic_id: self.places.get(topic_id) or _begin(self._request, each, self.places)
-            for topic_id, each in held.items()
+            topic_id: self.places.get(topic_id) or _begin(self._request, offsets, self.places)
+            for topic_id, offsets in topics.items()
         }
-        return held
+        return topics
 
-    def _take(self, waiting: list[str], held: Mapping[str, TopicOffsets]) -> None:
+    def _fetch_shares(self, ready_ids: list[str], topics: Mapping[str, TopicOffsets]) -> None:
         """Take an equal share from each topic. A read error is raised only if no other topic has records."""
         size = 0
         failure = None
-        while waiting and len(self.records) < self._limit and size < RESPONSE_BYTES:
-            share = -(-(self._limit - len(self.records)) // len(waiting))
-            for topic_id in list(waiting):
+        while ready_ids and len(self.records) < self._limit and size < RESPONSE_BYTES:
+            share = -(-(self._limit - len(self.records)) // len(ready_ids))
+            for topic_id in list(ready_ids):
                 limit = min(share, self._limit - len(self.records))
                 if limit == 0 or size >= RESPONSE_BYTES:
                     break
                 try:
-                    more = self._taken(held[topic_id], limit, RESPONSE_BYTES - size)
+                    records = self._fetch_skipping_expired(topics[topic_id], limit, RESPONSE_BYTES - size)
                 except TopicDeleted:
-                    more = []
+                    records = []
                 except JjqError as error:
-                    more = []
+                    records = []
                     failure = error
-                if not more:
-                    waiting.remove(topic_id)
-                self.records += more
-                size += sum(map(bytes_of, more))
+                if not records:
+                    ready_ids.remove(topic_id)
+                self.records += records
+                size += sum(map(bytes_of, records))
         if failure is not None and not self.records and not self.lost:
             raise failure
 
-    def _taken(self, held: TopicOffsets, limit: int, byte_limit: int) -> list[Record]:
-        feed = self._feed(held)
+    def _fetch_skipping_expired(self, topic: TopicOffsets, limit: int, byte_limit: int) -> list[Record]:
+        fetcher = self._fetcher_for(topic)
         while True:
             try:
-                return feed.take_many(limit, byte_limit)
+                return fetcher.take_many(limit, byte_limit)
             except DataLoss as loss:
                 if loss.earliest < loss.asked:  # the log was truncated
                     raise
-                feed.move(loss.partition, (loss.earliest, feed.place(loss.partition)[1]))
+                fetcher.move(loss.partition, (loss.earliest, fetcher.place(loss.partition)[1]))
                 self.lost.append(
-                    {"topic": held.name, "partition": loss.partition, "lost": loss.lost, "earliest": loss.earliest}
+                    {"topic": topic.name, "partition": loss.partition, "lost": loss.lost, "earliest": loss.earliest}
                 )
             finally:
-                self.places[held.id] = feed.places()
+                self.places[topic.id] = fetcher.places()
 
-    def _feed(self, held: TopicOffsets) -> Feed:
-        known = self._feeds.get(held.id)
-        if known is None:
-            topic = self._topic(held.id)
-            places = _from_start(held) | self.places[held.id]
-            known = self._feeds[held.id] = Feed(topic, places)
-        return known
+    def _fetcher_for(self, topic_offsets: TopicOffsets) -> Feed:
+        fetcher = self._fetchers.get(topic_offsets.id)
+        if fetcher is None:
+            topic = self._topic(topic_offsets.id)
+            positions = _first_positions(topic_offsets) | self.places[topic_offsets.id]
+            fetcher = self._fetchers[topic_offsets.id] = Feed(topic, positions)
+        return fetcher
 
     def _topic(self, topic_id: str) -> Topic:
         if topic_id not in self._topics:
             self._topics[topic_id] = self._request.store.topic_by_id(topic_id)
         return self._topics[topic_id]
 
-    def _watched(self) -> list[Topic]:
+    def _watched_topics(self) -> list[Topic]:
         topics = []
-        for topic_id in self._held():  # includes topics created since the last poll
+        for topic_id in self._list_topics():  # includes topics created since the last poll
             with contextlib.suppress(TopicDeleted):
                 topics.append(self._topic(topic_id))
         return topics
 
     async def wait(self, timeout: float) -> None:
         """Wait for records. Meanwhile, publishers count this request as a receiver."""
-        known = internals(self._request.store).subscription()
+        subscription = internals(self._request.store).subscription()
         run = self._request.run
         try:
             if not self._request.store.read_only:
-                await run(known.announce, self._selection.names, self._selection.patterns)
+                await run(subscription.announce, self._selection.names, self._selection.patterns)
             await poll_listener(
-                self._request, internals(self._request.store).listen(self._watched, topic_list=True), self.poll, timeout
+                self._request,
+                internals(self._request.store).listen(self._watched_topics, topic_list=True),
+                self.poll,
+                timeout,
             )
         finally:
-            await asyncio.shield(run(known.withdraw))
+            await asyncio.shield(run(subscription.withdraw))
 
 
 @table.operation(
@@ -499,11 +513,11 @@ class _Page:
     scope="list",
 )
 async def read_several(request: Request) -> Any:
-    given = request.arguments
+    arguments = request.arguments
     page = await request.run(
-        _Page, request, TopicSelection(given["topics"]), given["start"] or "earliest", given["max"]
+        _Page, request, TopicSelection(arguments["topics"]), arguments["start"] or "earliest", arguments["max"]
     )
-    if not await request.run(page.poll) and given["timeout"]:
-        await page.wait(given["timeout"])
-    found = {"records": list(map(record_json, page.records)), "next": format_cursor(page.places), "lost": page.lost}
-    return await request.answer(found)
+    if not await request.run(page.poll) and arguments["timeout"]:
+        await page.wait(arguments["timeout"])
+    body = {"records": list(map(record_json, page.records)), "next": format_cursor(page.places), "lost": page.lost}
+    return await request.answer(body)

@@ -33,11 +33,11 @@ _NAMESPACE = path("name", "A prefix of topic names.", pattern=TOPIC_NAME)
     statuses=[201],
 )
 async def draft_topic(request: Request) -> Response:
-    given = await request.document()
-    if "schema" in given:
-        given["schema"] = columns_of(given["schema"])
-    draft = await request.run(request.store.draft_topic, request.arguments["topic"], **given)
-    return Json(await request.run(described_after_change, draft, given), 201)
+    body = await request.document()
+    if "schema" in body:
+        body["schema"] = columns_of(body["schema"])
+    draft = await request.run(request.store.draft_topic, request.arguments["topic"], **body)
+    return Json(await request.run(described_after_change, draft, body), 201)
 
 
 @table.operation(
@@ -61,8 +61,10 @@ async def swap_topic(request: Request) -> dict[str, Any]:
     returns=TOPIC_INFO,
 )
 async def revert_topic(request: Request) -> dict[str, Any]:
-    given = request.arguments
-    topic = await request.run(rights.revert_topic, request.store, request.caller, given["topic"], bool(given["force"]))
+    arguments = request.arguments
+    topic = await request.run(
+        rights.revert_topic, request.store, request.caller, arguments["topic"], bool(arguments["force"])
+    )
     return await request.run(described, topic)
 
 
@@ -95,17 +97,17 @@ _VERSION = shape(
     ),
 )
 async def list_versions(request: Request) -> dict[str, Any]:
-    return await request.run(_versions, request)
+    return await request.run(_describe_versions, request)
 
 
-def _versions(request: Request) -> dict[str, Any]:
+def _describe_versions(request: Request) -> dict[str, Any]:
     topic = request.topic()
     limit = request.arguments["limit"]
     record = request.arguments["record"] is not False and request.caller.can(NEEDS["push"], topic.name)
-    found, newer = versions_of(topic, limit, record=record)
-    found = rights.visible_versions(request.store, request.caller, topic, found)
-    listed = [version.to_dict() | {"timestamp": iso(version.timestamp)} for version in found]
-    return {"versions": listed, "newer_records": newer}
+    versions, newer_records = versions_of(topic, limit, record=record)
+    versions = rights.visible_versions(request.store, request.caller, topic, versions)
+    documents = [version.to_dict() | {"timestamp": iso(version.timestamp)} for version in versions]
+    return {"versions": documents, "newer_records": newer_records}
 
 
 @table.operation(
@@ -158,7 +160,7 @@ async def list_namespaces(request: Request) -> dict[str, Any]:
     scope="body",
 )
 async def create_namespace(request: Request) -> None:
-    await request.run(request.store.create_namespace, _own_namespace(request))
+    await request.run(request.store.create_namespace, _authorize_namespace(request))
 
 
 @table.operation(
@@ -170,10 +172,10 @@ async def create_namespace(request: Request) -> None:
     scope="body",
 )
 async def delete_namespace(request: Request) -> None:
-    await request.run(request.store.delete_namespace, _own_namespace(request))
+    await request.run(request.store.delete_namespace, _authorize_namespace(request))
 
 
-def _own_namespace(request: Request) -> str:
+def _authorize_namespace(request: Request) -> str:
     name = check_name(request.arguments["name"], "topic")
     request.allow("namespace.alter", f"{name}.*")
     return name

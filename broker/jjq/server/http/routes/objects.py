@@ -50,37 +50,37 @@ _RANGE = re.compile(r"bytes=(\d{0,18})-(\d{0,18})")
     statuses=[201],
 )
 async def push_object(request: Request) -> Json:
-    given = request.arguments
+    arguments = request.arguments
     store = request.store
     if store.read_only:
         raise StoreReadOnly("the store is read-only")
     length = request.headers.get("content-length", "")
     request.caller.spend(1, int(length) if length.isdecimal() else 0)
-    file = await request.run(_writing, internals(store).temporary_file)
+    file = await request.run(_call_file_io, internals(store).temporary_file)
     try:
         size = 0
         async for chunk in request.chunks(request.state.settings.max_object_bytes):
             size += len(chunk)
-            await request.run(_writing, file.write, chunk)
+            await request.run(_call_file_io, file.write, chunk)
         if not length.isdecimal():
             request.caller.spend(0, size)
 
         def push(topic: Topic) -> tuple[Topic, Position]:
-            _writing(file.seek, 0)  # also flushes
+            _call_file_io(file.seek, 0)  # also flushes
             topic.refresh()
-            value: Any = given["value"]
+            value: Any = arguments["value"]
             if topic.schema is not None:
                 value = None if value is None else value_for(topic, parse_json(value.encode(), exact=True), "value")
-            return topic, topic.push_file(file, value, key=given["key"], partition=given["partition"])
+            return topic, topic.push_file(file, value, key=arguments["key"], partition=arguments["partition"])
 
-        topic, position = await request.run(request.state.push, given["topic"], push)
+        topic, position = await request.run(request.state.push, arguments["topic"], push)
     finally:
         await request.run(_close, file)
     record = await request.run(one_record, topic, position.partition, position.offset)
     return Json(record_json(record), 201)
 
 
-def _writing(call: Callable[..., Any], *arguments: Any) -> Any:
+def _call_file_io(call: Callable[..., Any], *arguments: Any) -> Any:
     with files.translated("write an object to", "the store"):
         return call(*arguments)
 
@@ -106,19 +106,19 @@ def _close(file: IO[bytes]) -> None:
     statuses=[200, 206],
 )
 async def read_object(request: Request) -> Any:
-    given = request.arguments
+    arguments = request.arguments
 
-    def found() -> tuple[str, int, IO[bytes]]:
-        record = one_record(request.topic(), given["partition"], given["offset"])
-        if given["reference"] is not None and digest_of(given["reference"]) != digest_of(record):
+    def open_file() -> tuple[str, int, IO[bytes]]:
+        record = one_record(request.topic(), arguments["partition"], arguments["offset"])
+        if arguments["reference"] is not None and digest_of(arguments["reference"]) != digest_of(record):
             raise RequestError("this offset has another object now, so the topic was corrected", "record_not_found")
         digest, file = open_object(request.store, request.caller, record)
         return digest, file.seek(0, 2), file
 
     async with request.state.searches:  # verifying a large object is slow
-        digest, size, file = await request.run(found)
+        digest, size, file = await request.run(open_file)
     try:
-        start, end = _range_of(given["range"], size)
+        start, end = _parse_range(arguments["range"], size)
     except RequestError as error:
         await request.run(file.close)
         return Json(body_of(error, request.store), 416, {"content-range": f"bytes */{size}"})
@@ -135,7 +135,7 @@ async def read_object(request: Request) -> Any:
     return functools.partial(_send_range, request, file, range(start, end), headers)
 
 
-def _range_of(text: str | None, size: int) -> tuple[int, int]:
+def _parse_range(text: str | None, size: int) -> tuple[int, int]:
     """Parse a Range header as `[start, end)`. Unsupported forms select everything, as HTTP allows."""
     match = None if text is None else _RANGE.fullmatch(text.strip())
     if match is None or match.group() == "bytes=-":
@@ -155,7 +155,13 @@ def _range_of(text: str | None, size: int) -> tuple[int, int]:
 
 
 async def _send_range(
-    request: Request, file: IO[bytes], span: range, headers: Mapping[str, str], scope: Scope, _: Receive, send: Send
+    request: Request,
+    file: IO[bytes],
+    byte_range: range,
+    headers: Mapping[str, str],
+    scope: Scope,
+    _: Receive,
+    send: Send,
 ) -> None:
     """Send part of a file as an ASGI response, then close the file."""
     disconnected = asyncio.ensure_future(request.disconnected())  # sending to a closed connection does not raise
@@ -167,16 +173,16 @@ async def _send_range(
                 "headers": [(name.encode(), value.encode()) for name, value in headers.items()],
             }
         )
-        await request.run(file.seek, span.start)
-        left = 0 if scope["method"] == "HEAD" else len(span)
-        while left > 0:
+        await request.run(file.seek, byte_range.start)
+        remaining_bytes = 0 if scope["method"] == "HEAD" else len(byte_range)
+        while remaining_bytes > 0:
             request.allow("read", request.arguments["topic"])  # permission can be revoked during a download
-            chunk = await request.run(file.read, min(left, _PIECE_BYTES))
+            chunk = await request.run(file.read, min(remaining_bytes, _PIECE_BYTES))
             if disconnected.done():
                 return
             if not chunk:
                 raise InvalidArgument("the object was truncated during the download")
-            left -= len(chunk)
+            remaining_bytes -= len(chunk)
             await send({"type": "http.response.body", "body": chunk, "more_body": True})
         await send({"type": "http.response.body", "body": b""})
     finally:
@@ -192,7 +198,7 @@ async def _send_range(
     returns=shape("Objects", "Objects that records refer to.", objects=OBJECTS),
 )
 async def list_objects(request: Request) -> Any:
-    def listed() -> list[dict[str, Any]]:
-        return [asdict(each) | {"created_at": instant(each.created_at)} for each in request.store.list_objects()]
+    def describe_objects() -> list[dict[str, Any]]:
+        return [asdict(info) | {"created_at": instant(info.created_at)} for info in request.store.list_objects()]
 
-    return await request.answer({"objects": await request.run(listed)})
+    return await request.answer({"objects": await request.run(describe_objects)})

@@ -26,7 +26,7 @@ from jjq.server.operations.internals import cluster_of
 
 table = Table("Pages")
 
-_KINDS = {
+_MEDIA_TYPES = {
     "html": "text/html; charset=utf-8",
     "js": "text/javascript; charset=utf-8",
     "css": "text/css; charset=utf-8",
@@ -36,23 +36,23 @@ _STATIC = files("jjq.server.http") / "static"
 _LOGIN_BYTES = 4096
 
 
-def _file(name: str) -> Response:
-    kind = _KINDS.get(name.rpartition(".")[2])
+def _serve_asset(name: str) -> Response:
+    media_type = _MEDIA_TYPES.get(name.rpartition(".")[2])
     # Matching against the directory listing rules out path traversal.
-    found = None if kind is None else next((each for each in _STATIC.iterdir() if each.name == name), None)
-    if found is None:
+    asset = None if media_type is None else next((file for file in _STATIC.iterdir() if file.name == name), None)
+    if asset is None:
         raise RequestError("file not found", "path_not_found")
-    return Response(found.read_bytes(), media_type=kind, headers={"cache-control": "no-cache"})
+    return Response(asset.read_bytes(), media_type=media_type, headers={"cache-control": "no-cache"})
 
 
 @table.operation("GET", "/", None, "Open the console.", returns={HTML: str}, lenient=True)
 async def index(request: Request) -> Response:
-    return _file("index.html")
+    return _serve_asset("index.html")
 
 
 @table.operation("GET", "/docs", None, "Browse the API reference.", returns={HTML: str}, lenient=True)
 async def docs(request: Request) -> Response:
-    return _file("docs.html")
+    return _serve_asset("docs.html")
 
 
 @table.operation("GET", "/openapi.json", None, "Get the OpenAPI 3.1 description.", returns=dict, lenient=True)
@@ -70,7 +70,7 @@ async def openapi(request: Request) -> dict[str, Any]:
     lenient=True,
 )
 async def static(request: Request) -> Response:
-    return _file(request.arguments["name"])
+    return _serve_asset(request.arguments["name"])
 
 
 @table.operation(
@@ -158,14 +158,14 @@ async def who(request: Request) -> dict[str, Any]:
     scope="list",
 )
 async def create_ticket(request: Request) -> dict[str, Any]:
-    given = await request.document()
-    url = given["url"]
+    body = await request.document()
+    url = body["url"]
     route, _, parameters = url.partition("?")
-    streams = [each.path for each in request.state.operations if TICKET in each.parameters]
-    if not any(compile_path(each)[0].match(route) for each in streams):
+    streams = [operation.path for operation in request.state.operations if TICKET in operation.parameters]
+    if not any(compile_path(template)[0].match(route) for template in streams):
         raise RequestError(f"url must be the path and query of a stream, without a host: {', '.join(streams)}")
     if not (url.isascii() and url.isprintable()) or "#" in url or TICKET.name in dict(parse_qsl(parameters)):
         raise RequestError("url must be percent-encoded, and have no fragment or ticket")
-    expires_s = request.state.guard.now_us() // 1_000_000 + given.get("seconds", NewTicket(url).seconds) + 1
+    expires_s = request.state.guard.now_us() // 1_000_000 + body.get("seconds", NewTicket(url).seconds) + 1
     ticket = tickets.sign(hashed(request.token() or ""), route, parameters, expires_s)
     return {"url": f"{route}?{parameters}{parameters and '&'}ticket={ticket}", "expires_at": iso(expires_s * 1_000_000)}

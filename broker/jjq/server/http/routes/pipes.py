@@ -87,11 +87,11 @@ class NewPipe(_PipeSettings, kw_only=True):
     exist_ok: bool = False
 
 
-async def _settings(request: Request) -> dict[str, Any]:
-    given: dict[str, Any] = await request.document()
-    if given.get("schema") is not None:
-        given["schema"] = schema_to_text(columns_of(given["schema"]))
-    return given
+async def _read_settings(request: Request) -> dict[str, Any]:
+    settings: dict[str, Any] = await request.document()
+    if settings.get("schema") is not None:
+        settings["schema"] = schema_to_text(columns_of(settings["schema"]))
+    return settings
 
 
 def with_instant(pipe: dict[str, Any]) -> dict[str, Any]:
@@ -121,20 +121,20 @@ async def list_pipes(request: Request) -> dict[str, Any]:
     scope="body",
 )
 async def create_pipe(request: Request) -> Response:
-    given = await _settings(request)
-    name = given.pop("name", None)
-    start = given.pop("start", "earliest")
-    exist_ok = given.pop("exist_ok", False)
+    settings = await _read_settings(request)
+    name = settings.pop("name", None)
+    start = settings.pop("start", "earliest")
+    exist_ok = settings.pop("exist_ok", False)
 
     def create() -> dict[str, Any]:
-        request.caller.may("read", given["source"])
-        position = checked_start(start, lambda: request.store.topic(given["source"]))
-        return pipes.create_pipe(request.store, request.caller, given, name, position, exist_ok)
+        request.caller.may("read", settings["source"])
+        position = checked_start(start, lambda: request.store.topic(settings["source"]))
+        return pipes.create_pipe(request.store, request.caller, settings, name, position, exist_ok)
 
     return Json(with_instant(await request.run(create)), 201)
 
 
-async def _pipe(request: Request, operation: str | None = None) -> dict[str, Any]:
+async def _find_pipe(request: Request, operation: str | None = None) -> dict[str, Any]:
     return await request.run(pipes.find_pipe, request.store, request.caller, request.arguments["pipe"], operation)
 
 
@@ -142,7 +142,7 @@ async def _pipe(request: Request, operation: str | None = None) -> dict[str, Any
     "GET", "/api/pipes/{pipe}", "pipe.list", "Describe a pipe.", parameters=[_PIPE], returns=_PIPE_INFO, scope="pipe"
 )
 async def describe_pipe(request: Request) -> dict[str, Any]:
-    return with_instant(await _pipe(request))
+    return with_instant(await _find_pipe(request))
 
 
 @table.operation(
@@ -157,8 +157,8 @@ async def describe_pipe(request: Request) -> dict[str, Any]:
 )
 async def alter_pipe(request: Request) -> dict[str, Any]:
     name = request.arguments["pipe"]
-    given = await _settings(request)
-    return with_instant(await request.run(pipes.alter_pipe, request.store, request.caller, name, given))
+    settings = await _read_settings(request)
+    return with_instant(await request.run(pipes.alter_pipe, request.store, request.caller, name, settings))
 
 
 @table.operation(
@@ -171,21 +171,21 @@ async def alter_pipe(request: Request) -> dict[str, Any]:
     scope="pipe",
 )
 async def rebuild_pipe(request: Request) -> None:
-    given = await _settings(request)
-    accept_loss = given.pop("accept_loss", False)
-    await request.run(pipes.rebuild_pipe, request.store, request.caller, request.arguments["pipe"], given, accept_loss)
+    body = await _read_settings(request)
+    accept_loss = body.pop("accept_loss", False)
+    await request.run(pipes.rebuild_pipe, request.store, request.caller, request.arguments["pipe"], body, accept_loss)
 
 
 @table.operation(
     "DELETE", "/api/pipes/{pipe}/rebuild", "pipe.cancel_rebuild", "Cancel a rebuild.", parameters=[_PIPE], scope="pipe"
 )
 async def cancel_rebuild(request: Request) -> None:
-    await request.run(request.store.cancel_rebuild, (await _pipe(request, "pipe.cancel_rebuild"))["name"])
+    await request.run(request.store.cancel_rebuild, (await _find_pipe(request, "pipe.cancel_rebuild"))["name"])
 
 
 @table.operation("POST", "/api/pipes/{pipe}/pause", "pipe.pause", "Pause a pipe.", parameters=[_PIPE], scope="pipe")
 async def pause_pipe(request: Request) -> None:
-    await request.run(request.store.pause_pipe, (await _pipe(request, "pipe.pause"))["name"])
+    await request.run(request.store.pause_pipe, (await _find_pipe(request, "pipe.pause"))["name"])
 
 
 @table.operation(
@@ -197,7 +197,7 @@ async def pause_pipe(request: Request) -> None:
     scope="pipe",
 )
 async def resume_pipe(request: Request) -> None:
-    name = (await _pipe(request, "pipe.resume"))["name"]
+    name = (await _find_pipe(request, "pipe.resume"))["name"]
     await request.run(request.store.resume_pipe, name, skip=bool(request.arguments["skip"]))
 
 
@@ -205,7 +205,7 @@ async def resume_pipe(request: Request) -> None:
     "DELETE", "/api/pipes/{pipe}", "pipe.delete", "Delete a pipe. Its topics stay.", parameters=[_PIPE], scope="pipe"
 )
 async def delete_pipe(request: Request) -> None:
-    await request.run(request.store.delete_pipe, (await _pipe(request, "pipe.delete"))["name"])
+    await request.run(request.store.delete_pipe, (await _find_pipe(request, "pipe.delete"))["name"])
 
 
 @table.operation(

@@ -57,23 +57,25 @@ _MAX_POSITIONS = 1000
     returns=PUSHED,
 )
 async def push_records(request: Request) -> dict[str, Any]:
-    kind = request.media_type
-    given = request.arguments
-    only_arrow = [name for name in ("timestamp", "writer_id", "batch_id") if given[name] is not None]
-    if kind != ARROW and only_arrow:
-        raise RequestError(f"{only_arrow[0]} applies only to Arrow streams ({ARROW})")
-    if kind == ARROW:
-        if given["delay"] is not None:
+    media_type = request.media_type
+    arguments = request.arguments
+    arrow_options = [name for name in ("timestamp", "writer_id", "batch_id") if arguments[name] is not None]
+    if media_type != ARROW and arrow_options:
+        raise RequestError(f"{arrow_options[0]} applies only to Arrow streams ({ARROW})")
+    if media_type == ARROW:
+        if arguments["delay"] is not None:
             raise RequestError("delay is not supported for Arrow streams")
         return await _push_arrow(request)
-    if kind == JSON:
-        if given["key"] is not None:
+    if media_type == JSON:
+        if arguments["key"] is not None:
             raise RequestError("the key parameter does not apply to JSON; set `key` in each record")
         return pushed(await request.run(_push_document, request, await request.body()))
-    if kind == LINES:
+    if media_type == LINES:
         return pushed(await request.run(_push_lines, request, await request.body()))
-    key = None if given["key"] is None else given["key"].encode()
-    position = await push_value(request, given["topic"], await request.body(), key, given["partition"], given["delay"])
+    key = None if arguments["key"] is None else arguments["key"].encode()
+    position = await push_value(
+        request, arguments["topic"], await request.body(), key, arguments["partition"], arguments["delay"]
+    )
     return pushed([position])
 
 
@@ -110,17 +112,17 @@ def values_as_bytes(topic: str) -> Iterator[None]:
 
 def _push_document(request: Request, data: bytes) -> Positions:
     """Runs in a thread, because parsing a large body would block the event loop."""
-    found = parse_json(data, exact=True)
-    many = isinstance(found, dict) and "records" in found
-    if not many and (not isinstance(found, dict) or "value" not in found):  # a bare row, or a bare list of records
+    body = parse_json(data, exact=True)
+    is_batch = isinstance(body, dict) and "records" in body
+    if not is_batch and (not isinstance(body, dict) or "value" not in body):  # a bare row, or a bare list of records
         raise RequestError(
-            f'the body must be {{"value": ...}} or {{"records": [{{"value": ...}}, ...]}}, not {short_repr(found)}; '
+            f'the body must be {{"value": ...}} or {{"records": [{{"value": ...}}, ...]}}, not {short_repr(body)}; '
             "for a topic with a schema, the value is the row"
         )
-    check(found, NewRecords if many else NewRecord)
-    records = found["records"] if many else [found]
+    check(body, NewRecords if is_batch else NewRecord)
+    records = body["records"] if is_batch else [body]
     request.caller.spend(len(records), len(data))
-    push = functools.partial(_push_documents, request, records, bool(many and found.get("atomic", False)))
+    push = functools.partial(_push_documents, request, records, bool(is_batch and body.get("atomic", False)))
     return request.state.push(request.arguments["topic"], push)
 
 
@@ -131,13 +133,13 @@ def _push_documents(request: Request, records: Sequence[Any], atomic: bool, topi
     headers = []
     stamps = []
     now = store_time_us(request.store)
-    for i, each in enumerate(records):
-        what = f"record {i}"
-        values.append(value_for(topic, each["value"], what))
-        key = each.get("key")
-        keys.append(key_to_bytes(key) if type(key) is int else plain_bytes(key, f"the key of {what}"))
-        headers.append(headers_for(each.get("headers"), what))
-        stamps.append(timestamp_for(each.get("timestamp"), what, now))
+    for i, record in enumerate(records):
+        label = f"record {i}"
+        values.append(value_for(topic, record["value"], label))
+        key = record.get("key")
+        keys.append(key_to_bytes(key) if type(key) is int else plain_bytes(key, f"the key of {label}"))
+        headers.append(headers_for(record.get("headers"), label))
+        stamps.append(timestamp_for(record.get("timestamp"), label, now))
         request.check_record(size_of(values[-1]) + size_of(keys[-1] or b"") + size_of(headers[-1] or b""))
     return topic.push_many(
         values,
@@ -151,7 +153,7 @@ def _push_documents(request: Request, records: Sequence[Any], atomic: bool, topi
 
 
 def _push_lines(request: Request, data: bytes) -> Positions:
-    lines = {number: each for number, each in enumerate(data.split(b"\n"), 1) if each.strip(b"\r \t")}
+    lines = {number: line for number, line in enumerate(data.split(b"\n"), 1) if line.strip(b"\r \t")}
     if not lines:
         raise RequestError("the body has no lines")
     request.check_record(max(map(len, lines.values())))
@@ -162,13 +164,13 @@ def _push_lines(request: Request, data: bytes) -> Positions:
 def _push_each_line(request: Request, lines: Mapping[int, bytes], topic: Topic) -> Positions:
     """Push non-empty lines, keyed by their 1-based line numbers."""
     topic.refresh()
-    given = request.arguments
-    values: list[Any] = [each.removesuffix(b"\r") for each in lines.values()]
+    arguments = request.arguments
+    values: list[Any] = [line.removesuffix(b"\r") for line in lines.values()]
     if topic.schema is not None:
         values = list(map(JsonRow, values))
-    keys = None if given["key"] is None else [given["key"]] * len(values)
+    keys = None if arguments["key"] is None else [arguments["key"]] * len(values)
     try:
-        return topic.push_many(values, keys=keys, partition=given["partition"], delay=given["delay"])
+        return topic.push_many(values, keys=keys, partition=arguments["partition"], delay=arguments["delay"])
     except (SchemaMismatch, RecordTooLarge) as error:
         if (index := error.details.get("record")) is not None:
             number = list(lines)[index]
@@ -194,10 +196,10 @@ async def arrow_body(request: Request) -> pa.Table:
     data = await request.body()
     settings = request.state.settings
     try:
-        unpacked = await request.run(_unpacked_bytes, data, settings.max_request_bytes)
-        await request.use_memory(max(0, unpacked - len(data)))
-        rows, expanded = await request.run(_arrow_table, data, settings)
-        await request.use_memory(max(0, expanded - unpacked))
+        unpacked_bytes = await request.run(_unpacked_bytes, data, settings.max_request_bytes)
+        await request.use_memory(max(0, unpacked_bytes - len(data)))
+        rows, expanded_bytes = await request.run(_arrow_table, data, settings)
+        await request.use_memory(max(0, expanded_bytes - unpacked_bytes))
     except JjqError:
         raise
     except (pa.ArrowException, OSError, ValueError) as error:
@@ -207,23 +209,23 @@ async def arrow_body(request: Request) -> pa.Table:
 
 
 async def _push_arrow(request: Request) -> dict[str, Any]:
-    given = request.arguments
+    arguments = request.arguments
     rows = await arrow_body(request)
 
     def push(topic: Topic) -> Positions:
         topic.refresh()
-        check_may_write_as(request.store, request.caller, given["writer_id"])
+        check_may_write_as(request.store, request.caller, arguments["writer_id"])
         check_rows(topic, rows)
         return topic.push_table(
             rows,
-            key=given["key"],
-            partition=given["partition"],
-            timestamp=given["timestamp"],
-            writer_id=given["writer_id"],
-            batch_id=given["batch_id"],
+            key=arguments["key"],
+            partition=arguments["partition"],
+            timestamp=arguments["timestamp"],
+            writer_id=arguments["writer_id"],
+            batch_id=arguments["batch_id"],
         )
 
-    return pushed(await request.run(request.state.push, given["topic"], push))
+    return pushed(await request.run(request.state.push, arguments["topic"], push))
 
 
 def _unpacked_bytes(data: bytes, limit: int) -> int:
@@ -239,9 +241,9 @@ def _unpacked_bytes(data: bytes, limit: int) -> int:
 def _arrow_table(data: bytes, settings: ServerSettings) -> tuple[pa.Table, int]:
     """Decode and validate an untrusted Arrow stream. Returns its size with dictionaries and views expanded, too."""
     with pa.ipc.open_stream(data) as reader:
-        found = reader.read_all()
+        rows = reader.read_all()
     limits = settings.max_record_bytes, settings.max_request_bytes
-    return found, sum(check_batch(batch, *limits) for batch in found.to_batches())
+    return rows, sum(check_batch(batch, *limits) for batch in rows.to_batches())
 
 
 def pushed(positions: Sequence[Position]) -> dict[str, Any]:

@@ -73,66 +73,66 @@ DECODE = query("decode", "JSON only: add `decoded` to Avro and Protobuf records 
     returns={JSON: PAGE, ARROW: BINARY},
 )
 async def read_records(request: Request) -> Any:
-    given = request.arguments
+    arguments = request.arguments
     if request.accepts(ARROW):
         return await _read_arrow(request)
-    only_arrow = [
+    arrow_options = [
         name
         for name in ("end", "columns", "metadata", "on_data_loss", "where", "change_feed")
-        if given[name] is not None
+        if arguments[name] is not None
     ]
-    if only_arrow:
-        raise RequestError(f"{only_arrow[0]} applies only to Arrow streams; send Accept: {ARROW}")
-    if given["latest_by_key"]:
+    if arrow_options:
+        raise RequestError(f"{arrow_options[0]} applies only to Arrow streams; send Accept: {ARROW}")
+    if arguments["latest_by_key"]:
         raise RequestError("latest_by_key applies only to Arrow streams; for JSON, get /api/topics/TOPIC/table")
-    records, following = await _next_page(request)
-    return await request.answer({"records": await _shown(request, records), "next": following})
+    records, next_cursor = await _next_page(request)
+    return await request.answer({"records": await _to_json(request, records), "next": next_cursor})
 
 
 async def _next_page(request: Request) -> tuple[list[Record], str]:
     """The records and the cursor after them. The wait goes on after a correction that keeps the offsets."""
-    given = request.arguments
-    start = given["start"] or "earliest"
-    deadline = time.monotonic() + (given["timeout"] or 0.0)
+    arguments = request.arguments
+    start = arguments["start"] or "earliest"
+    deadline = time.monotonic() + (arguments["timeout"] or 0.0)
     while True:
-        topic, feed = await request.read_topic(functools.partial(_feed, request, start))
-        poll = functools.partial(feed.take_many, given["max"] or 100, RESPONSE_BYTES)
+        topic, fetcher = await request.read_topic(functools.partial(_open_fetcher, request, start))
+        poll = functools.partial(fetcher.take_many, arguments["max"] or 100, RESPONSE_BYTES)
         try:
             records = await long_poll(request, topic, poll, deadline - time.monotonic())
-            return records, format_cursor({topic.id: feed.places()})
+            return records, format_cursor({topic.id: fetcher.places()})
         except TopicDeleted:
             successor = await request.run(topic.successor_row)
             if successor is not None and successor.keeps_offsets_of(topic.id):
-                start = format_cursor({topic.id: feed.places()})
+                start = format_cursor({topic.id: fetcher.places()})
             elif successor is None or start != "earliest":
                 raise
 
 
-async def _shown(request: Request, records: Sequence[Record]) -> list[dict[str, Any]]:
-    shown = list(map(record_json, records))
+async def _to_json(request: Request, records: Sequence[Record]) -> list[dict[str, Any]]:
+    documents = list(map(record_json, records))
     if request.arguments["decode"]:
         for index, value in (await request.run(decoded_values, request.state.store, records)).items():
-            shown[index]["decoded"] = value
-    return shown
+            documents[index]["decoded"] = value
+    return documents
 
 
-def _places(request: Request, topic: Topic, start: str, partition: int | None = None) -> Places:
-    places = places_of(topic, start, partition)
-    if any(offsets_of(places).values()):
-        _note_omitted_base(request, topic, start, partition)
-    return places
+def _resolve_start(request: Request, topic: Topic, start: str, partition: int | None = None) -> Places:
+    positions = places_of(topic, start, partition)
+    if any(offsets_of(positions).values()):
+        _count_omitted_base(request, topic, start, partition)
+    return positions
 
 
-def _note_omitted_base(request: Request, topic: Topic, start: str, partition: int | None) -> None:
+def _count_omitted_base(request: Request, topic: Topic, start: str, partition: int | None) -> None:
     if parse_cursor(start) is None:
         request.omitted_base_rows = omitted_base_rows(
             topic, start_of(start), None if partition is None else [partition]
         )
 
 
-def _feed(request: Request, start: str, topic: Topic) -> tuple[Topic, Feed]:
+def _open_fetcher(request: Request, start: str, topic: Topic) -> tuple[Topic, Feed]:
     partition = request.arguments["partition"]
-    return topic, Feed(topic, _places(request, topic, start, partition), new_partitions=partition is None)
+    return topic, Feed(topic, _resolve_start(request, topic, start, partition), new_partitions=partition is None)
 
 
 @table.operation(
@@ -144,8 +144,8 @@ def _feed(request: Request, start: str, topic: Topic) -> tuple[Topic, Feed]:
     returns={JSON: RECORD, BYTES: BINARY},
 )
 async def read_record(request: Request) -> Any:
-    given = request.arguments
-    record = await request.read_topic(lambda topic: one_record(topic, given["partition"], given["offset"]))
+    arguments = request.arguments
+    record = await request.read_topic(lambda topic: one_record(topic, arguments["partition"], arguments["offset"]))
     if not request.accepts(BYTES):
         return await request.answer(record_json(record))
     if isinstance(record.value, dict):
@@ -156,7 +156,7 @@ async def read_record(request: Request) -> Any:
 def one_record(topic: Topic, partition: int, offset: int) -> Record:
     """Read one record, or raise RequestError if the offset is out of range."""
     topic.check_partition(partition)
-    bounds = next(each for each in topic.offsets() if each.partition == partition)
+    bounds = next(offsets for offsets in topic.offsets() if offsets.partition == partition)
     if not bounds.start <= offset < bounds.end:
         raise RequestError(
             f"partition {partition} of topic {topic.name!r} holds [{bounds.start}, {bounds.end}), not {offset}",
@@ -183,8 +183,8 @@ def one_record(topic: Topic, partition: int, offset: int) -> Record:
     returns=SEARCH,
 )
 async def browse_records(request: Request) -> Any:
-    given = request.arguments
-    return await _answer_page(request, browse, given["max"], backwards=given["order"] != "oldest")
+    arguments = request.arguments
+    return await _answer_page(request, browse, arguments["max"], backwards=arguments["order"] != "oldest")
 
 
 @table.operation(
@@ -208,10 +208,12 @@ async def browse_records(request: Request) -> Any:
     returns=SEARCH,
 )
 async def search_records(request: Request) -> Any:
-    given = request.arguments
-    find = functools.partial(search, ignore_case=bool(given["ignore_case"]))
+    arguments = request.arguments
+    find = functools.partial(search, ignore_case=bool(arguments["ignore_case"]))
     async with request.state.searches:
-        return await _answer_page(request, find, given["contains"], given["max"], backwards=given["order"] == "newest")
+        return await _answer_page(
+            request, find, arguments["contains"], arguments["max"], backwards=arguments["order"] == "newest"
+        )
 
 
 async def _answer_page(request: Request, find: Callable[..., Page], *arguments: object, backwards: bool) -> Any:
@@ -221,23 +223,23 @@ async def _answer_page(request: Request, find: Callable[..., Page], *arguments: 
         raise RequestError("before needs order=newest")
 
     def read(topic: Topic) -> tuple[Page, dict[str, str]]:
-        places = _places(request, topic, start, request.arguments["partition"])
-        positions = offsets_of(places)
+        positions = _resolve_start(request, topic, start, request.arguments["partition"])
+        offsets = offsets_of(positions)
         start_us = _time_of(topic, start) if backwards and topic.row.swap.backdated else None
         before_us = _time_limit(topic, before, start_us)
-        spans = {}
+        offset_ranges = {}
         continuation = {}
         if before_us is not None:
-            limits = positions if start_us is None else dict.fromkeys(positions, MAX_INT)
-            spans = backdated.spans_before(topic, before_us, limits)
-            positions |= {partition: backdated.end_of(ranges) for partition, ranges in spans.items() if ranges}
+            limits = offsets if start_us is None else dict.fromkeys(offsets, MAX_INT)
+            offset_ranges = backdated.spans_before(topic, before_us, limits)
+            offsets |= {partition: backdated.end_of(ranges) for partition, ranges in offset_ranges.items() if ranges}
             continuation["before"] = iso(before_us)
-        page = find(topic, positions, *arguments, backwards=backwards, spans=spans)
-        continuation["next"] = format_cursor({topic.id: moved(places, page.next)})
+        page = find(topic, offsets, *arguments, backwards=backwards, spans=offset_ranges)
+        continuation["next"] = format_cursor({topic.id: moved(positions, page.next)})
         return page, continuation
 
     page, continuation = await request.read_topic(read)
-    return await request.answer({"records": await _shown(request, page.records), **continuation, "end": page.end})
+    return await request.answer({"records": await _to_json(request, page.records), **continuation, "end": page.end})
 
 
 def _time_of(topic: Topic, position: str) -> int | None:
@@ -258,10 +260,10 @@ def _time_limit(topic: Topic, before: str | None, start_us: int | None) -> int |
 
 
 async def _read_arrow(request: Request) -> StreamingResponse:
-    given = request.arguments
-    if given["max"] is not None or given["timeout"] is not None:
+    arguments = request.arguments
+    if arguments["max"] is not None or arguments["timeout"] is not None:
         raise RequestError("max and timeout do not apply to Arrow streams; use `start` and `end`")
-    if given["change_feed"] and given["latest_by_key"]:
+    if arguments["change_feed"] and arguments["latest_by_key"]:
         raise RequestError("change_feed cannot be combined with latest_by_key; remove one of them")
     topic, reader = await request.read_topic(lambda topic: (topic, _open_rows(request, topic)))
     # Permission can be revoked during a long read.
@@ -271,18 +273,18 @@ async def _read_arrow(request: Request) -> StreamingResponse:
 
 
 def _open_rows(request: Request, topic: Topic) -> pa.RecordBatchReader:
-    given = request.arguments
-    start = checked_start(given["start"] or "earliest", lambda: topic)
-    end = checked_start(given["end"] or "latest", lambda: topic)
-    columns = names_in(given["columns"])
-    metadata = names_in(given["metadata"])
-    where = given["where"]
-    partitions = None if given["partition"] is None else [given["partition"]]
-    policy = given["on_data_loss"] or "error"
-    if not (given["latest_by_key"] or given["change_feed"]):
-        _note_omitted_base(request, topic, given["start"] or "earliest", given["partition"])
-    if not given["latest_by_key"]:
-        read: Callable[..., pa.RecordBatchReader] = topic.change_feed if given["change_feed"] else topic.read
+    arguments = request.arguments
+    start = checked_start(arguments["start"] or "earliest", lambda: topic)
+    end = checked_start(arguments["end"] or "latest", lambda: topic)
+    columns = names_in(arguments["columns"])
+    metadata = names_in(arguments["metadata"])
+    where = arguments["where"]
+    partitions = None if arguments["partition"] is None else [arguments["partition"]]
+    policy = arguments["on_data_loss"] or "error"
+    if not (arguments["latest_by_key"] or arguments["change_feed"]):
+        _count_omitted_base(request, topic, arguments["start"] or "earliest", arguments["partition"])
+    if not arguments["latest_by_key"]:
+        read: Callable[..., pa.RecordBatchReader] = topic.change_feed if arguments["change_feed"] else topic.read
         return read(
             start, end, columns=columns, metadata=metadata, partitions=partitions, on_data_loss=policy, where=where
         )
@@ -301,7 +303,7 @@ def topic_of_table(request: Request, topic: Topic, topic_id: str) -> Topic:
 
 
 def names_in(text: str | None) -> Sequence[str] | None:
-    return None if text is None else [each for each in text.split(",") if each]
+    return None if text is None else [name for name in text.split(",") if name]
 
 
 def _arrow_pieces(reader: pa.RecordBatchReader, check: Callable[[], object]) -> Iterator[bytes]:
@@ -322,8 +324,8 @@ def _arrow_pieces(reader: pa.RecordBatchReader, check: Callable[[], object]) -> 
     returns={EVENTS: str},
 )
 async def follow_records(request: Request) -> Stream:
-    given = request.arguments
-    start = given["last_event_id"] or given["start"] or "latest"
-    topic, places = await request.read_topic(lambda topic: (topic, _places(request, topic, start)))
+    arguments = request.arguments
+    start = arguments["last_event_id"] or arguments["start"] or "latest"
+    topic, starts = await request.read_topic(lambda topic: (topic, _resolve_start(request, topic, start)))
     check = functools.partial(request.allow, "read", topic.name)
-    return Stream(request, TopicSource(topic, RecordEncoding(), places), check, format_cursor({topic.id: places}))
+    return Stream(request, TopicSource(topic, RecordEncoding(), starts), check, format_cursor({topic.id: starts}))

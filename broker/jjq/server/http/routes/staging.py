@@ -39,21 +39,21 @@ table = Table("Writers")
     returns=StagedFiles,
 )
 async def stage_records(request: Request) -> dict[str, Any]:
-    given = request.arguments
+    arguments = request.arguments
     rows = await arrow_body(request)
 
     def stage() -> list[dict[str, Any]]:
         topic = request.topic()
         check_rows(topic, rows)
-        stamps = None if given["timestamp"] is None else _column(rows, given["timestamp"])
+        stamps = None if arguments["timestamp"] is None else _timestamp_column(rows, arguments["timestamp"])
         with request.store.stage() as stage:
-            stage.write(topic, rows, partition=given["partition"], key=given["key"], timestamps=stamps)
-            return [asdict(each) for each in stage.finish()]
+            stage.write(topic, rows, partition=arguments["partition"], key=arguments["key"], timestamps=stamps)
+            return [asdict(file) for file in stage.finish()]
 
     return {"staged": await request.run(stage)}
 
 
-def _column(rows: pa.Table, name: str) -> pa.ChunkedArray:
+def _timestamp_column(rows: pa.Table, name: str) -> pa.ChunkedArray:
     if name not in rows.schema.names:
         raise InvalidArgument(f"timestamp column {name!r} is not in the data")
     return rows.column(name)
@@ -75,26 +75,28 @@ def _column(rows: pa.Table, name: str) -> pa.ChunkedArray:
     scope="body",
 )
 async def commit_staged(request: Request) -> dict[str, Any]:
-    given = await request.document()
-    files = await request.run(_files, request, given.pop("staged"))
-    result = await request.run(staging.commit, request.store, request.caller, files, {}, **given)
-    positions = {name: {str(p): list(span) for p, span in each.items()} for name, each in result["positions"].items()}
-    return result | {"positions": positions}
+    body = await request.document()
+    files = await request.run(_parse_files, request, body.pop("staged"))
+    receipt = await request.run(staging.commit, request.store, request.caller, files, {}, **body)
+    positions = {
+        name: {str(p): list(bounds) for p, bounds in ranges.items()} for name, ranges in receipt["positions"].items()
+    }
+    return receipt | {"positions": positions}
 
 
 @table.operation("POST", "/api/discard", "commit", "Remove uncommitted staged files.", body=StagedFiles, scope="body")
 async def discard_staged(request: Request) -> None:
     staged = (await request.document())["staged"]
-    await request.run(lambda: request.store.discard(_files(request, staged)))
+    await request.run(lambda: request.store.discard(_parse_files(request, staged)))
 
 
-def _files(request: Request, given: Sequence[Any]) -> list[StagedFile]:
+def _parse_files(request: Request, documents: Sequence[Any]) -> list[StagedFile]:
     """Authorize and parse a client's staged files."""
-    for name in {each.get("topic") for each in given}:
+    for name in {document.get("topic") for document in documents}:
         if not isinstance(name, str):
             raise RequestError("each staged file needs its `topic`; pass the files as the stage route returned them")
         request.allow("commit", name)
-    files = [StagedFile.from_json(json.dumps(each)) for each in given]
+    files = [StagedFile.from_json(json.dumps(document)) for document in documents]
     for file in files:
         staging.check_target(request.store.topic(file.topic), file)
     return files

@@ -30,46 +30,46 @@ table = Table("Monitoring")
 
 Result = TypeVar("Result")
 
-_EVERY_S = 2.0
+_STREAM_INTERVAL_S = 2.0
 _SCRAPE_TIMEOUT_S = 10.0  # Prometheus's default
 _SCRAPE_SHARE = 0.75  # the share of the timeout spent collecting; the rest is for rendering and sending
 
 
-def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
+def visible(request: Request, stats: dict[str, Any]) -> dict[str, Any]:
     """Add the broker's counters to store statistics, and remove what the caller may not see."""
-    store = {name: value for name, value in found["store"].items() if name != "path"}
-    jobs = visible_jobs(request.caller, found["jobs"])
-    found = {
-        **found,
+    store = {name: value for name, value in stats["store"].items() if name != "path"}
+    jobs = visible_jobs(request.caller, stats["jobs"])
+    stats = {
+        **stats,
         "store": store,
-        "cold": hide_location(request.store, found["cold"]),
-        "at": instant(found["at"]),
-        "hidden": [row | {"at": instant(row["at"])} for row in found["hidden"] if request.can_read(row["topic"])],
-        "retired": [row for row in found["retired"] if request.can_read(row["topic"])],
-        "damaged": request.visible_damage(found["damaged"]),
-        "pipes": visible_pipes(request.store, request.caller, map(with_instant, found["pipes"])),
+        "cold": hide_location(request.store, stats["cold"]),
+        "at": instant(stats["at"]),
+        "hidden": [row | {"at": instant(row["at"])} for row in stats["hidden"] if request.can_read(row["topic"])],
+        "retired": [row for row in stats["retired"] if request.can_read(row["topic"])],
+        "damaged": request.visible_damage(stats["damaged"]),
+        "pipes": visible_pipes(request.store, request.caller, map(with_instant, stats["pipes"])),
         "jobs": [job | {"committed_at": instant(job["committed_at"])} for job in jobs],
-        "readers": visible_readers(request.store, request.caller, found["readers"]),
+        "readers": visible_readers(request.store, request.caller, stats["readers"]),
         "broker": request.state.broker_stats() | {"urls": request.state.tcp_urls()},
     }
     if request.caller.can("read", None):
-        return found
-    readable = {each["name"] for each in found["topics"] if request.can_read(each["name"])}
+        return stats
+    topic_names = {topic["name"] for topic in stats["topics"] if request.can_read(topic["name"])}
     return {
-        "at": found["at"],
-        "broker": found["broker"],
+        "at": stats["at"],
+        "broker": stats["broker"],
         "store": {},
-        "pipes": found["pipes"],
-        "jobs": found["jobs"],
-        "readers": found["readers"],
-        "hidden": found["hidden"],
-        "retired": found["retired"],
-        "topics": [each for each in found["topics"] if each["name"] in readable],
-        "subscribers": [each for each in found["subscribers"] if each["topic"] in readable],
-        "channels": [each for each in found["channels"] if each["topic"] in readable],
-        "groups": [each for each in found["groups"] if each["topic"] in readable],
-        "transactions": [held for held in found["transactions"] if held["topics"] and readable >= set(held["topics"])],
-        "damaged": [each for each in found["damaged"] if request.can_read(each["topic"])],
+        "pipes": stats["pipes"],
+        "jobs": stats["jobs"],
+        "readers": stats["readers"],
+        "hidden": stats["hidden"],
+        "retired": stats["retired"],
+        "topics": [topic for topic in stats["topics"] if topic["name"] in topic_names],
+        "subscribers": [subscriber for subscriber in stats["subscribers"] if subscriber["topic"] in topic_names],
+        "channels": [channel for channel in stats["channels"] if channel["topic"] in topic_names],
+        "groups": [group for group in stats["groups"] if group["topic"] in topic_names],
+        "transactions": [row for row in stats["transactions"] if row["topics"] and topic_names >= set(row["topics"])],
+        "damaged": [damage for damage in stats["damaged"] if request.can_read(damage["topic"])],
     }
 
 
@@ -99,10 +99,10 @@ def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
 async def read_stats(request: Request) -> Json:
     topic = request.topic_filter()
     if request.arguments["cached"] and topic is None:
-        found = await request.state.store_stats()
+        stats = await request.state.store_stats()
     else:
-        found = await request.run(request.store.stats, topic)
-    return await request.run(lambda: Json(visible(request, found)))
+        stats = await request.run(request.store.stats, topic)
+    return await request.run(lambda: Json(visible(request, stats)))
 
 
 class _StatsSource:
@@ -124,15 +124,15 @@ class _StatsSource:
         request = stream.request
         try:
             while stream.outbox.end is None:
-                stream.put(await request.run(_event, request, await request.state.store_stats()))
-                await asyncio.sleep(_EVERY_S)
+                stream.put(await request.run(_encode_event, request, await request.state.store_stats()))
+                await asyncio.sleep(_STREAM_INTERVAL_S)
         except Exception as error:  # noqa: BLE001 - reported to the client
             stream.outbox.finish(body_of(error, request.store, streaming=True))
 
 
-def _event(request: Request, found: dict[str, Any]) -> bytes:
+def _encode_event(request: Request, stats: dict[str, Any]) -> bytes:
     """Runs in a thread, because encoding thousands of topics is slow."""
-    return b"event: stats\ndata: %b\n\n" % encode_json(visible(request, found))
+    return b"event: stats\ndata: %b\n\n" % encode_json(visible(request, stats))
 
 
 @table.operation(
@@ -158,7 +158,7 @@ async def follow_stats(request: Request) -> Stream:
     lenient=True,
 )
 async def healthz(request: Request) -> Response:
-    return _health(*await request.state.health.check())
+    return _health_response(*await request.state.health.check())
 
 
 @table.operation(
@@ -172,8 +172,8 @@ async def healthz(request: Request) -> Response:
 )
 async def readyz(request: Request) -> Response:
     if request.state.stopping.is_set():
-        return _health(False, "the broker is stopping")
-    return _health(*await request.state.health.check())
+        return _health_response(False, "the broker is stopping")
+    return _health_response(*await request.state.health.check())
 
 
 @table.operation(
@@ -186,10 +186,10 @@ async def readyz(request: Request) -> Response:
     lenient=True,
 )
 async def livez(request: Request) -> Response:
-    return _health(*await request.state.health.check_alive())
+    return _health_response(*await request.state.health.check_alive())
 
 
-def _health(ok: bool, reason: str) -> Response:
+def _health_response(ok: bool, reason: str) -> Response:
     if ok and reason:
         return Json({"status": "ok", "warning": reason}, 200)
     return Json({"status": "ok"} if ok else {"status": "bad", "reason": reason}, 200 if ok else 503)
@@ -205,10 +205,10 @@ async def metrics(request: Request) -> Response:
             return await asyncio.wait_for(answer, wait_s)
         return None
 
-    verdict, found, reaches_bucket = await asyncio.gather(
+    verdict, stats, reaches_bucket = await asyncio.gather(
         or_none(state.health.check()), or_none(state.store_stats()), or_none(state.reaches_bucket())
     )
-    text = await in_own_thread(Scrape(state, found, verdict is not None and verdict.ok, bool(reaches_bucket)).render)
+    text = await in_own_thread(Scrape(state, stats, verdict is not None and verdict.ok, bool(reaches_bucket)).render)
     return Response(text, media_type="text/plain; version=0.0.4", headers={"cache-control": "no-store"})
 
 

@@ -27,7 +27,7 @@ from jjq.server.operations.limits import pop_many, response_bytes
 table = Table("Subscribers")
 
 SUBSCRIBER_NAME = path("subscriber", "Subscriber name.", pattern=NAME)
-_RELEASED_PLACES = re.compile(r"\d{1,4}:\d{1,19}:\d{1,19}(,\d{1,4}:\d{1,19}:\d{1,19})*", re.ASCII)  # up to 0.2.0
+_LEGACY_CURSOR = re.compile(r"\d{1,4}:\d{1,19}:\d{1,19}(,\d{1,4}:\d{1,19}:\d{1,19})*", re.ASCII)  # up to 0.2.0
 
 
 def _described(subscriber: Subscriber) -> dict[str, Any]:
@@ -36,12 +36,12 @@ def _described(subscriber: Subscriber) -> dict[str, Any]:
     return fields | {"created_at": instant(info["created_at"]), "lag": info["partitions"]}
 
 
-def _find(request: Request, action: str) -> EngineSubscriber:
+def _open_subscriber(request: Request, action: str) -> EngineSubscriber:
     """Open the subscriber in the path and authorize the action on its topic."""
-    found = request.store.subscriber(request.arguments["subscriber"])
-    request.caller.authorize(action, found.topic.name, named=False)
-    assert isinstance(found, EngineSubscriber)
-    return found
+    subscriber = request.store.subscriber(request.arguments["subscriber"])
+    request.caller.authorize(action, subscriber.topic.name, named=False)
+    assert isinstance(subscriber, EngineSubscriber)
+    return subscriber
 
 
 @table.operation(
@@ -55,8 +55,8 @@ def _find(request: Request, action: str) -> EngineSubscriber:
 )
 async def list_subscribers(request: Request) -> dict[str, Any]:
     subscribers = await request.run(request.store.subscribers, request.topic_filter())
-    readable = (each for each in subscribers if request.can_read(each.topic.name))
-    return await request.run(request.listing, "subscribers", readable, _described)
+    visible_subscribers = (subscriber for subscriber in subscribers if request.can_read(subscriber.topic.name))
+    return await request.run(request.listing, "subscribers", visible_subscribers, _described)
 
 
 @table.operation(
@@ -70,12 +70,12 @@ async def list_subscribers(request: Request) -> dict[str, Any]:
     scope="body",
 )
 async def create_subscriber(request: Request) -> Response:
-    given = await request.document()
-    topic = given.pop("topic")
+    body = await request.document()
+    topic = body.pop("topic")
     request.allow("subscriber.create", topic)
-    start = await request.run(checked_start, given.pop("start", "earliest"), lambda: request.store.topic(topic))
-    created = await request.run(request.store.create_subscriber, topic, start=start, **given)
-    return Json(await request.run(_described, created), 201)
+    start = await request.run(checked_start, body.pop("start", "earliest"), lambda: request.store.topic(topic))
+    subscriber = await request.run(request.store.create_subscriber, topic, start=start, **body)
+    return Json(await request.run(_described, subscriber), 201)
 
 
 @table.operation(
@@ -88,7 +88,7 @@ async def create_subscriber(request: Request) -> Response:
     scope="subscriber",
 )
 async def describe_subscriber(request: Request) -> dict[str, Any]:
-    return await request.run(lambda: _described(_find(request, "subscriber.list")))
+    return await request.run(lambda: _described(_open_subscriber(request, "subscriber.list")))
 
 
 @table.operation(
@@ -100,7 +100,7 @@ async def describe_subscriber(request: Request) -> dict[str, Any]:
     scope="subscriber",
 )
 async def delete_subscriber(request: Request) -> None:
-    await request.run(lambda: request.store.delete_subscriber(_find(request, "subscriber.delete").name))
+    await request.run(lambda: request.store.delete_subscriber(_open_subscriber(request, "subscriber.delete").name))
 
 
 @table.operation(
@@ -114,8 +114,8 @@ async def delete_subscriber(request: Request) -> None:
     scope="subscriber",
 )
 async def pop_records(request: Request) -> Any:
-    subscriber = await request.run(_find, request, "subscriber.use")
-    records = await _until(request, subscriber, lambda: pop_many(subscriber.pop, request.arguments["max"]))
+    subscriber = await request.run(_open_subscriber, request, "subscriber.use")
+    records = await _poll_and_close(request, subscriber, lambda: pop_many(subscriber.pop, request.arguments["max"]))
     return await request.answer({"records": list(map(record_json, records))})
 
 
@@ -129,8 +129,8 @@ async def pop_records(request: Request) -> Any:
     scope="subscriber",
 )
 async def peek_record(request: Request) -> Any:
-    subscriber = await request.run(_find, request, "subscriber.use")
-    records = await _until(request, subscriber, lambda: pop_many(subscriber.peek, 1))
+    subscriber = await request.run(_open_subscriber, request, "subscriber.use")
+    records = await _poll_and_close(request, subscriber, lambda: pop_many(subscriber.peek, 1))
     return await request.answer({"records": list(map(record_json, records))})
 
 
@@ -151,22 +151,22 @@ async def peek_record(request: Request) -> Any:
     scope="subscriber",
 )
 async def poll_records(request: Request) -> Any:
-    given = request.arguments
-    limit = given["max"]
-    byte_limit = response_bytes(given["max_bytes"])
+    arguments = request.arguments
+    limit = arguments["max"]
+    byte_limit = response_bytes(arguments["max_bytes"])
 
     def poll() -> list[Record]:
         records = subscriber.poll(limit, max_bytes=byte_limit)
-        places.update(subscriber.polled())
+        positions.update(subscriber.polled())
         return records
 
-    subscriber = await request.run(_find, request, "subscriber.use")
-    places: dict[int, tuple[int, int]] = {}
-    if given["after"] is not None:
-        await request.run(_resume, subscriber, given["after"])
-    records = await _until(request, subscriber, poll)
-    position = format_cursor({subscriber.topic.id: places}) + (f"~{subscriber.seeks}" if subscriber.seeks else "")
-    return await request.answer({"records": list(map(record_json, records)), "next": position})
+    subscriber = await request.run(_open_subscriber, request, "subscriber.use")
+    positions: dict[int, tuple[int, int]] = {}
+    if arguments["after"] is not None:
+        await request.run(_resume, subscriber, arguments["after"])
+    records = await _poll_and_close(request, subscriber, poll)
+    cursor = format_cursor({subscriber.topic.id: positions}) + (f"~{subscriber.seeks}" if subscriber.seeks else "")
+    return await request.answer({"records": list(map(record_json, records)), "next": cursor})
 
 
 @table.operation(
@@ -183,7 +183,7 @@ async def commit_subscriber(request: Request) -> dict[str, Any]:
     text = (await request.document())["next"]
 
     def commit() -> dict[str, Any]:
-        with _find(request, "subscriber.use") as subscriber:
+        with _open_subscriber(request, "subscriber.use") as subscriber:
             subscriber.commit_to(_resume(subscriber, text))
             return _described(subscriber)
 
@@ -192,33 +192,33 @@ async def commit_subscriber(request: Request) -> dict[str, Any]:
 
 def _resume(subscriber: EngineSubscriber, text: str) -> dict[int, tuple[int, int]]:
     """Continue from a poll's `next`. After a seek, it ends in `~` and the count of seeks, which fences its commit."""
-    counted = re.fullmatch(r"(.*)~(\d{1,18})", text, re.ASCII)
-    places = _places(subscriber, counted[1] if counted else text)
-    subscriber.poll_from(places, int(counted[2]) if counted else 0)
-    return places
+    match = re.fullmatch(r"(.*)~(\d{1,18})", text, re.ASCII)
+    positions = _parse_positions(subscriber, match[1] if match else text)
+    subscriber.poll_from(positions, int(match[2]) if match else 0)
+    return positions
 
 
-def _places(subscriber: Subscriber, text: str) -> dict[int, tuple[int, int]]:
+def _parse_positions(subscriber: Subscriber, text: str) -> dict[int, tuple[int, int]]:
     """Parse a poll's `next` value and check it against the topic."""
-    if (places := resumed(subscriber.topic, text)) is not None:
-        return places
-    bounds = {each.partition: each for each in subscriber.topic.offsets()}
-    places = {}
-    if not _RELEASED_PLACES.fullmatch(text):
+    if (positions := resumed(subscriber.topic, text)) is not None:
+        return positions
+    bounds_by_partition = {bounds.partition: bounds for bounds in subscriber.topic.offsets()}
+    positions = {}
+    if not _LEGACY_CURSOR.fullmatch(text):
         raise RequestError(f"invalid position {short_repr(text)}; pass `next` from a poll response unchanged")
-    for each in text.split(","):
-        partition, offset, lineage = map(int, each.split(":"))
-        known = bounds.get(partition)
-        if known is None or offset > known.end or lineage > known.lineage:
+    for position_text in text.split(","):
+        partition, offset, lineage = map(int, position_text.split(":"))
+        bounds = bounds_by_partition.get(partition)
+        if bounds is None or offset > bounds.end or lineage > bounds.lineage:
             raise RequestError(
                 f"the position is beyond the end of partition {partition} of topic {subscriber.topic.name!r}; it "
                 "belongs to another subscriber, or the store was restored from an older copy"
             )
-        places[partition] = offset, lineage
-    return places
+        positions[partition] = offset, lineage
+    return positions
 
 
-async def _until(request: Request, subscriber: Subscriber, poll: Callable[[], list[Record]]) -> list[Record]:
+async def _poll_and_close(request: Request, subscriber: Subscriber, poll: Callable[[], list[Record]]) -> list[Record]:
     try:
         return await long_poll(request, subscriber.topic, poll, request.arguments["timeout"])
     except TopicDeleted:
@@ -242,7 +242,7 @@ async def seek_subscriber(request: Request) -> dict[str, Any]:
     start = (await request.document())["start"]
 
     def seek() -> dict[str, Any]:
-        with _find(request, "subscriber.use") as subscriber:
+        with _open_subscriber(request, "subscriber.use") as subscriber:
             subscriber.seek(checked_start(start, lambda: subscriber.topic))
             return _described(subscriber)
 

@@ -53,17 +53,17 @@ def _type_of(name: str, text: str) -> pa.DataType:
     scope="list",
 )
 async def list_topics(request: Request) -> dict[str, Any]:
-    return await request.run(_listed, request)
+    return await request.run(_list_visible_topics, request)
 
 
-def _listed(request: Request) -> dict[str, Any]:
-    topics = [each for each in request.store.topics() if request.caller.can(ANY, each.name)]
-    held: dict[str, TopicOffsets] = {}
+def _list_visible_topics(request: Request) -> dict[str, Any]:
+    topics = [topic for topic in request.store.topics() if request.caller.can(ANY, topic.name)]
+    offsets: dict[str, TopicOffsets] = {}
     with contextlib.suppress(DamagedSegment, StoreError):  # falls back to reading each topic separately
-        held = request.store.offsets(matching={each.name for each in topics}.__contains__)
+        offsets = request.store.offsets(matching={topic.name for topic in topics}.__contains__)
 
-    def described(topic: Topic) -> dict[str, Any]:
-        partitions = held[topic.name].partitions if topic.name in held else topic.offsets()
+    def summarize(topic: Topic) -> dict[str, Any]:
+        partitions = offsets[topic.name].partitions if topic.name in offsets else topic.offsets()
         return {
             "name": topic.name,
             "id": topic.id,
@@ -71,7 +71,7 @@ def _listed(request: Request) -> dict[str, Any]:
             "records": sum(bounds.end - bounds.start for bounds in partitions),
         }
 
-    return request.listing("topics", topics, described)
+    return request.listing("topics", topics, summarize)
 
 
 @table.operation(
@@ -85,25 +85,25 @@ def _listed(request: Request) -> dict[str, Any]:
     scope="body",
 )
 async def create_topic(request: Request) -> Response:
-    given = await request.document()
-    name = given.pop("name")
+    body = await request.document()
+    name = body.pop("name")
     request.allow("topic.create", name)
-    columns = given.pop("schema", None)
+    columns = body.pop("schema", None)
     schema = None if columns is None else columns_of(columns)
-    topic = await request.run(request.store.create_topic, name, schema=schema, **given)
-    return Json(await request.run(described_after_change, topic, given), 201)
+    topic = await request.run(request.store.create_topic, name, schema=schema, **body)
+    return Json(await request.run(described_after_change, topic, body), 201)
 
 
 def described(topic: Topic) -> dict[str, Any]:
-    found = topic.describe()
-    for kept in filter(None, (found.get("replaced"), *found.get("replaced_earlier", ()))):
-        kept.update({name: instant(kept[name]) for name in ("at", "kept_until")})
-    for draft in found.get("drafts", ()):
+    info = topic.describe()
+    for old_topic in filter(None, (info.get("replaced"), *info.get("replaced_earlier", ()))):
+        old_topic.update({name: instant(old_topic[name]) for name in ("at", "kept_until")})
+    for draft in info.get("drafts", ()):
         draft["at"] = instant(draft["at"])
-    if "redacted_at" in found:
-        found["redacted_at"] = instant(found["redacted_at"])
+    if "redacted_at" in info:
+        info["redacted_at"] = instant(info["redacted_at"])
     columns = described_columns(topic)
-    return {**found, "created_at": instant(found["created_at"]), "paused": topic.paused, "columns": columns}
+    return {**info, "created_at": instant(info["created_at"]), "paused": topic.paused, "columns": columns}
 
 
 def described_after_change(topic: Topic, settings: dict[str, Any]) -> dict[str, Any]:
@@ -140,14 +140,14 @@ async def describe_topic(request: Request) -> dict[str, Any]:
     returns=shape("Offsets", "Offsets [start, end) by partition.", partitions=OBJECTS, at=dict, optional=["at"]),
 )
 async def read_offsets(request: Request) -> dict[str, Any]:
-    given = request.arguments
+    arguments = request.arguments
 
     def offsets(topic: Topic) -> dict[str, Any]:
-        found: dict[str, Any] = {"partitions": [asdict(each) for each in topic.offsets()]}
-        if given["at"] is not None:
-            offsets_at = topic.resolve(checked_start(given["at"], lambda: topic), end=bool(given["as_end"]))
-            found["at"] = {str(partition): offset for partition, offset in sorted(offsets_at.items())}
-        return found
+        response: dict[str, Any] = {"partitions": [asdict(bounds) for bounds in topic.offsets()]}
+        if arguments["at"] is not None:
+            offsets_at = topic.resolve(checked_start(arguments["at"], lambda: topic), end=bool(arguments["as_end"]))
+            response["at"] = {str(partition): offset for partition, offset in sorted(offsets_at.items())}
+        return response
 
     return await request.read_topic(offsets)
 
@@ -163,15 +163,15 @@ async def read_offsets(request: Request) -> dict[str, Any]:
     scope="body",
 )
 async def alter_topic(request: Request) -> dict[str, Any]:
-    given = await request.document()
-    if not given:
+    body = await request.document()
+    if not body:
         raise RequestError(f"the body is empty; expected any of {', '.join(TopicChanges.__struct_fields__)}")
     request.allow("topic.alter", request.arguments["topic"])  # after the body, so that invalid requests are not audited
-    columns = given.pop("add_columns", None)
-    added = None if columns is None else columns_of(columns)
-    topic = await request.run(request.store.alter_topic, request.arguments["topic"], add_columns=added, **given)
+    columns = body.pop("add_columns", None)
+    schema = None if columns is None else columns_of(columns)
+    topic = await request.run(request.store.alter_topic, request.arguments["topic"], add_columns=schema, **body)
     request.state.topics.forget(topic.name)
-    return await request.run(described_after_change, topic, given)
+    return await request.run(described_after_change, topic, body)
 
 
 @table.operation(
@@ -243,13 +243,13 @@ async def list_segments(request: Request) -> dict[str, Any]:
 
 def _segments(store: Store, name: str) -> list[dict[str, Any]]:
     segments = by_name(store.topic, lambda find: find(name).segments(), follows_replacements=True)
-    hot = {str(segment["id"]) for segment in store.hot.stats().get("segments", ())}
-    return [_segment(segment, hot) for segment in segments]
+    hot_ids = {str(segment["id"]) for segment in store.hot.stats().get("segments", ())}
+    return [_segment_json(segment, hot_ids) for segment in segments]
 
 
-def _segment(each: SegmentInfo, hot: set[str]) -> dict[str, Any]:
-    found = each.to_dict()
-    del found["path"]
+def _segment_json(segment: SegmentInfo, hot_ids: set[str]) -> dict[str, Any]:
+    document = segment.to_dict()
+    del document["path"]
     for name in ("min_timestamp", "max_timestamp", "appended_at"):
-        found[name] = instant(found[name] or None)
-    return found | {"hot": each.id in hot}
+        document[name] = instant(document[name] or None)
+    return document | {"hot": segment.id in hot_ids}

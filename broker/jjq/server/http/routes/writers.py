@@ -23,8 +23,8 @@ table = Table("Writers")
     returns=shape("Writers", "Each writer with its last batch.", writers=OBJECTS),
 )
 async def list_writers(request: Request) -> dict[str, Any]:
-    found = [asdict(each) for each in await request.run(request.store.writers)]
-    return {"writers": [each | {"updated_at": instant(each["updated_at"])} for each in found]}
+    writers = [asdict(writer) for writer in await request.run(request.store.writers)]
+    return {"writers": [writer | {"updated_at": instant(writer["updated_at"])} for writer in writers]}
 
 
 @table.operation(

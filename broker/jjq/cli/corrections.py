@@ -112,9 +112,8 @@ def overwrite(
             raise UsageError("the input has no rows, so nothing was changed; `jjq topic delete-rows` only deletes")
         stored_records = Records(handle, dict(enumerate(correction.point.places)), bool(handle.key))
         round_trip.check(lambda names: stored_records.matching(row_filter, names))
-        if blank_columns and any(
-            source.file_format == "json" for source in sources
-        ):  # its reader fills in missing fields
+        # The JSON reader fills in missing fields.
+        if blank_columns and any(source.file_format == "json" for source in sources):
             output.warn(
                 f"the input has no value for {', '.join(map(short_repr, sorted(blank_columns)))}, so the new rows get nulls; "
                 "`jjq topic restore` undoes the overwrite"

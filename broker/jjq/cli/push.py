@@ -291,9 +291,8 @@ class Load:
         key = self.topic.key
         if not key:
             return schema
-        if (
-            self.delete and source.options.file_format == "lines"
-        ):  # never guessed: a CSV header would be taken for a key
+        # This format is never guessed, because a CSV header would be taken for a key.
+        if self.delete and source.options.file_format == "lines":
             return self.topic.select(key)
         return without_deleted(schema) if source.options.no_header or source.detect_format() == "lines" else schema
 

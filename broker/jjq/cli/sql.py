@@ -91,9 +91,8 @@ def sql(
 
 def _needs_text(sql_type: Any) -> bool:
     if sql_type.id in ("list", "array", "map", "struct", "tuple"):
-        return any(
-            _needs_text(child) for _, child in sql_type.children if not isinstance(child, int)
-        )  # an array's size
+        # An array lists its size among its children.
+        return any(_needs_text(child) for _, child in sql_type.children if not isinstance(child, int))
     return sql_type.id in _TEXT_TYPES
 
 

@@ -86,14 +86,13 @@ class SharedCore:
                     self._assign_cores(os.sched_getaffinity(0), writers, is_busy and not is_stopped)
 
     def _assign_cores(self, cores: set[int], writers: set[int], is_busy: bool) -> None:
-        """Also frees the threads that a confined one has started, since they inherit its core."""
+        """Pin the request threads while the broker is busy. Unpin all others, which may have inherited a core."""
         # The kernel has just woken this thread on an idle core if there is one, so the choice follows the machine's load.
         core = int(Path("/proc/thread-self/stat").read_bytes().rpartition(b")")[2].split()[36])
         helpers = {thread.native_id for thread in threading.enumerate() if thread.name in _HELPERS} | syncs.thread_ids()
         self._cores = cores
-        for member in (
-            () if is_busy else self._members.copy()
-        ):  # before the listing, which must include their new threads
+        # Unpin the members before listing the threads, because the list must include any that they have started.
+        for member in () if is_busy else self._members.copy():
             _set_cores(member, cores, is_confined=False)
         for thread in map(int, os.listdir("/proc/self/task")):
             is_confined = is_busy and (thread in self._members or thread in helpers or thread in writers)

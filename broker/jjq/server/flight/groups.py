@@ -11,7 +11,7 @@ from jjq.server.operations import groups as operations
 
 @action
 def groups(call: Call, topic: Any = None) -> list[dict[str, Any]]:
-    return [asdict(each) for each in operations.listed(call.store, call.caller, topic)]
+    return [asdict(info) for info in operations.listed(call.store, call.caller, topic)]
 
 
 @action

@@ -27,68 +27,68 @@ from jjq.system import files
 _RECORD = ("value", "key", "headers", "timestamp", "partition")
 
 
-def push(call: Call, about: Mapping[str, Any], messages: Iterator[pa.Buffer]) -> Any:
+def push(call: Call, fields: Mapping[str, Any], messages: Iterator[pa.Buffer]) -> Any:
     """Receive an object, push the record that refers to it, and return that record's position.
 
-    `about` holds `topic_id`, the record's fields and the retry fields of an action. Each message is a zero byte
+    `fields` holds `topic_id`, the record's fields and the retry fields of an action. Each message is a zero byte
     followed by a chunk, except the last, which gives the object's `sha256` and `bytes`.
     With `staged`, there is no record yet, because a later commit adds it.
     """
-    topic = call.topic("push", about.get("topic_id"))
-    record = {name: about.get(name) for name in _RECORD}
+    topic = call.topic("push", fields.get("topic_id"))
+    record = {name: fields.get(name) for name in _RECORD}
     call.store.check_open(write=True)
     value, headers = record_of(topic, b"", record["value"], check_headers(record["headers"]))
     settings = call.state.settings
     check_limit("the object's record", size_of(list(record.values())), settings.max_record_bytes, "max_record_bytes")
-    session = call.state.sessions.get(str(about.get("session")), call.caller.name)
-    with session, internals(call.store).upload() as incoming:
+    session = call.state.sessions.get(str(fields.get("session")), call.caller.name)
+    with session, internals(call.store).upload() as upload:
         for message in messages:
             if not message.size or message[0] != 0:
-                if (end := wire.decode(message)) != {"sha256": incoming.digest, "bytes": incoming.size}:
+                if (end := wire.decode(message)) != {"sha256": upload.digest, "bytes": upload.size}:
                     raise InvalidArgument(f"the received object does not match {short_repr(end)}; push it again")
                 break
-            check_limit("the upload", incoming.size + message.size - 1, settings.max_object_bytes, "max_object_bytes")
+            check_limit("the upload", upload.size + message.size - 1, settings.max_object_bytes, "max_object_bytes")
             call.pushed_to(topic.id, 0, message.size)
             with files.translated("write an object to", "the store"):
-                incoming.add(message.slice(1).to_pybytes())
+                upload.add(message.slice(1).to_pybytes())
         else:
             raise flight.FlightUnavailableError("the upload ended without a final message giving sha256 and bytes")
         topic = call.store.topic_by_id(topic.id)  # unlike a cached handle, it switches to a successor
         topic.refresh_for_write(if_stale=True)
-        if about.get("staged"):
-            internals(call.store).stage_upload(topic.id, incoming)
+        if fields.get("staged"):
+            internals(call.store).stage_upload(topic.id, upload)
             return []
-        call.pushed_to(topic.id, 1, 0, about.get("name"))
+        call.pushed_to(topic.id, 1, 0, fields.get("name"))
 
         def act() -> list[Any]:
             return list(
                 internals(call.store).push_upload(
-                    topic, incoming, value, headers, record["key"], record["timestamp"], record["partition"]
+                    topic, upload, value, headers, record["key"], record["timestamp"], record["partition"]
                 )
             )
 
-        return call.state.sessions.once(session, about, act, refuse_unknown)
+        return call.state.sessions.once(session, fields, act, refuse_unknown)
 
 
 def read(call: Call, digest: object) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
-    found, stream = objects.open_object(call.store, call.caller, f"sha256:{digest}")
+    checked_digest, stream = objects.open_object(call.store, call.caller, f"sha256:{digest}")
 
     def batches() -> Iterator[pa.RecordBatch]:
         with stream:
             while chunk := stream.read(CHUNK_BYTES):
-                objects.check_readable(call.store, call.caller, found)
+                objects.check_readable(call.store, call.caller, checked_digest)
                 if call.state.stopping:
                     raise flight.FlightUnavailableError("the broker is stopping")
                 yield pa.RecordBatch.from_arrays([binaries([chunk])], schema=RAW)
 
-    found_batches = batches()
+    batch_iterator = batches()
     # If the client disconnects before the generator starts, its `with` never closes the stream.
-    weakref.finalize(found_batches, stream.close)
-    return RAW, found_batches
+    weakref.finalize(batch_iterator, stream.close)
+    return RAW, batch_iterator
 
 
 @action
 def list_objects(call: Call) -> list[Any]:
     """List each object's hash, size, creation time and reference count."""
     call.caller.authorize("read", None)
-    return [list(astuple(each)) for each in call.store.list_objects()]
+    return [list(astuple(info)) for info in call.store.list_objects()]

@@ -48,7 +48,7 @@ def plan(
 def plan_all(call: Call, topic_id: Any, ranges: Any, files: bool = False) -> list[Any]:
     """Plan each `partition, start, lineage, end, lineage`. A range with lost or reassigned offsets gives null."""
     topic = call.topic("read", topic_id)
-    plans = topic.reader.plan_all(_ranges(topic, ranges, "start", "its lineage", "end", "its lineage"))
+    plans = topic.reader.plan_all(_check_ranges(topic, ranges, "start", "its lineage", "end", "its lineage"))
     return [
         None if slices is None else [_pack_slice(log_slice, flag(files, "files")) for log_slice in slices]
         for slices in plans
@@ -85,7 +85,7 @@ def bounds(call: Call, topic_id: Any, ranges: Any, columns: Any, batches: bool =
     ]
 
 
-def _ranges(topic: Topic, ranges: Any, *names: str) -> list[list[int]]:
+def _check_ranges(topic: Topic, ranges: Any, *names: str) -> list[list[int]]:
     """Validate ranges. They must not overlap, so that the size of the topic bounds the response."""
     if len(listed(ranges, "ranges")) > MAX_RANGES:
         raise InvalidArgument(f"a request is limited to {MAX_RANGES:,} ranges")
@@ -109,7 +109,9 @@ def _ranges(topic: Topic, ranges: Any, *names: str) -> list[list[int]]:
 
 def _plan_ranges(topic: Topic, ranges: Any) -> list[Slice]:
     """Plan each range. A range with lost records stays unsplit, so that its reader reports the loss."""
-    nonempty_ranges = [fields for fields in _ranges(topic, ranges, "start", "end", "lineage") if fields[1] < fields[2]]
+    nonempty_ranges = [
+        fields for fields in _check_ranges(topic, ranges, "start", "end", "lineage") if fields[1] < fields[2]
+    ]
     plans = topic.reader.plan_all([(p, start, lineage, end, lineage) for p, start, end, lineage in nonempty_ranges])
     all_slices: list[Slice] = []
     for (partition, start, end, lineage), slices in zip(nonempty_ranges, plans, strict=True):

@@ -86,9 +86,8 @@ def _append(call: Call, producer: bytes, entries: list[_TopicRows], *, is_resent
             with write.keeping_error():
                 if not isinstance(write.error, TopicDeleted):  # it says nothing about the attempt on the other broker
                     raise outcomes.unknown(write.error)
-                receipts.update(
-                    _find_receipts(call, producer, entry)
-                )  # a replaced topic takes no more, so a search decides
+                # A replaced topic accepts no more appends, so a search is conclusive.
+                receipts.update(_find_receipts(call, producer, entry))
             if len(receipts) == len(entry.parts):
                 write.error = None
             write.requests = [

@@ -181,7 +181,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
         return Call(self._state, caller)
 
     @contextlib.contextmanager
-    def _counted(self, operation: str) -> Iterator[None]:
+    def _count_request(self, operation: str) -> Iterator[None]:
         """Count a request, and convert its errors to Flight errors without tracebacks or local paths."""
         started_at = time.perf_counter()
         result = "cancelled"  # remains if the client abandons a stream
@@ -233,7 +233,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
         try:
             if (name := head.decode(errors="replace")) != wire.CREDIT:
                 return wire.RESULT + self._answer(context, name, body)
-            with self._counted("poll"):
+            with self._count_request("poll"):
                 return subscribers.deliver_live(call, body)
         except flight.FlightUnavailableError:
             return wire.STOPPING
@@ -242,7 +242,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
             return status + bytes(error.extra_info)
 
     def _answer(self, context: flight.ServerCallContext, name: str, data: bytes | pa.Buffer) -> bytes:
-        with self._counted(name if name in ACTIONS else "unknown"):
+        with self._count_request(name if name in ACTIONS else "unknown"):
             call = self._call(context, len(data))
             with self._state.guard.memory.hold() as memory:
                 memory.grow(len(data))
@@ -250,14 +250,14 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
                 body = wire.decode(data) if len(data) else {}
                 reset_token = is_cancelled.set(context.is_cancelled)
                 try:
-                    return wire.encode(self._act(call, name, body))
+                    return wire.encode(self._run_action(call, name, body))
                 except Exception as error:
                     call.caller.failed(error)
                     raise
                 finally:
                     is_cancelled.reset(reset_token)
 
-    def _act(self, call: Call, name: str, body: Any) -> Any:
+    def _run_action(self, call: Call, name: str, body: Any) -> Any:
         """Run an action whose body is either its arguments, or `args` with session and retry fields."""
         if not isinstance(body, dict):
             raise InvalidArgument(f"the body of {name} must be an object, not {short_repr(body)}")
@@ -280,7 +280,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
             return sessions.once(call.session, body, lambda: run(name, call, body["args"]), fallback)
 
     def list_actions(self, context: flight.ServerCallContext) -> list[tuple[str, str]]:
-        with self._counted("list_actions"):
+        with self._count_request("list_actions"):
             self._call(context)
             return [
                 (name, f"({', '.join(arguments(handler))}) {' '.join((handler.__doc__ or '').split())}".strip())
@@ -288,7 +288,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
             ]
 
     def list_flights(self, context: flight.ServerCallContext, criteria: bytes) -> Iterator[flight.FlightInfo]:
-        with self._counted("list_flights"):
+        with self._count_request("list_flights"):
             call = self._call(context)
             topics = [topic for topic in call.store.topics() if call.can("read", topic.name)]
             return iter(
@@ -301,7 +301,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
     def get_flight_info(
         self, context: flight.ServerCallContext, descriptor: flight.FlightDescriptor
     ) -> flight.FlightInfo:
-        with self._counted("get_flight_info"):
+        with self._count_request("get_flight_info"):
             return self._info(self._call(context, len(descriptor.command or b"")), descriptor)
 
     def _info(self, call: Call, descriptor: flight.FlightDescriptor) -> flight.FlightInfo:
@@ -315,7 +315,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
         return flight.FlightInfo(schema, descriptor, endpoints, rows, -1)
 
     def do_get(self, context: flight.ServerCallContext, ticket: flight.Ticket) -> flight.GeneratorStream:
-        with self._counted("do_get"):
+        with self._count_request("do_get"):
             call = self._call(context, len(ticket.ticket))
             fields = wire.decode(ticket.ticket)
             if isinstance(fields, dict) and fields.keys() == {"object"}:
@@ -327,7 +327,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
             return flight.GeneratorStream(schema, self._stream_batches(batches))
 
     def _stream_batches(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        with self._counted("do_get_batches"):
+        with self._count_request("do_get_batches"):
             yield from map(tight, batches)
 
     def do_put(
@@ -337,7 +337,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
         reader: flight.MetadataRecordBatchReader,
         writer: flight.FlightMetadataWriter,
     ) -> None:
-        with self._counted("do_put"):
+        with self._count_request("do_put"):
             call = self._call(context, len(descriptor.command or b""))
             with call.state.sending(), self._state.guard.memory.hold() as memory:
                 put(call, descriptor, Upload(call, reader, writer, memory))

@@ -261,7 +261,7 @@ def refuse_unknown() -> NoReturn:
     )
 
 
-def _numbers(waiting: object) -> frozenset[int]:
+def _parse_numbers(waiting: object) -> frozenset[int]:
     if not isinstance(waiting, list) or len(waiting) > _MAX_RESPONSES:
         raise InvalidArgument(f"waiting must be a list of at most {_MAX_RESPONSES:,} request numbers")
     return frozenset(check_int(number, "waiting") for number in waiting)
@@ -323,8 +323,8 @@ class Sessions:
         number = check_int(fields.get("id"), "id")
         done = check_int(fields.get("done", 0), "done")
         may_have_run = fields.get("again") and (fields.get("broker") != self.broker or number <= session.forgotten)
-        waiting = None if fields.get("waiting") is None else _numbers(fields["waiting"])
-        lost = _numbers(fields["lost"]) if "lost" in fields else frozenset()
+        waiting = None if fields.get("waiting") is None else _parse_numbers(fields["waiting"])
+        lost = _parse_numbers(fields["lost"]) if "lost" in fields else frozenset()
         reset_token = envelope.set(fields)
         try:
             return session.once(number, done, act, instead if may_have_run else None, waiting, lost)

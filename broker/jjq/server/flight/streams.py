@@ -36,7 +36,7 @@ from jjq.server.operations.limits import check_limit
 from jjq.wire import Ticket
 
 MAX_TARGET = 16 << 20
-_READ = ("start", "end", "columns", "metadata", "partitions")
+_READ_OPTIONS = ("start", "end", "columns", "metadata", "partitions")
 
 
 def _topic_name(descriptor: flight.FlightDescriptor) -> str:
@@ -58,9 +58,9 @@ def plan_read(call: Call, descriptor: flight.FlightDescriptor) -> tuple[pa.Schem
     topic_id = options.pop("topic_id", None)
     topic = call.named("read", name) if topic_id is None else call.topic("read", topic_id)
     sharded = flag(options.pop("sharded", False), "sharded")
-    unknown_options = [option for option in options if option not in _READ]
+    unknown_options = [option for option in options if option not in _READ_OPTIONS]
     if unknown_options:
-        raise InvalidArgument(f"unknown read option {unknown_options[0]!r}; expected {', '.join(_READ)}")
+        raise InvalidArgument(f"unknown read option {unknown_options[0]!r}; expected {', '.join(_READ_OPTIONS)}")
     for option in ("columns", "metadata"):
         if options.get(option) is not None:
             texts(options[option], option)

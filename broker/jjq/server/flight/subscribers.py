@@ -243,7 +243,7 @@ def positions(call: Call, handle: int, subscriber: Any, places: Sequence[Any] = 
 
 @action
 def lag(call: Call, handle: int, subscriber: Any, places: Sequence[Any] = ()) -> list[dict[str, Any]]:
-    return [dataclasses.asdict(each) for each in _subscriber(call, handle, subscriber, places).lag()]
+    return [dataclasses.asdict(lag) for lag in _subscriber(call, handle, subscriber, places).lag()]
 
 
 @action

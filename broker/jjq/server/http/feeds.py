@@ -309,12 +309,13 @@ class TopicFeed:
         The lagging partitions take turns, so that one that grows faster than the client reads cannot starve the others.
         """
         positions = source.positions
-        laggards = sorted(partition for partition, end in self.positions.items() if positions.get(partition, 0) < end)
-        if not laggards:
+        lagging_partitions = sorted(
+            partition for partition, end in self.positions.items() if positions.get(partition, 0) < end
+        )
+        if not lagging_partitions:
             return None
-        partition = source.history_partition = laggards[
-            bisect.bisect(laggards, source.history_partition) % len(laggards)
-        ]
+        index = bisect.bisect(lagging_partitions, source.history_partition) % len(lagging_partitions)
+        partition = source.history_partition = lagging_partitions[index]
         start = positions.get(partition, 0)
         end = self.positions[partition]
         if record_filter is not None:

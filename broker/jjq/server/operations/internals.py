@@ -273,10 +273,10 @@ def store_failovers(store: Store) -> list[Failover]:
 
 def lineage_numbers(store: Store, topic_id: str) -> dict[int, list[int]]:
     """The lineages after the first, by partition."""
-    found: dict[int, list[int]] = {}
+    numbers: dict[int, list[int]] = {}
     for partition, number, _ in store.context.catalog.driver.rows("topic_lineage_starts", topic_id=topic_id):
-        found.setdefault(partition, []).append(number)
-    return found
+        numbers.setdefault(partition, []).append(number)
+    return numbers
 
 
 def transactions_of(store: Store) -> HeldTransactions:
@@ -328,23 +328,25 @@ def dead_letter_use(
     """The dead-letter topic that `Store.channel` would put to use with these arguments, if any."""
     context = store.context
     source = context.catalog.topic(topic)
-    known = None if source is None else context.catalog.channel(source.id, channel)
-    if known is None and not create:
+    channel_row = None if source is None else context.catalog.channel(source.id, channel)
+    if channel_row is None and not create:
         return None
-    dead = dead_letter_topics.newly_used(context, topic, channel, known, settings)
-    if dead is None:
+    dead_name = dead_letter_topics.newly_used(context, topic, channel, channel_row, settings)
+    if dead_name is None:
         return None
 
     def is_own() -> bool:
-        if any(each.dead_letter == dead and each != known for each in context.catalog.channels()):
+        if any(row.dead_letter == dead_name and row != channel_row for row in context.catalog.channels()):
             return False
-        if dead in dead_letter_topics.named_by_pipes(context):
+        if dead_name in dead_letter_topics.named_by_pipes(context):
             return False
-        existing = context.catalog.topic(dead)
-        is_used = settings.get("max_attempts", 1 if known is None else known.max_attempts) is not None
-        return existing is None or not is_used or dead_letter_topics.created_for(context, existing) == (topic, channel)
+        dead_topic = context.catalog.topic(dead_name)
+        is_used = settings.get("max_attempts", 1 if channel_row is None else channel_row.max_attempts) is not None
+        return (
+            dead_topic is None or not is_used or dead_letter_topics.created_for(context, dead_topic) == (topic, channel)
+        )
 
-    return DeadLetterUse(dead, dead_letter_topics.is_default(dead, topic, channel), is_own)
+    return DeadLetterUse(dead_name, dead_letter_topics.is_default(dead_name, topic, channel), is_own)
 
 
 class StoredTokens:
@@ -365,7 +367,7 @@ class StoredTokens:
     def changing(self) -> Iterator[tuple[str | None, Callable[[str], object]]]:
         """Yield the text and a function that replaces it. The block is one durable transaction."""
         with self._context.catalog.driver.write(durable=True) as tx:
-            text = next((each for (each,) in tx.rows("meta", key=self._key)), None)
+            text = next((value for (value,) in tx.rows("meta", key=self._key)), None)
             yield text, lambda value: tx.run("set_meta", key=self._key, value=value)
 
 

@@ -109,9 +109,8 @@ class _TextScan:
         while start < end:
             low = max(start, end - rows)
             for log_slice in reversed(self._topic.plan(partition, low, end, skip_lost=True)):
-                count = max(
-                    1, (log_slice.end - log_slice.start) * _BATCH_BYTES // max(1, log_slice.bytes)
-                )  # limits memory
+                # Read about one batch at a time, to limit memory.
+                count = max(1, (log_slice.end - log_slice.start) * _BATCH_BYTES // max(1, log_slice.bytes))
                 for high in range(log_slice.end, log_slice.start, -count):
                     window = log_slice.part(max(log_slice.start, high - count), high)
                     batches = list(self._read([window]))

@@ -49,26 +49,26 @@ class TopicHandles:
         self._topics = RecentHandles()
         self.get = self._topics.get
         self.forget = self._topics.forget
-        self._asked: set[str] = set()  # of `get_all`, since it last opened topics
+        self._requested_names: set[str] = set()  # of `get_all`, since it last opened topics
         self._renewal_lock = threading.Lock()
 
     def get_asked(self, name: str) -> Topic | None:
         """Like `get`, and the next renewal by `get_all` includes the topic."""
-        self._asked.add(name)
+        self._requested_names.add(name)
         return self.get(name)
 
     def get_all(self, names: Iterable[str], open_all: Callable[[Collection[str]], list[Topic]]) -> dict[str, Topic]:
         """Those of the topics that exist. The handles of all recent callers are renewed together."""
         topics = {name: self.get(name) for name in names}
-        self._asked.update(topics)
+        self._requested_names.update(topics)
         if None in topics.values():
             # Callers that find the handles expired at the same moment wait for one query, unless that hangs.
             has_lock = self._renewal_lock.acquire(timeout=_PATIENCE_S)
             try:
                 topics = {name: self.get(name) for name in topics}
                 if None in topics.values():
-                    names_to_open = {*self._asked.copy(), *topics}
-                    self._asked = set()
+                    names_to_open = {*self._requested_names.copy(), *topics}
+                    self._requested_names = set()
                     fresh_topics = {topic.name: self.add(topic) for topic in open_all(names_to_open)}
                     topics = {name: fresh_topics.get(name) for name in topics}
             finally:

@@ -263,9 +263,8 @@ class _MultiTopicSource:
                         )
                     self._members[topic_id] = await self._opened(stream, topic_id, positions)
                     self._begins_at.pop(topic_id, None)
-        missed_names = {
-            topic.name for topic_id, topic in topics.items() if topic_id not in self._members
-        }  # corrected again
+        # These topics were corrected again before they could be opened.
+        missed_names = {topic.name for topic_id, topic in topics.items() if topic_id not in self._members}
         if not missed_names:
             self._begins_at.clear()
         self._former_topics = {name: state for name, state in self._former_topics.items() if name in missed_names}

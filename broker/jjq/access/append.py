@@ -50,22 +50,22 @@ def append_all(
     topic: TopicState, log: TopicLog, requests: Mapping[int, Append], partition_count: int
 ) -> list[PositionRange] | None:
     """Appends to each partition. Returns None, having written nothing, if `partition_count` is out of date."""
-    pairs = sorted(requests.items())
+    sorted_requests = sorted(requests.items())
     try:
-        successors.append_all(topic, log, pairs, partition_count)
+        successors.append_all(topic, log, sorted_requests, partition_count)
     except MorePartitions:
         topic.refresh_for_write()
         return None
     except JjqError as error:
         if error.outcome == "unknown":
-            unknown = [partition for partition, append in pairs if append.error]
-            if unknown:
-                error.details |= {"unknown_partition": unknown[0], "unknown_partitions": unknown}
-        raise outcomes.partial(error, _ranges(pairs))  # noqa: B904 - it sets the cause
-    return _ranges(pairs)
+            unknown_partitions = [partition for partition, append in sorted_requests if append.error]
+            if unknown_partitions:
+                error.details |= {"unknown_partition": unknown_partitions[0], "unknown_partitions": unknown_partitions}
+        raise outcomes.partial(error, _position_ranges(sorted_requests))  # noqa: B904 - it sets the cause
+    return _position_ranges(sorted_requests)
 
 
-def _ranges(pairs: Iterable[tuple[int, Append]]) -> list[PositionRange]:
+def _position_ranges(pairs: Iterable[tuple[int, Append]]) -> list[PositionRange]:
     """Returns the positions that each (partition, request) pair was given."""
     return [
         PositionRange(partition, append.offset, append.offset + append.rows, append.timestamp)
@@ -94,7 +94,7 @@ def append_one(
     """Appends to one partition. Raises MorePartitions if the caller has to choose the partition again."""
     if not try_append(topic, log, partition, partition_count, request):
         raise MorePartitions
-    return _ranges([(partition, request)])[0]
+    return _position_ranges([(partition, request)])[0]
 
 
 def push_many(
@@ -112,42 +112,42 @@ def push_many(
     """See `Topic.push_many`."""
     flag(atomic, "atomic")
     values = _value_list(values)
-    for name, given in (("keys", keys), ("headers", headers), ("timestamps", timestamps)):
-        if given is None:
+    for name, argument in (("keys", keys), ("headers", headers), ("timestamps", timestamps)):
+        if argument is None:
             continue
-        if isinstance(given, (str, bytes, Mapping)) or not hasattr(given, "__len__"):
-            raise InvalidArgument(f"{name} must be a list with one entry for each value, not {type(given).__name__}")
-        if len(given) != len(values):
-            raise InvalidArgument(f"{len(values)} values and {len(given)} {name}: give one for each, or none")
+        if isinstance(argument, (str, bytes, Mapping)) or not hasattr(argument, "__len__"):
+            raise InvalidArgument(f"{name} must be a list with one entry for each value, not {type(argument).__name__}")
+        if len(argument) != len(values):
+            raise InvalidArgument(f"{len(values)} values and {len(argument)} {name}: give one for each, or none")
     if not values:
         return Positions([])
     key_list = None
     if keys is not None:
         key_list = [None if key is None else key_to_bytes(key) for key in keys]
-    pairs = None if headers is None else [check_headers(record_headers) for record_headers in headers]
+    header_lists = None if headers is None else [check_headers(record_headers) for record_headers in headers]
     stamps = None if timestamps is None else list(timestamps)
     if delay is not None:
-        pairs = defer_all(pairs, len(values), log.now_us() + delay_us(delay))
+        header_lists = defer_all(header_lists, len(values), log.now_us() + delay_us(delay))
     if atomic:
         topic.refresh_for_write(if_stale=True)
     topic.refresh_before_rounding()
     while True:  # routes the rows again if the topic has gained partitions
-        default, partition_count = topic.choose(partition, None)
+        default_partition, partition_count = topic.choose(partition, None)
         routing = None
         if topic.key:
-            whole = request(topic, values, key_list, pairs, stamps)
-            requests, routing = _by_declared_key(topic, whole, partition)
+            unsplit_request = request(topic, values, key_list, header_lists, stamps)
+            requests, routing = _split_by_declared_key(topic, unsplit_request, partition)
         elif partition is not None or key_list is None or partition_count == 1:
-            requests = {default: request(topic, values, key_list, pairs, stamps)}
+            requests = {default_partition: request(topic, values, key_list, header_lists, stamps)}
         else:
-            routing = [default if key is None else partition_of(key, partition_count) for key in key_list]
+            routing = [default_partition if key is None else partition_of(key, partition_count) for key in key_list]
             requests = {}
-            for chosen, rows in _rows_by_partition(routing).items():
-                requests[chosen] = request(
+            for target_partition, rows in _rows_by_partition(routing).items():
+                requests[target_partition] = request(
                     topic,
                     values=[values[i] for i in rows],
                     keys=[key_list[i] for i in rows],
-                    headers=_entries_at(pairs, rows),
+                    headers=_entries_at(header_lists, rows),
                     timestamps=_entries_at(stamps, rows),
                 )
         if atomic and len(requests) > 1:
@@ -156,7 +156,7 @@ def push_many(
             ranges = append_all(topic, log, requests, partition_count)
         except JjqError as error:
             if error.outcome is not None:
-                outcomes.list_unwritten(error, routing or [default] * len(values))
+                outcomes.list_unwritten(error, routing or [default_partition] * len(values))
             raise
         if ranges is not None:
             return Positions(ranges, routing)
@@ -181,8 +181,8 @@ def _value_list(values: Sequence[Any]) -> list[Any]:
 def _rows_by_partition(routing: Sequence[int]) -> dict[int, list[int]]:
     """Groups the row numbers by partition, given the partition of each row."""
     indexes: dict[int, list[int]] = {}
-    for i, chosen in enumerate(routing):
-        indexes.setdefault(chosen, []).append(i)
+    for i, partition in enumerate(routing):
+        indexes.setdefault(partition, []).append(i)
     return indexes
 
 
@@ -191,17 +191,19 @@ def _entries_at(entries: Sequence[Any] | None, rows: Sequence[int]) -> list[Any]
     return None if entries is None else [entries[i] for i in rows]
 
 
-def _by_declared_key(topic: TopicState, whole: Append, partition: int | None) -> tuple[dict[int, Append], list[int]]:
+def _split_by_declared_key(
+    topic: TopicState, append: Append, partition: int | None
+) -> tuple[dict[int, Append], list[int]]:
     """Divides a request for a keyed topic among the partitions. Also returns the partition of each row."""
-    keys = keys_of(whole)
+    keys = keys_of(append)
     if partition is not None:
         for key in dict.fromkeys(keys):
             topic.choose(partition, key)  # raises if the key belongs in another partition
     routing = [partition_of(key or b"", topic.partitions) for key in keys]
     indexes = _rows_by_partition(routing)
     if len(indexes) == 1:
-        return {routing[0]: whole}, routing
-    return {chosen: whole.select(rows) for chosen, rows in indexes.items()}, routing
+        return {routing[0]: append}, routing
+    return {target_partition: append.select(rows) for target_partition, rows in indexes.items()}, routing
 
 
 def push_table(
@@ -236,35 +238,35 @@ def push_prepared(
 
     def route() -> tuple[int, int]:
         """Returns the partition for rows without a key, and the partition count as in `TopicState.choose`."""
-        chosen, count = topic.choose(partition, None)
-        if count and keyless is not None:
-            chosen = keyless % count
-        return chosen, count
+        target_partition, partition_count = topic.choose(partition, None)
+        if partition_count and keyless is not None:
+            target_partition = keyless % partition_count
+        return target_partition, partition_count
 
     is_large = table.nbytes > min(log.append_bytes, topic.config.max_batch_bytes)
     is_exactly_once = writer_id is not None or batch_id is not None
     if merge_schema or is_exactly_once or is_large:
         topic.refresh_for_write(if_stale=True)
-        default, partition_count = route()
-        with log.stage(default) as stage:
+        default_partition, partition_count = route()
+        with log.stage(default_partition) as stage:
             _stage_prepared(stage, topic, table, partition, merge_schema)
-            staged = stage.finish()
-            result = log.commit(check_commit(staged, writer_id, batch_id))
+            staged_files = stage.finish()
+            commit = log.commit(check_commit(staged_files, writer_id, batch_id))
         if merge_schema:
             with contextlib.suppress(JjqError):  # the commit has succeeded
                 topic.refresh_for_write()
-        if result.duplicate:
+        if commit.duplicate:
             _logger.warning(
                 "batch %s of writer %s was pushed to topic %s before, so nothing was pushed; other rows need another batch_id",
                 batch_id,
                 writer_id,
                 topic.name,
             )
-        positions = _committed_positions(topic, log, result, staged, routing=None)
-        return _in_input_order(positions, table, partition_count, default)
+        positions = _committed_positions(topic, log, commit, staged_files, routing=None)
+        return _in_input_order(positions, table, partition_count, default_partition)
     while True:  # routes the rows again if the topic has gained partitions
-        default, partition_count = route()
-        requests = _table_requests(topic, table, partition, default)
+        default_partition, partition_count = route()
+        requests = _table_requests(topic, table, partition, default_partition)
         try:
             ranges = append_all(topic, log, requests, partition_count)
         except JjqError as error:
@@ -273,10 +275,10 @@ def push_prepared(
                 outcomes.list_unwritten(error, [only_partition] * len(table))
             elif error.outcome is not None:
                 keys = table.column("_key").combine_chunks()
-                outcomes.list_unwritten(error, partition_of_each(keys, partition_count, default).to_pylist())
+                outcomes.list_unwritten(error, partition_of_each(keys, partition_count, default_partition).to_pylist())
             raise
         if ranges is not None:
-            return _in_input_order(Positions(ranges), table, partition_count, default)
+            return _in_input_order(Positions(ranges), table, partition_count, default_partition)
 
 
 def _stage_prepared(
@@ -292,25 +294,29 @@ def _stage_prepared(
     )
 
 
-def _table_requests(topic: TopicState, table: pa.Table, partition: int | None, default: int) -> dict[int, Append]:
+def _table_requests(
+    topic: TopicState, table: pa.Table, partition: int | None, default_partition: int
+) -> dict[int, Append]:
     """Builds a request for each partition from the result of `prepare`."""
-    by_partition: dict[int, list[pa.RecordBatch]] = {}
-    for chosen, batch in split(topic, table, partition, default):
-        by_partition.setdefault(chosen, []).append(batch)
+    batches_by_partition: dict[int, list[pa.RecordBatch]] = {}
+    for target_partition, batch in split(topic, table, partition, default_partition):
+        batches_by_partition.setdefault(target_partition, []).append(batch)
     requests: dict[int, Append] = {}
-    for chosen, batches in by_partition.items():
+    for target_partition, batches in batches_by_partition.items():
         batch = batches[0] if len(batches) == 1 else pa.concat_batches(batches)
         stamps = None if topic.config.timestamps == "broker" else batch.column(0).cast(pa.int64()).to_pylist()
         without_stamps = batch.select(list(range(1, batch.num_columns)))
-        requests[chosen] = Append(topic.schema_version, batch=without_stamps, stamps=stamps, size=batch.nbytes)
+        requests[target_partition] = Append(
+            topic.schema_version, batch=without_stamps, stamps=stamps, size=batch.nbytes
+        )
     return requests
 
 
-def _in_input_order(positions: Positions, table: pa.Table, partition_count: int, default: int) -> Positions:
+def _in_input_order(positions: Positions, table: pa.Table, partition_count: int, default_partition: int) -> Positions:
     """Returns positions that iterate in the order of the table's rows, rather than by partition."""
     if len(positions.ranges) < 2 or not partition_count:
         return positions
-    routing = _Routing(table.column("_key"), partition_count, default, positions.ranges)
+    routing = _Routing(table.column("_key"), partition_count, default_partition, positions.ranges)
     return Positions(positions.ranges, routing, positions.duplicate)
 
 
@@ -325,9 +331,11 @@ class _Routing:
 
     def __iter__(self) -> Iterator[int]:
         routing = partition_of_each(self.keys.combine_chunks(), self.partition_count, self.default).to_pylist()
-        grouped = [span.partition for span in self.ranges for _ in range(span.start, span.end)]
-        if sorted(routing) != grouped:  # a duplicate batch whose original had other rows, or fewer partitions
-            return iter(grouped)
+        grouped_routing = [
+            offset_range.partition for offset_range in self.ranges for _ in range(offset_range.start, offset_range.end)
+        ]
+        if sorted(routing) != grouped_routing:  # a duplicate batch whose original had other rows, or fewer partitions
+            return iter(grouped_routing)
         return iter(routing)
 
 
@@ -348,8 +356,8 @@ def prepared(
         if timestamp not in data.schema.names:
             raise InvalidArgument(f"timestamp {short_repr(timestamp)} is not a column of the data")
         stamps = data.column(timestamp)
-    merged = merge_schemas(topic.schema, data.schema) if merge_schema else None
-    table: pa.Table = topic.retry_schema(lambda: prepare(topic, data, schema=merged, key=key, timestamps=stamps))
+    merged_schema = merge_schemas(topic.schema, data.schema) if merge_schema else None
+    table: pa.Table = topic.retry_schema(lambda: prepare(topic, data, schema=merged_schema, key=key, timestamps=stamps))
     topic.check_size(table.nbytes, topic.config.max_batch_bytes, "the batch")
     return table
 
@@ -359,32 +367,34 @@ def _commit_requests(
 ) -> Positions:
     """Writes requests for several partitions atomically, by staging them and committing once."""
     with log.stage(0) as stage:
-        for chosen, append in sorted(requests.items()):
+        for partition, append in sorted(requests.items()):
             batch = as_batch(append)
             # Use this batch's own columns; the schema may have grown while the requests were built.
-            user = pa.Table.from_batches([batch.select(batch.schema.names[2:])])
+            user_rows = pa.Table.from_batches([batch.select(batch.schema.names[2:])])
             stamps = None if append.stamps is None else pa.array(append.stamps, pa.int64())
-            stage.write(topic, user, partition=chosen, keys=batch.column(0), headers=batch.column(1), timestamps=stamps)
-        staged = stage.finish()
-        result = log.commit(CommitRequest(staged))
-    return _committed_positions(topic, log, result, staged, routing)
+            stage.write(
+                topic, user_rows, partition=partition, keys=batch.column(0), headers=batch.column(1), timestamps=stamps
+            )
+        staged_files = stage.finish()
+        commit = log.commit(CommitRequest(staged_files))
+    return _committed_positions(topic, log, commit, staged_files, routing)
 
 
 def _committed_positions(
-    topic: TopicState, log: TopicLog, result: Commit, staged: Sequence[StagedFile], routing: Sequence[int] | None
+    topic: TopicState, log: TopicLog, commit: Commit, staged: Sequence[StagedFile], routing: Sequence[int] | None
 ) -> Positions:
     """The positions of a commit's records; for a duplicate, the original ones."""
     log = cast(TopicLog, topic._source)  # the handle may have moved
     stamps: dict[int, int | None] = {}  # known if all rows of the partition's first file share one
-    if not result.duplicate:
+    if not commit.duplicate:
         for file in staged:
             shared_stamp = file.min_ts if file.min_ts == file.max_ts else None
             stamps.setdefault(file.partition, shared_stamp)
     ranges = []
-    for chosen, (start, end) in sorted(result.positions.get(topic.name, {}).items()):
-        first_stamp = stamps.get(chosen) or _stamp_at(log, chosen, start)
-        ranges.append(PositionRange(chosen, start, end, first_stamp))
-    return Positions(ranges, routing, result.duplicate)
+    for partition, (start, end) in sorted(commit.positions.get(topic.name, {}).items()):
+        first_stamp = stamps.get(partition) or _stamp_at(log, partition, start)
+        ranges.append(PositionRange(partition, start, end, first_stamp))
+    return Positions(ranges, routing, commit.duplicate)
 
 
 def _stamp_at(log: TopicLog, partition: int, offset: int) -> int | None:

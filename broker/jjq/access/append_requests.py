@@ -27,7 +27,7 @@ _LARGE_BYTES = 4 << 10
 _DATA_BUFFER = 2  # in a binary array, it follows the validity and offset buffers
 
 
-def _check_early(topic: TopicState, values: Sequence[Any]) -> None:
+def _check_size_before_copy(topic: TopicState, values: Sequence[Any]) -> None:
     """Rejects an oversized batch before copying it.
 
     The exact check runs only if a sample looks large, since measuring small rows costs as much as copying them.
@@ -64,11 +64,11 @@ def _plain_columns(
         key_column = None if keys is None else pa.array(keys, pa.binary())
     except (pa.ArrowException, ValueError):
         return None
-    built = [column] if key_column is None else [column, key_column]
-    if any(isinstance(array, pa.ChunkedArray) for array in built):  # too large for one message
+    arrays = [column] if key_column is None else [column, key_column]
+    if any(isinstance(array, pa.ChunkedArray) for array in arrays):  # too large for one message
         return None
-    size = sum([array.buffers()[_DATA_BUFFER].size for array in built])
-    if size > limit and sum(map(longest, built)) > limit:
+    size = sum([array.buffers()[_DATA_BUFFER].size for array in arrays])
+    if size > limit and sum(map(longest, arrays)) > limit:
         return None
     return column, key_column, size
 
@@ -81,12 +81,12 @@ def single_request(
     As there, `headers` has a list of pairs for each record, so here it has at most one list.
     """
     row_format = None
-    checked = value
+    checked_value = value
     size = None
     if topic._row_format is not None:
-        row_format, checked, size = topic._check_row(value)
+        row_format, checked_value, size = topic._check_row(value)
         if row_format.key is not None:
-            key = row_format.key.of_row(checked, key)
+            key = row_format.key.of_row(checked_value, key)
     elif type(value) is bytes:
         size = len(value)
     if size is not None:
@@ -99,7 +99,7 @@ def single_request(
         return request(topic, [value], [key], headers, timestamps)
     version = topic.schema_version if row_format is None else row_format.version
     stamps = topic.stamps(timestamps, 1)
-    return Append(version, [key], [checked], headers, None, stamps, size + OVERHEAD_BYTES, row_format=row_format)
+    return Append(version, [key], [checked_value], headers, None, stamps, size + OVERHEAD_BYTES, row_format=row_format)
 
 
 def key_in(request: Append) -> bytes | None:
@@ -122,15 +122,15 @@ def request(
     limit = topic.config.max_record_bytes
     if topic.schema is not None:
         if len(values) > 1:
-            _check_early(topic, values)
+            _check_size_before_copy(topic, values)
         return _rows_request(topic, values, keys, headers, stamps)
-    plain = None
+    plain_columns = None
     if len(values) > TEMPLATE_ROWS:
-        _check_early(topic, values)
+        _check_size_before_copy(topic, values)
         if headers is None:
-            plain = _plain_columns(values, keys, limit)
-    if plain is not None:
-        column, key_column, size = plain
+            plain_columns = _plain_columns(values, keys, limit)
+    if plain_columns is not None:
+        column, key_column, size = plain_columns
         topic.check_size(size, _batch_limit(topic), "the batch")
         return Append(topic.schema_version, key_column, column, stamps=stamps, size=size + OVERHEAD_BYTES)
     if keys is None:
@@ -140,14 +140,14 @@ def request(
     if not kinds <= {bytes, NoneType}:
         values = [value if value is None else topic.plain(value) for value in values]
         kinds.add(NoneType)  # null scalars have become None
-    present = filter(None, values) if NoneType in kinds else values
-    size = sum(map(len, present))
+    non_null_values = filter(None, values) if NoneType in kinds else values
+    size = sum(map(len, non_null_values))
     if any(keys):
         size += sum(map(len, filter(None, keys)))
     if size > limit:  # otherwise no record can exceed it
         for i, (value, key) in enumerate(zip(values, keys, strict=True)):
-            what = "the record" if len(values) == 1 else f"record {i}"
-            topic.check_size(len(value or b"") + len(key or b""), limit, what, record=i)
+            subject = "the record" if len(values) == 1 else f"record {i}"
+            topic.check_size(len(value or b"") + len(key or b""), limit, subject, record=i)
     if headers is not None:
         header_sizes = [headers_size(pairs or ()) for pairs in headers]
         topic.check_size(max(header_sizes), limit, "the headers of a record")
@@ -169,17 +169,17 @@ def _rows_request(
         with contextlib.suppress(SchemaMismatch):  # the conversion below names the record, or finds a newer schema
             rows = _as_rows(values, row_format)
             if rows:
-                checked = list(map(row_format.check, rows))
-                small_request = checked_request(row_format, checked, keys, headers, stamps)
+                checked_rows = list(map(row_format.check, rows))
+                small_request = checked_request(row_format, checked_rows, keys, headers, stamps)
                 if small_request.size <= topic._record_bytes:
                     return small_request
 
-    def build() -> tuple[list[Any], RowFormat]:
+    def build_columns() -> tuple[list[Any], RowFormat]:
         row_format = topic._row_format
         assert row_format is not None
         return rows_to_columns(values, row_format.schema), row_format
 
-    columns, used_format = topic.retry_schema(build)
+    columns, used_format = topic.retry_schema(build_columns)
     key_column = None if keys is None else pa.array(keys, pa.binary())
     header_column = None if headers is None else headers_array(headers)
     return _columns_request(topic, used_format, columns, key_column, header_column, stamps)

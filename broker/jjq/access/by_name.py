@@ -86,9 +86,9 @@ def _successor_ids(open_topic: Callable[[str], TopicState], used_ids: dict[str, 
     successors = set()
     for name, used_id in used_ids.items():
         try:
-            current = open_topic(name)
+            current_topic = open_topic(name)
         except (TopicNotFound, Forbidden):
             continue
-        if current.row.continues(used_id):
-            successors.add(current.id)
+        if current_topic.row.continues(used_id):
+            successors.add(current_topic.id)
     return successors

@@ -47,10 +47,10 @@ def resolve_skipping_loss(
     except DamagedSegment as error:
         if len(partitions) > 1:
             return _resolve_separately(topic, position, end, partitions)
-        found = topic.resolve(position, end=end, partitions=partitions, closed=True)
+        offsets = topic.resolve(position, end=end, partitions=partitions, closed=True)
         if end:
-            _log_skipped_tail(topic, partitions[0], found[partitions[0]], error)
-        return found
+            _log_skipped_tail(topic, partitions[0], offsets[partitions[0]], error)
+        return offsets
 
 
 def _resolve_separately(topic: Plannable, position: Any, end: bool, partitions: Sequence[int]) -> dict[int, int]:
@@ -59,9 +59,9 @@ def _resolve_separately(topic: Plannable, position: Any, end: bool, partitions: 
     for partition in partitions:
         offsets |= resolve_skipping_loss(topic, position, end=end, partitions=[partition])
     if end:
-        intact = [partition for partition in partitions if _is_intact(topic, position, partition)]
-        if len(intact) > 1:  # resolve these again at one moment, so that no commit is seen in part
-            offsets |= topic.resolve(position, end=True, partitions=intact)
+        intact_partitions = [partition for partition in partitions if _is_intact(topic, position, partition)]
+        if len(intact_partitions) > 1:  # resolve these again at one moment, so that no commit is seen in part
+            offsets |= topic.resolve(position, end=True, partitions=intact_partitions)
     return offsets
 
 
@@ -75,9 +75,9 @@ def _is_intact(topic: Plannable, end: Any, partition: int) -> bool:
 
 def plan_or_raise(topic: Plannable, partition: int, start: int, end: int) -> list[Slice]:
     """Like `Topic.plan`, but DataLoss explains how to read the remaining records."""
-    slices, lost = plan_before_loss(topic, partition, start, end)
-    if lost is not None:
-        raise lost
+    slices, loss = plan_before_loss(topic, partition, start, end)
+    if loss is not None:
+        raise loss
     return slices
 
 
@@ -86,11 +86,11 @@ def plan_before_loss(topic: Plannable, partition: int, start: int, end: int) -> 
     try:
         return topic._plan(partition, start, end), None
     except DataLoss as error:
-        first = error.details["asked"]
-        resume = error.details["earliest"]
+        gap_start = error.details["asked"]
+        gap_end = error.details["earliest"]
         earliest = topic.resolve("earliest", partitions=[partition])[partition]
-        if earliest < resume:  # records remain before the gap
-            advice = cli_advice = http_advice = f"read up to {first} or from {resume} on"
+        if earliest < gap_end:  # records remain before the gap
+            advice = cli_advice = http_advice = f"read up to {gap_start} or from {gap_end} on"
         else:
             advice = "read from 'earliest'"
             cli_advice = "use --start earliest"
@@ -100,9 +100,9 @@ def plan_before_loss(topic: Plannable, partition: int, start: int, end: int) -> 
             cli=f"{cli_advice}, or add --on-data-loss skip",
             http=f"{http_advice}, or add on_data_loss=skip",
         )
-        lost = DataLoss(error.message, **error.details | {"hint": hint})
-        slices, _ = plan_before_loss(topic, partition, start, first)
-        return slices, lost
+        loss = DataLoss(error.message, **error.details | {"hint": hint})
+        slices, _ = plan_before_loss(topic, partition, start, gap_start)
+        return slices, loss
 
 
 def plan_skipping_loss(topic: Plannable, partition: int, start: int, end: int) -> list[Slice]:
@@ -110,18 +110,18 @@ def plan_skipping_loss(topic: Plannable, partition: int, start: int, end: int) -
     try:
         slices = topic._plan(partition, start, end, skip_lost=True)
     except DamagedSegment as error:  # the active file disappeared after the end was resolved
-        closed = topic.resolve("latest", end=True, partitions=[partition], closed=True)[partition]
-        if closed >= end:
+        closed_end = topic.resolve("latest", end=True, partitions=[partition], closed=True)[partition]
+        if closed_end >= end:
             raise
-        _log_skipped_tail(topic, partition, max(start, closed), error)
-        return plan_skipping_loss(topic, partition, start, closed)
-    reached = start
-    for piece in slices:
-        if piece.start > reached:
-            _log_skipped(topic, partition, reached, piece.start, "they are gone")
-        reached = piece.end
-    if end > reached:
-        _log_skipped(topic, partition, reached, end, "they are gone")
+        _log_skipped_tail(topic, partition, max(start, closed_end), error)
+        return plan_skipping_loss(topic, partition, start, closed_end)
+    next_offset = start
+    for log_slice in slices:
+        if log_slice.start > next_offset:
+            _log_skipped(topic, partition, next_offset, log_slice.start, "they are gone")
+        next_offset = log_slice.end
+    if end > next_offset:
+        _log_skipped(topic, partition, next_offset, end, "they are gone")
     return slices
 
 
@@ -135,50 +135,52 @@ def read_skipping_loss(
 
     If the caller `can_recover` lost records from elsewhere, they raise DataLoss instead of being skipped.
     """
-    left = list(slices)
-    while left:
+    unread_slices = list(slices)
+    while unread_slices:
         try:
-            for batch in read(left):
-                left = behind(left, batch.num_rows)
+            for batch in read(unread_slices):
+                unread_slices = behind(unread_slices, batch.num_rows)
                 yield batch
             return
         except (DamagedSegment, DataLoss) as error:
-            failed = left[0]
+            failed_slice = unread_slices[0]
             if isinstance(error, DataLoss):
                 if can_recover():
                     raise
-                stop = error.earliest
+                resume_offset = error.earliest
             else:
-                stop = _end_of_damage(error, failed)
-            if stop <= failed.start:  # the offsets were reused in a new lineage
+                resume_offset = _end_of_damage(error, failed_slice)
+            if resume_offset <= failed_slice.start:  # the offsets were reused in a new lineage
                 raise
-            _log_skipped(topic, failed.partition, failed.start, stop, str(error))
-            left = _skip_to(left, failed.partition, stop)
+            _log_skipped(topic, failed_slice.partition, failed_slice.start, resume_offset, str(error))
+            unread_slices = _skip_to(unread_slices, failed_slice.partition, resume_offset)
 
 
-def _end_of_damage(error: DamagedSegment, piece: Slice) -> int:
+def _end_of_damage(error: DamagedSegment, damaged_slice: Slice) -> int:
     """Returns the offset at which to resume in a damaged slice. That is its end if the error gives no better one."""
-    lost = error.details.get("lost")
-    if lost is None:
-        return piece.end
-    lost_end = int(lost[1])
-    return min(piece.end, lost_end) if lost_end > piece.start else piece.end
+    lost_range = error.details.get("lost")
+    if lost_range is None:
+        return damaged_slice.end
+    lost_end = int(lost_range[1])
+    return min(damaged_slice.end, lost_end) if lost_end > damaged_slice.start else damaged_slice.end
 
 
 def _skip_to(slices: Sequence[Slice], partition: int, offset: int) -> list[Slice]:
     """Returns the slices without the records before `offset` in one partition."""
-    kept = []
-    for piece in slices:
-        if piece.partition != partition:
-            kept.append(piece)
-        elif piece.end > offset:
-            kept.append(piece.part(max(piece.start, offset), piece.end))
-    return kept
+    remaining_slices = []
+    for log_slice in slices:
+        if log_slice.partition != partition:
+            remaining_slices.append(log_slice)
+        elif log_slice.end > offset:
+            remaining_slices.append(log_slice.part(max(log_slice.start, offset), log_slice.end))
+    return remaining_slices
 
 
-def _log_skipped_tail(topic: Plannable, partition: int, start: int, why: DamagedSegment) -> None:
-    _log.warning("skipped offsets %d and up of partition %d of topic %r: %s", start, partition, topic.name, why)
+def _log_skipped_tail(topic: Plannable, partition: int, start: int, error: DamagedSegment) -> None:
+    _log.warning("skipped offsets %d and up of partition %d of topic %r: %s", start, partition, topic.name, error)
 
 
-def _log_skipped(topic: Plannable, partition: int, start: int, end: int, why: str) -> None:
-    _log.warning("skipped offsets %d to %d of partition %d of topic %r: %s", start, end - 1, partition, topic.name, why)
+def _log_skipped(topic: Plannable, partition: int, start: int, end: int, reason: str) -> None:
+    _log.warning(
+        "skipped offsets %d to %d of partition %d of topic %r: %s", start, end - 1, partition, topic.name, reason
+    )

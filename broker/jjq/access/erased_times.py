@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from jjq.model import TopicRow
 
-_KEPT = 8  # older entries are merged
+_MAX_ENTRIES = 8  # older entries are merged
 
 
 class ErasedTimes(NamedTuple):
@@ -21,35 +21,35 @@ class ErasedTimes(NamedTuple):
     spans: Sequence[Sequence[int]]
 
 
-def _stored(row: TopicRow) -> list[ErasedTimes]:
+def _load_entries(row: TopicRow) -> list[ErasedTimes]:
     return [ErasedTimes(*entry) for entry in row.config.get("redacted", {}).get("times", ())]
 
 
-def _merged(entries: Sequence[ErasedTimes], finished_at: int | None) -> ErasedTimes:
+def _merge_entries(entries: Sequence[ErasedTimes], finished_at: int | None) -> ErasedTimes:
     """Combines entries into one that has all their columns, and one enclosing span for each partition."""
-    spans: dict[int, list[int]] = {}
+    offset_ranges: dict[int, list[int]] = {}
     columns: set[str] = set()
     for entry in entries:
         columns.update(entry.columns)
         for partition, start, end in entry.spans:
-            _, low, high = spans.get(partition, [partition, start, end])
-            spans[partition] = [partition, min(low, start), max(high, end)]
-    return ErasedTimes(finished_at, sorted(columns), list(spans.values()))
+            _, low, high = offset_ranges.get(partition, [partition, start, end])
+            offset_ranges[partition] = [partition, min(low, start), max(high, end)]
+    return ErasedTimes(finished_at, sorted(columns), list(offset_ranges.values()))
 
 
 def with_erased_times(row: TopicRow, added: Iterable[ErasedTimes], finished_at: int | None) -> list[list[object]]:
     """The entries to store. A redaction that finishes also finishes the entries of interrupted ones."""
-    entries = [entry for entry in _stored(row) if entry.finished_at is not None]
-    unfinished = [entry for entry in (*_stored(row), *added) if entry.finished_at is None]
-    if unfinished:
-        entries.append(_merged(unfinished, finished_at))
-    if len(entries) > _KEPT:
+    entries = [entry for entry in _load_entries(row) if entry.finished_at is not None]
+    unfinished_entries = [entry for entry in (*_load_entries(row), *added) if entry.finished_at is None]
+    if unfinished_entries:
+        entries.append(_merge_entries(unfinished_entries, finished_at))
+    if len(entries) > _MAX_ENTRIES:
         oldest, second, *newer = entries
-        entries = [_merged([oldest, second], second.finished_at), *newer]
+        entries = [_merge_entries([oldest, second], second.finished_at), *newer]
     return [list(entry) for entry in entries]
 
 
 def erased_times(row: TopicRow, column: str, since: int) -> list[ErasedTimes]:
     """The redactions of a column that had not finished when `last_redacted` was `since`."""
-    of_column = (entry for entry in _stored(row) if column in entry.columns)
-    return [entry for entry in of_column if entry.finished_at is None or entry.finished_at > since]
+    column_entries = (entry for entry in _load_entries(row) if column in entry.columns)
+    return [entry for entry in column_entries if entry.finished_at is None or entry.finished_at > since]

@@ -30,9 +30,9 @@ def translate(row: TopicRow, old: TopicRow | str | None, partition: int, offset:
 
 def resume_at(row: TopicRow, topic_id: TopicRow | str | None, partition: int, offset: int) -> int:
     """Returns the offset of `translate`, and warns if records may repeat."""
-    moved = translate(row, topic_id, partition, offset)
-    if moved.is_exact:
-        return moved.offset
+    translation = translate(row, topic_id, partition, offset)
+    if translation.is_exact:
+        return translation.offset
     if topic_id is None:
         _warn_once(row.id, row.name, partition)
     else:
@@ -40,7 +40,7 @@ def resume_at(row: TopicRow, topic_id: TopicRow | str | None, partition: int, of
             "a reader of partition %d of topic %r was behind rows that a correction removed, so records may repeat"
         )
         _log.warning(message, partition, row.name)
-    return moved.offset
+    return translation.offset
 
 
 def check_range(row: TopicRow, partition: int, start: int | None, end: int, current_end: Callable[[int], int]) -> None:
@@ -53,11 +53,11 @@ def check_range(row: TopicRow, partition: int, start: int | None, end: int, curr
         return
     if end <= max(start or 0, continuation.lowest[partition]):
         return
-    first = continuation.starts[partition]
-    is_outdated = end < first or (start is not None and start < first)
-    has_lost_records = end <= first or end < continuation.highest_floors[partition]
+    first_offset = continuation.starts[partition]
+    is_outdated = end < first_offset or (start is not None and start < first_offset)
+    has_lost_records = end <= first_offset or end < continuation.highest_floors[partition]
     if is_outdated and has_lost_records and end < current_end(partition):
-        raise _moved_range_error(row, partition, first, end)
+        raise _moved_range_error(row, partition, first_offset, end)
 
 
 def check_end_offsets(row: TopicRow, end_offsets: Mapping[int, int]) -> None:
@@ -72,8 +72,8 @@ def check_end_offsets(row: TopicRow, end_offsets: Mapping[int, int]) -> None:
     first_offsets = dict(enumerate(continuation.starts))
     if any(end > first_offsets.get(partition, 0) for partition, end in end_offsets.items()):
         return
-    for partition, lowest in enumerate(continuation.lowest):
-        if end_offsets.get(partition, 0) > lowest:
+    for partition, lowest_offset in enumerate(continuation.lowest):
+        if end_offsets.get(partition, 0) > lowest_offset:
             error = _moved_range_error(row, partition, first_offsets[partition], end_offsets[partition])
             if first_offsets.keys() <= end_offsets.keys():
                 raise error
@@ -81,9 +81,9 @@ def check_end_offsets(row: TopicRow, end_offsets: Mapping[int, int]) -> None:
             return
 
 
-def _moved_range_error(row: TopicRow, partition: int, first: int, end: int) -> OffsetOutOfRange:
+def _moved_range_error(row: TopicRow, partition: int, first_offset: int, end: int) -> OffsetOutOfRange:
     return OffsetOutOfRange(
-        f"partition {partition} of topic {row.name!r} was corrected or replaced, and now starts at offset {first}, "
+        f"partition {partition} of topic {row.name!r} was corrected or replaced, and now starts at offset {first_offset}, "
         f"so the range up to offset {end} no longer has its records; read without an end, or read a version that "
         f"`jjq topic versions {row.name}` lists"
     )

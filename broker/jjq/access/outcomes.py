@@ -18,42 +18,44 @@ def unknown(error: JjqError) -> JjqError:
     """A copy of the error for a request that may have been executed."""
     if error.outcome == "unknown":
         return error
-    return _amended(error, "; the request may have been executed, so check before repeating it", outcome="unknown")
+    return _amend_error(error, "; the request may have been executed, so check before repeating it", outcome="unknown")
 
 
 def partial(error: JjqError, ranges: Sequence[PositionRange]) -> JjqError:
     """A copy of the error that also reports `ranges` as written. Returns the error itself if they hold no records."""
-    written: list[PositionRange] = []
-    extend(written, ranges)
-    if not written:
+    written_ranges: list[PositionRange] = []
+    extend(written_ranges, ranges)
+    if not written_ranges:
         return error
-    extend(written, error.written)
-    count = sum(span.end - span.start for span in written)
-    amended = _amended(
+    extend(written_ranges, error.written)
+    count = sum(offset_range.end - offset_range.start for offset_range in written_ranges)
+    amended_error = _amend_error(
         error,
-        _summary(count),
+        _written_summary(count),
         outcome=error.outcome or "partial",
         written_count=count,
         written=[
-            {"partition": span.partition, "start": span.start, "end": span.end, "timestamp": span.timestamp}
-            for span in written
+            {"partition": offsets.partition, "start": offsets.start, "end": offsets.end, "timestamp": offsets.timestamp}
+            for offsets in written_ranges
         ],
     )
     for name in ("unwritten", "record_partitions"):  # these describe the last batch only
-        amended.details.pop(name, None)
-    return amended
+        amended_error.details.pop(name, None)
+    return amended_error
 
 
 def extend(written: list[PositionRange], ranges: Sequence[PositionRange]) -> None:
     """Adds ranges to `written`. Adjacent ranges are merged, and those of dropped records are left out."""
-    for span in ranges:
-        if span.start < 0:
+    for offsets in ranges:
+        if offsets.start < 0:
             continue
-        last = _last_index(written, span.partition)
-        if last is not None and written[last].end == span.start:
-            written[last] = PositionRange(span.partition, written[last].start, span.end, written[last].timestamp)
+        index = _last_index(written, offsets.partition)
+        if index is not None and written[index].end == offsets.start:
+            written[index] = PositionRange(
+                offsets.partition, written[index].start, offsets.end, written[index].timestamp
+            )
         else:
-            written.append(span)
+            written.append(offsets)
 
 
 def _last_index(ranges: Sequence[PositionRange], partition: int) -> int | None:
@@ -66,22 +68,24 @@ def _last_index(ranges: Sequence[PositionRange], partition: int) -> int | None:
 
 def list_unwritten(error: JjqError, partitions: Sequence[int]) -> None:
     """Adds `unwritten` to an error of `Topic.append_all`, given the partition of each record of the call."""
-    touched = {span.partition for span in error.written} | set(error.details.get("unknown_partitions", ()))
-    error.details["unwritten"] = [i for i, partition in enumerate(partitions) if partition not in touched]
+    used_partitions = {offsets.partition for offsets in error.written} | set(
+        error.details.get("unknown_partitions", ())
+    )
+    error.details["unwritten"] = [i for i, partition in enumerate(partitions) if partition not in used_partitions]
     error.details["record_partitions"] = list(partitions)
 
 
-def _summary(count: int) -> str:
+def _written_summary(count: int) -> str:
     return f"; {counted(count, 'record')} had already been written"
 
 
-def _amended(error: JjqError, suffix: str, **details: Any) -> JjqError:
+def _amend_error(error: JjqError, suffix: str, **details: Any) -> JjqError:
     """Returns a copy of the error that is not retryable, with more details and `suffix` after its message."""
-    amended = copy.copy(error)
-    earlier_summary = _summary(error.details.get("written_count", 0))
-    amended.message = error.message.removesuffix(earlier_summary) + suffix
-    amended.args = (amended.message,)
-    amended.details = error.details | details
-    amended.retryable = False
-    amended.__cause__ = error
-    return amended
+    amended_error = copy.copy(error)
+    earlier_summary = _written_summary(error.details.get("written_count", 0))
+    amended_error.message = error.message.removesuffix(earlier_summary) + suffix
+    amended_error.args = (amended_error.message,)
+    amended_error.details = error.details | details
+    amended_error.retryable = False
+    amended_error.__cause__ = error
+    return amended_error

@@ -39,11 +39,11 @@ def prepare(
     table = to_table(data)
     keeps_times = is_copy and timestamps is not None
     if topic.schema is None:
-        extra = [name for name in table.schema.names if name not in ("key", "value", "headers", "timestamp")]
-        if extra or "value" not in table.schema.names:
+        unknown_names = [name for name in table.schema.names if name not in ("key", "value", "headers", "timestamp")]
+        if unknown_names or "value" not in table.schema.names:
             raise SchemaMismatch(
                 f"topic {topic.name!r} has no schema, so it takes the column `value` and optionally `key`, `headers` "
-                f"and `timestamp`, not {', '.join(table.schema.names)}{index_advice(extra, table.schema)}"
+                f"and `timestamp`, not {', '.join(table.schema.names)}{index_advice(unknown_names, table.schema)}"
             )
         names = table.schema.names
         if keys is None and key is None and "key" in names:
@@ -52,16 +52,16 @@ def prepare(
             headers = table.column("headers")
         if timestamps is None and "timestamp" in names:
             timestamps = table.column("timestamp")
-        user = table.select(["value"])
+        user_rows = table.select(["value"])
     else:
-        user = conform(table, schema or topic.schema)
+        user_rows = conform(table, schema or topic.schema)
     if topic.key:
-        if key is not None and (column_name(user, key),) != topic.key:
+        if key is not None and (column_name(user_rows, key),) != topic.key:
             raise InvalidArgument(
                 f"topic {topic.name!r} takes its key from {', '.join(topic.key)}, not {short_repr(key)}; leave the key out"
             )
         given_keys = None if keys is None else key_bytes(keys)
-        keys, user = with_declared_keys(topic, user, given_keys)
+        keys, user_rows = with_declared_keys(topic, user_rows, given_keys)
     elif key is not None:
         key = column_name(table, key)
         if key not in table.schema.names:
@@ -70,11 +70,11 @@ def prepare(
             )
         keys = table.column(key)
         if topic.schema is not None and not is_uuid(keys.type):  # a UUID is its text, even in a binary column
-            stored = column_name(user, key)
-            keys = column_keys(user.column(stored), user.schema.field(stored))
+            stored_name = column_name(user_rows, key)
+            keys = column_keys(user_rows.column(stored_name), user_rows.schema.field(stored_name))
     rows = len(table)
     if topic.schema is None:
-        user = conform(user, RAW)
+        user_rows = conform(user_rows, RAW)
     if timestamps is not None:
         if not keeps_times:
             topic.check_producer_timestamps()
@@ -84,10 +84,10 @@ def prepare(
         stamps = pa.repeat(now, rows).cast(TIMESTAMP)
     key_array = pa.nulls(rows, pa.binary()) if keys is None else key_bytes(keys)
     header_array = null_headers(rows) if headers is None else header_column(headers)
-    columns = [key_array, header_array, *user.columns]
-    with_values = [column for column in columns if column.null_count < rows]
-    topic.check_records(with_values, topic.config.max_record_bytes)
-    return pa.Table.from_arrays([stamps, *columns], schema=pa.schema([*SYSTEM_FIELDS, *user.schema]))
+    columns = [key_array, header_array, *user_rows.columns]
+    filled_columns = [column for column in columns if column.null_count < rows]
+    topic.check_records(filled_columns, topic.config.max_record_bytes)
+    return pa.Table.from_arrays([stamps, *columns], schema=pa.schema([*SYSTEM_FIELDS, *user_rows.schema]))
 
 
 def _timestamp_column(timestamps: Any) -> Any:
@@ -135,28 +135,28 @@ def split(topic: TopicState, table: pa.Table, partition: int | None, default: in
     keys = table.column("_key")
     if topic.partitions == 1 or keys.null_count == len(keys):
         return [(default, batch) for batch in table.to_batches()]
-    parts: list[tuple[int, pa.RecordBatch]] = []
+    routed_batches: list[tuple[int, pa.RecordBatch]] = []
     for batch in table.to_batches():
         routing = partition_of_each(batch.column(1), topic.partitions, default)
         order = pc.sort_indices(routing)  # a stable counting sort
         partitions, counts = routing.value_counts().flatten()
         start = 0
-        for chosen, count in sorted(zip(partitions.to_pylist(), counts.to_pylist(), strict=True)):
+        for target_partition, count in sorted(zip(partitions.to_pylist(), counts.to_pylist(), strict=True)):
             # A copy, because a writer that buffers a slice would keep the rows of all partitions in memory.
             rows = batch if count == len(batch) else batch.take(order.slice(start, count))
-            parts.append((chosen, rows))
+            routed_batches.append((target_partition, rows))
             start += count
-    return parts
+    return routed_batches
 
 
 def partition_of_each(keys: pa.Array, partitions: int, default: int) -> pa.Array:
     """Returns `partition_of` for each key, hashing each distinct key once. A null key goes to `default`."""
-    encoded = keys.dictionary_encode()
-    checksums = array("I", map(crc32c, encoded.dictionary.to_pylist()))
+    encoded_keys = keys.dictionary_encode()
+    checksums = array("I", map(crc32c, encoded_keys.dictionary.to_pylist()))
     hashes = pa.Array.from_buffers(pa.uint32(), len(checksums), [None, pa.py_buffer(checksums)])
     count = pa.scalar(partitions, pa.uint32())
     # Compute `hashes % count` by integer division.
     quotients = pc.divide(hashes, count)
     remainders = pc.subtract(hashes, pc.multiply(quotients, count))
     routing = remainders.cast(pa.int32())
-    return routing.take(encoded.indices).fill_null(default)
+    return routing.take(encoded_keys.indices).fill_null(default)

@@ -49,9 +49,9 @@ class ReadPoint:
     @classmethod
     def _at(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> ReadPoint:
         """Returns the point for a definition and offsets that the caller has already read."""
-        places = tuple((partition.end, partition.lineage) for partition in offsets)
+        end_positions = tuple((partition.end, partition.lineage) for partition in offsets)
         removed = sum(partition.start for partition in offsets)
-        return cls(row.id, row.name, places, last_emptied(row), removed=removed, redacted_at=last_redacted(row))
+        return cls(row.id, row.name, end_positions, last_emptied(row), removed=removed, redacted_at=last_redacted(row))
 
     @property
     def ends(self) -> dict[int, int]:
@@ -60,11 +60,11 @@ class ReadPoint:
 
     def to_json(self) -> str:
         values = [getattr(self, member.name) for member in fields(self) if member.compare]
-        extra = {"redacted_at": self.redacted_at or 0}
+        extra_fields = {"redacted_at": self.redacted_at or 0}
         if isinstance(self, OverwritePoint) and self.removed is not None:
-            return json.dumps([*values, extra | {"removed": self.removed}])
+            return json.dumps([*values, extra_fields | {"removed": self.removed}])
         if self.redacted_at:
-            return json.dumps([*values, extra])
+            return json.dumps([*values, extra_fields])
         return json.dumps(values)
 
     @classmethod
@@ -74,18 +74,18 @@ class ReadPoint:
             topic_id, name, places, emptied_at, *rest = json.loads(text)
             if not (is_id(topic_id) and isinstance(name, str) and name.isprintable()):
                 raise ValueError("malformed topic ID or name")
-            checked = tuple((check_int(end, "offset"), check_int(lineage, "lineage")) for end, lineage in places)
-            values = topic_id, name, checked, check_int(emptied_at, "emptied_at")
+            end_positions = tuple((check_int(end, "offset"), check_int(lineage, "lineage")) for end, lineage in places)
+            values = topic_id, name, end_positions, check_int(emptied_at, "emptied_at")
             # `rest` may have the `compared` offsets of an OverwritePoint, and then an object with further fields.
             has_extra = bool(rest) and isinstance(rest[-1], dict)
             extra = rest.pop() if has_extra else {"redacted_at": 0}
             redacted_at = check_int(extra.get("redacted_at"), "redacted_at")
             if not rest:
                 return ReadPoint(*values, redacted_at=redacted_at)
-            by_partition = zip(checked, *rest, strict=True)  # requires one offset for each partition
-            compared = tuple(check_int(offset, "offset") for _, offset in by_partition)
+            by_partition = zip(end_positions, *rest, strict=True)  # requires one offset for each partition
+            validated_offsets = tuple(check_int(offset, "offset") for _, offset in by_partition)
             removed = check_int(extra["removed"], "removed") if "removed" in extra else None
-            return OverwritePoint(*values, compared, removed=removed, redacted_at=redacted_at)
+            return OverwritePoint(*values, validated_offsets, removed=removed, redacted_at=redacted_at)
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidArgument(f"invalid read point: {error}; pass the text from to_json unchanged") from error
 

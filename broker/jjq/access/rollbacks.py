@@ -27,10 +27,10 @@ def with_rollback(topic: TopicRow, added: Rollback) -> TopicRow:
     """Adds a period to a topic, and joins it with those that it touches."""
     periods = rollbacks_of(topic)
     while periods and periods[-1].restored_at >= added.backed_up_at:
-        earlier = periods.pop()
-        added = added._replace(backed_up_at=min(earlier.backed_up_at, added.backed_up_at))
-    stored = [list(period) for period in (*periods, added)]
-    return replace(topic, config=topic.config | {ROLLBACKS: stored})
+        earlier_period = periods.pop()
+        added = added._replace(backed_up_at=min(earlier_period.backed_up_at, added.backed_up_at))
+    stored_periods = [list(period) for period in (*periods, added)]
+    return replace(topic, config=topic.config | {ROLLBACKS: stored_periods})
 
 
 def inherit_rollbacks(original: TopicRow, copy: TopicRow) -> TopicRow:
@@ -44,7 +44,7 @@ def loss_at(topic: TopicRow, name: str, time_us: int, failovers: Iterable[Failov
     """Returns the error for a time between a backup and its restore or during a failover, or None for any other."""
     for period in rollbacks_of(topic):
         if period.backed_up_at < time_us < period.restored_at:
-            return _loss(
+            return _data_loss_error(
                 name,
                 f"the state of topic {name!r} at {iso(time_us)} is lost, because a backup from "
                 f"{iso(period.backed_up_at)} was restored at {iso(period.restored_at)}; use a time outside that "
@@ -53,7 +53,7 @@ def loss_at(topic: TopicRow, name: str, time_us: int, failovers: Iterable[Failov
     for failover in failovers:
         if failover.since < time_us < failover.until:
             since = iso(failover.since)
-            return _loss(
+            return _data_loss_error(
                 name,
                 f"the state of topic {name!r} at {iso(time_us)} is unknown, because the database was restored or has "
                 f"failed over, and has no writes from {since} to {iso(failover.until)}. If it lost none, as with "
@@ -64,5 +64,5 @@ def loss_at(topic: TopicRow, name: str, time_us: int, failovers: Iterable[Failov
     return None
 
 
-def _loss(name: str, message: str, **details: Any) -> DataLoss:
+def _data_loss_error(name: str, message: str, **details: Any) -> DataLoss:
     return DataLoss(message, topic=name, partition=0, asked=0, earliest=0, lost=0, **details)

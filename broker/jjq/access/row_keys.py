@@ -51,18 +51,18 @@ def as_row(topic: TopicState, key: Any) -> Mapping[str, Any]:
 
 def from_text(topic: TopicState, text: str) -> Any:
     """Parses a key that a person has entered. One column of bytes, text or times is literal; other keys are JSON."""
-    data = text.encode(errors="surrogateescape")
+    key_bytes = text.encode(errors="surrogateescape")
     if not topic.key or topic.schema is None:
-        return _parse_binary_key(data)
+        return _parse_binary_key(key_bytes)
     is_literal = False
     if len(topic.key) == 1:
         key_type = topic.schema.field(topic.key[0]).type
         if key_type == pa.binary():
-            return _parse_binary_key(data)
+            return _parse_binary_key(key_bytes)
         is_integer = text.lstrip("-").isdecimal()
         is_literal = key_type == pa.string() or (pa.types.is_temporal(key_type) and not is_integer)
     try:
-        key = text if is_literal else decode_json(data, exact=True)
+        key = text if is_literal else decode_json(key_bytes, exact=True)
         return fit_row(dict(as_row(topic, key)), topic.schema)
     except ValueError as error:
         advice = "; give the values as a JSON array" if len(topic.key) > 1 else ""
@@ -71,23 +71,23 @@ def from_text(topic: TopicState, text: str) -> Any:
         ) from error
 
 
-def _parse_binary_key(data: bytes) -> bytes:
+def _parse_binary_key(key_bytes: bytes) -> bytes:
     """Returns the entered bytes, but decodes the base64 JSON in which jjq prints a key that is not UTF-8."""
     with contextlib.suppress(ValueError):
-        if data.startswith(b"{"):
-            decoded = decode_base64(decode_json(data))
-            is_utf8 = decoded.decode(errors="ignore").encode() == decoded
+        if key_bytes.startswith(b"{"):
+            decoded_key = decode_base64(decode_json(key_bytes))
+            is_utf8 = decoded_key.decode(errors="ignore").encode() == decoded_key
             if not is_utf8:
-                return decoded
-    return data
+                return decoded_key
+    return key_bytes
 
 
 def _is_struct_key(topic: TopicState, row: Mapping[str, Any]) -> bool:
     """Whether a mapping is the value of the only key column, rather than a row that has this column."""
     assert topic.key
     assert topic.schema is not None
-    name, *others = topic.key
-    if others or not pa.types.is_struct(topic.schema.field(name).type):
+    name, *other_names = topic.key
+    if other_names or not pa.types.is_struct(topic.schema.field(name).type):
         return False
     return name.lower() not in (str(column).lower() for column in row)
 
@@ -107,17 +107,17 @@ def record_keys(topic: TopicState, keys: Iterable[Any]) -> list[bytes]:
         encoded = (key_format.key.of_row(row) for row, _size in map(key_format.check, rows))
         return list(dict.fromkeys(encoded))
 
-    found: list[bytes] = topic.retry_schema(encode)
-    return found
+    encoded_keys: list[bytes] = topic.retry_schema(encode)
+    return encoded_keys
 
 
 def distinct_keys(topic: TopicState, keys: Any) -> pa.Array:
     """`record_keys` as an array, for any argument of `get_many`. Keys of exactly the right types are encoded in bulk."""
     columns = _exact_columns(topic, keys)
     if columns is not None:
-        encoded = encode_columns(topic, columns)
-        if not encoded.null_count:
-            return encoded.unique()
+        encoded_keys = encode_columns(topic, columns)
+        if not encoded_keys.null_count:
+            return encoded_keys.unique()
     return binaries(record_keys(topic, listed(topic, keys, "get")))
 
 

@@ -76,9 +76,9 @@ class Stage(metaclass=_BackendDispatch):
         self._check_intact()
         if self._finished:
             raise InvalidArgument("the stage is finished; create a new stage")
-        given = {"keys": keys, "headers": headers, "timestamps": timestamps}
-        extra = {name: column for name, column in given.items() if column is not None}
-        for name, column in extra.items():
+        optional_columns = {"keys": keys, "headers": headers, "timestamps": timestamps}
+        system_columns = {name: column for name, column in optional_columns.items() if column is not None}
+        for name, column in system_columns.items():
             if not isinstance(column, (pa.Array, pa.ChunkedArray)):
                 raise InvalidArgument(
                     f"{name} must be a pyarrow array, not {type(column).__name__}; convert it with pa.array"
@@ -95,7 +95,7 @@ class Stage(metaclass=_BackendDispatch):
         table = to_table(data, schema)
         while True:
             try:
-                self._write(topic_id, table, partition, default, key, extra, merge)
+                self._write(topic_id, table, partition, default, key, system_columns, merge)
                 return
             except TopicDeleted as error:
                 if self._broken or error.outcome is not None:
@@ -118,9 +118,9 @@ class Stage(metaclass=_BackendDispatch):
     def finish(self) -> list[StagedFile]:
         """Makes the files durable and returns them, in write order within each partition."""
         self._check_intact()
-        staged = self._finish()
+        staged_files = self._finish()
         self._finished = True
-        return staged
+        return staged_files
 
     def abandon(self) -> None:
         """Removes the files that no commit has taken."""

@@ -11,7 +11,7 @@ from jjq.errors import TopicDeleted
 from jjq.format.requests import Append
 
 
-def _resume(
+def _append_to_successor(
     topic: TopicState, log: TopicLog, requests: Sequence[tuple[int, Append]], partition_count: int, error: TopicDeleted
 ) -> None:
     """Appends the unwritten requests to the topic's successor, which has the same schemas.
@@ -20,12 +20,12 @@ def _resume(
     """
     if error.outcome is not None or not topic._switch(log):
         raise error
-    unwritten = [(partition, request) for partition, request in requests if request.offset < 0]
-    for _, request in unwritten:
+    unwritten_requests = [(partition, request) for partition, request in requests if request.offset < 0]
+    for _, request in unwritten_requests:
         request.error = None
-    if len(unwritten) < len(requests):
+    if len(unwritten_requests) < len(requests):
         partition_count = 0  # part of the push is written, so it must not be routed again for new partitions
-    append_all(topic, cast(TopicLog, topic._source), unwritten, partition_count)
+    append_all(topic, cast(TopicLog, topic._source), unwritten_requests, partition_count)
 
 
 def append_all(topic: TopicState, log: TopicLog, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
@@ -33,7 +33,7 @@ def append_all(topic: TopicState, log: TopicLog, requests: Sequence[tuple[int, A
     try:
         log.append_all(requests, partition_count)
     except TopicDeleted as error:
-        _resume(topic, log, requests, partition_count, error)
+        _append_to_successor(topic, log, requests, partition_count, error)
 
 
 def append(topic: TopicState, log: TopicLog, partition: int, request: Append) -> None:
@@ -41,4 +41,4 @@ def append(topic: TopicState, log: TopicLog, partition: int, request: Append) ->
     try:
         log.append(partition, request)
     except TopicDeleted as error:
-        _resume(topic, log, [(partition, request)], request.partition_count, error)
+        _append_to_successor(topic, log, [(partition, request)], request.partition_count, error)

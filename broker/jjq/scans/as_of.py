@@ -26,7 +26,7 @@ def ends_as_of(topic: TableSource, time_us: int, *, with_base: bool = False, ski
         if time_us < base.max_ts:
             raise history.before_base(topic, base, base.start)
     if not bases and state.removed_at is not None and time_us < state.removed_at:
-        loss = _removed_since(topic, time_us, state.removed_at)
+        loss = _records_removed_error(topic, time_us, state.removed_at)
         if not skip:
             raise loss
         _log.warning("%s", loss.message)
@@ -38,8 +38,8 @@ def ends_as_of(topic: TableSource, time_us: int, *, with_base: bool = False, ski
     return state.ends
 
 
-def _removed_since(topic: TableSource, time_us: int, removed_at: int) -> DataLoss:
-    first = max(topic.offsets(), key=lambda each: each.start)
+def _records_removed_error(topic: TableSource, time_us: int, removed_at: int) -> DataLoss:
+    most_trimmed = max(topic.offsets(), key=lambda offsets: offsets.start)
     return DataLoss(
         f"topic {topic.name!r} cannot be read as it was at {iso(time_us)}, because its oldest records were removed at "
         f"{iso(removed_at)}",
@@ -49,8 +49,8 @@ def _removed_since(topic: TableSource, time_us: int, removed_at: int) -> DataLos
             spark="use a later time, or set the option failOnDataLoss to false to get only the rows that remain",
         ),
         topic=topic.name,
-        partition=first.partition,
+        partition=most_trimmed.partition,
         asked=0,
-        earliest=first.start,
-        lost=first.start,
+        earliest=most_trimmed.start,
+        lost=most_trimmed.start,
     )

@@ -43,18 +43,18 @@ def spans_by_time(
     if not topic.row.swap.backdated:
         return {}
     log = LogAccess(topic, skip)
-    after_end = {partition: (max(span), limits.get(partition, MAX_INT)) for partition, span in ranges.items()}
-    added = _older_rows(log, end, after_end)
-    widened = dict(ranges)
-    for partition, spans in added.items():
-        first, _ = ranges[partition]
-        widened[partition] = (first, end_of(spans))
-    removed = _older_rows(log, start, widened)
-    chosen = {}
-    for partition in added.keys() | removed.keys():
-        spans = _joined([ranges[partition], *added.get(partition, ())])
-        chosen[partition] = _without(spans, removed.get(partition, ()))
-    return chosen
+    later_ranges = {partition: (max(offsets), limits.get(partition, MAX_INT)) for partition, offsets in ranges.items()}
+    added_ranges = _find_older_rows(log, end, later_ranges)
+    widened_ranges = dict(ranges)
+    for partition, offset_ranges in added_ranges.items():
+        start_offset, _ = ranges[partition]
+        widened_ranges[partition] = (start_offset, end_of(offset_ranges))
+    removed_ranges = _find_older_rows(log, start, widened_ranges)
+    ranges_to_read = {}
+    for partition in added_ranges.keys() | removed_ranges.keys():
+        offset_ranges = _join_ranges([ranges[partition], *added_ranges.get(partition, ())])
+        ranges_to_read[partition] = _subtract_ranges(offset_ranges, removed_ranges.get(partition, ()))
+    return ranges_to_read
 
 
 def spans_before(topic: TableSource, time_us: int, limits: Mapping[int, int]) -> dict[int, list[Span]]:
@@ -65,8 +65,8 @@ def spans_before(topic: TableSource, time_us: int, limits: Mapping[int, int]) ->
     ranges = {
         partition: (offsets[partition].start, min(end_offsets[partition], limit)) for partition, limit in limits.items()
     }
-    plain_spans = {partition: _joined([span]) for partition, span in ranges.items()}
-    return plain_spans | spans_by_time(topic, "earliest", time, ranges, limits, skip=True)
+    plain_ranges = {partition: _join_ranges([offsets]) for partition, offsets in ranges.items()}
+    return plain_ranges | spans_by_time(topic, "earliest", time, ranges, limits, skip=True)
 
 
 def end_of(spans: Sequence[Span]) -> int:
@@ -76,27 +76,27 @@ def end_of(spans: Sequence[Span]) -> int:
 def plan_spans(log: LogAccess, wanted: Mapping[int, Sequence[Span]]) -> dict[int, list[Slice]]:
     """Plans the ordered spans of all partitions together."""
     ranges = []
-    for partition, spans in wanted.items():
-        first = min((start for start, _ in spans), default=0)
-        last = end_of(spans)
-        ranges.append((TablePart(partition, first, last, None, ()), first, last))
+    for partition, offset_ranges in wanted.items():
+        start_offset = min((start for start, _ in offset_ranges), default=0)
+        end_offset = end_of(offset_ranges)
+        ranges.append((TablePart(partition, start_offset, end_offset, None, ()), start_offset, end_offset))
     logs = log.slices(ranges) if ranges else []
     return {partition: intersect(slices, wanted[partition]) for partition, slices in zip(wanted, logs, strict=True)}
 
 
 def times_of(topic: TableSource, position: Any) -> dict[int, int]:
     """Returns a position's times in microseconds, for the partitions in which it is a time."""
-    parsed = parse_for(position, topic.partitions, now=topic._log.now_us())
-    return {partition: at.us for partition, at in parsed.items() if isinstance(at, At)}
+    positions = parse_for(position, topic.partitions, now=topic._log.now_us())
+    return {partition: time.us for partition, time in positions.items() if isinstance(time, At)}
 
 
 def count_older_rows(topic: TableSource, position: Any, offsets: Mapping[int, int]) -> int:
     """Counts the backdated rows that are older than a time, but follow the `offsets` to which it was resolved."""
     if not topic.row.swap.backdated:
         return 0
-    following = {partition: (offset, MAX_INT) for partition, offset in offsets.items()}
-    older = _older_rows(LogAccess(topic, skip=True), position, following)
-    return sum(end - start for spans in older.values() for start, end in spans)
+    later_ranges = {partition: (offset, MAX_INT) for partition, offset in offsets.items()}
+    older_ranges = _find_older_rows(LogAccess(topic, skip=True), position, later_ranges)
+    return sum(end - start for spans in older_ranges.values() for start, end in spans)
 
 
 def warn_of_untrimmed(topic: TableSource, before: Any, starts: Mapping[int, int]) -> None:
@@ -111,85 +111,88 @@ def warn_of_untrimmed(topic: TableSource, before: Any, starts: Mapping[int, int]
         )
 
 
-def _older_rows(log: LogAccess, position: Any, searched: Mapping[int, Span]) -> dict[int, list[Span]]:
-    """Finds the backdated rows in the `searched` offsets that are older than a position, where that is a time."""
+def _find_older_rows(log: LogAccess, position: Any, search_ranges: Mapping[int, Span]) -> dict[int, list[Span]]:
+    """Finds the backdated rows in the `search_ranges` offsets that are older than a position, where that is a time."""
     times = times_of(log.topic, position)
     candidates: dict[int, list[Span]] = {}
     for partition, start, end in log.topic.row.swap.backdated:
-        if partition in times and partition in searched:
-            low, high = searched[partition]
-            first = max(start, low)
-            last = min(end, high)
-            if first < last:
-                candidates.setdefault(partition, []).append((first, last))
-    by_time: dict[int, list[Slice]] = {}
+        if partition in times and partition in search_ranges:
+            low, high = search_ranges[partition]
+            overlap_start = max(start, low)
+            overlap_end = min(end, high)
+            if overlap_start < overlap_end:
+                candidates.setdefault(partition, []).append((overlap_start, overlap_end))
+    slices_by_time: dict[int, list[Slice]] = {}
     for partition, slices in plan_spans(log, candidates).items():
-        by_time.setdefault(times[partition], []).extend(slices)
-    found: dict[int, list[Span]] = {}
-    for time_us, slices in by_time.items():
-        found |= _records_before(log, slices, time_us)
-    return {partition: spans for partition, spans in found.items() if spans}
+        slices_by_time.setdefault(times[partition], []).extend(slices)
+    older_ranges: dict[int, list[Span]] = {}
+    for time_us, slices in slices_by_time.items():
+        older_ranges |= _records_before(log, slices, time_us)
+    return {partition: spans for partition, spans in older_ranges.items() if spans}
 
 
 def _records_before(log: LogAccess, slices: Sequence[Slice], time_us: int) -> dict[int, list[Span]]:
     """Finds the records before a time. It reads timestamps only in the batches that have later records too."""
     reader = log.topic.reader
     try:
-        with_earlier = reader.within(slices, -MAX_INT, time_us)
-        mixed = reader.within(with_earlier, time_us, MAX_INT)
+        early_slices = reader.within(slices, -MAX_INT, time_us)
+        mixed_slices = reader.within(early_slices, time_us, MAX_INT)
     except (DamagedSegment, DataLoss):  # the read below reports or skips it
-        with_earlier = list(slices)
-        mixed = with_earlier
+        early_slices = list(slices)
+        mixed_slices = early_slices
     candidates: dict[int, list[Span]] = {}
-    for piece in with_earlier:
-        candidates.setdefault(piece.partition, []).append((piece.start, piece.end))
-    later: dict[int, list[Span]] = {partition: [] for partition in candidates}
-    if mixed:
-        for batch in log.read(mixed, pa.schema([]), ("_partition", "_offset", "_timestamp")):
+    for log_slice in early_slices:
+        candidates.setdefault(log_slice.partition, []).append((log_slice.start, log_slice.end))
+    later_ranges: dict[int, list[Span]] = {partition: [] for partition in candidates}
+    if mixed_slices:
+        for batch in log.read(mixed_slices, pa.schema([]), ("_partition", "_offset", "_timestamp")):
             for partition, rows in partition_runs(batch):
                 is_later = pc.greater_equal(rows["_timestamp"].cast(pa.int64()), time_us)
-                later[partition] += _runs(rows["_offset"].filter(is_later))
-    return {partition: _without(_joined(spans), later[partition]) for partition, spans in candidates.items()}
+                later_ranges[partition] += _consecutive_ranges(rows["_offset"].filter(is_later))
+    return {
+        partition: _subtract_ranges(_join_ranges(spans), later_ranges[partition])
+        for partition, spans in candidates.items()
+    }
 
 
-def _runs(offsets: pa.Array) -> Iterator[Span]:
+def _consecutive_ranges(offsets: pa.Array) -> Iterator[Span]:
     """Yields the runs of consecutive numbers among ascending offsets."""
     if not len(offsets):
         return
-    previous = offsets[:-1]
-    following = offsets[1:]
-    is_gap = pc.greater(pc.subtract(following, previous), 1)
-    firsts = [offsets[0].as_py(), *following.filter(is_gap).to_pylist()]
-    lasts = [*previous.filter(is_gap).to_pylist(), offsets[-1].as_py()]
-    for first, last in zip(firsts, lasts, strict=True):
+    previous_offsets = offsets[:-1]
+    next_offsets = offsets[1:]
+    is_gap = pc.greater(pc.subtract(next_offsets, previous_offsets), 1)
+    first_offsets = [offsets[0].as_py(), *next_offsets.filter(is_gap).to_pylist()]
+    last_offsets = [*previous_offsets.filter(is_gap).to_pylist(), offsets[-1].as_py()]
+    for first, last in zip(first_offsets, last_offsets, strict=True):
         yield first, last + 1
 
 
-def _joined(spans: Iterable[Span]) -> list[Span]:
+def _join_ranges(ranges: Iterable[Span]) -> list[Span]:
     """Drops the empty ones among ordered spans, and joins adjacent ones."""
-    joined: list[Span] = []
-    reached = None
-    for start, end in spans:
+    joined_ranges: list[Span] = []
+    previous_end = None
+    for start, end in ranges:
         if start < end:
-            first = start
-            if start == reached:
-                first, _ = joined.pop()
-            joined.append((first, end))
-            reached = end
-    return joined
+            joined_start = start
+            if start == previous_end:
+                joined_start, _ = joined_ranges.pop()
+            joined_ranges.append((joined_start, end))
+            previous_end = end
+    return joined_ranges
 
 
-def _without(spans: Sequence[Span], holes: Sequence[Span]) -> list[Span]:
-    """Returns the offsets of `spans` that are not in `holes`. Both are ordered."""
-    kept = []
-    pending = list(reversed(holes))
-    for start, end in spans:
-        at = start
-        while pending and at < end:
-            hole_start, hole_end = pending[-1]
-            kept.append((at, min(hole_start, end)))
-            at = max(at, hole_end)
+def _subtract_ranges(ranges: Sequence[Span], holes: Sequence[Span]) -> list[Span]:
+    """Returns the offsets of `ranges` that are not in `holes`. Both are ordered."""
+    remaining_ranges = []
+    pending_holes = list(reversed(holes))
+    for start, end in ranges:
+        offset = start
+        while pending_holes and offset < end:
+            hole_start, hole_end = pending_holes[-1]
+            remaining_ranges.append((offset, min(hole_start, end)))
+            offset = max(offset, hole_end)
             if hole_end <= end:
-                pending.pop()
-        kept.append((at, end))
-    return _joined(kept)
+                pending_holes.pop()
+        remaining_ranges.append((offset, end))
+    return _join_ranges(remaining_ranges)

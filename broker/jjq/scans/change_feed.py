@@ -48,7 +48,7 @@ def feed_schema(user: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
 
 def check_feed(topic: TableSource) -> None:
     """Raises InvalidArgument if the topic's feed cannot be read."""
-    if any(each.name.lower() == CHANGE_TYPE for each in topic.schema or ()):
+    if any(field.name.lower() == CHANGE_TYPE for field in topic.schema or ()):
         raise InvalidArgument(
             f"topic {topic.name!r} has its own column {CHANGE_TYPE}, which a change feed adds; read its records "
             "instead, or replace the topic with one in which that column has another name",
@@ -70,25 +70,25 @@ def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[in
     return past.ends or "earliest"
 
 
-def _with_positions(scan: Scan, log: LogAccess, first: int | None, last: int | None) -> Scan:
+def _resolve_positions(scan: Scan, log: LogAccess, first_version: int | None, last_version: int | None) -> Scan:
     """Converts read points and versions to offsets."""
     topic = scan.topic
-    if (first is not None and scan.start != "earliest") or (last is not None and scan.end != "latest"):
+    if (first_version is not None and scan.start != "earliest") or (last_version is not None and scan.end != "latest"):
         raise InvalidArgument("starting_version replaces start, and ending_version replaces end; remove one of them")
-    check_version_order(first, last)
+    check_version_order(first_version, last_version)
     if isinstance(scan.start, ReadPoint):
         scan = replace(scan, start=point_in_copy(topic.row, scan.start, needs_all_records=False))
     if isinstance(scan.end, ReadPoint):
         scan = replace(scan, end=point_in_copy(topic.row, scan.end, needs_all_records=False))
-    if first is not None:
-        scan = replace(scan, start=starting_offsets(log, first), from_point=True)
+    if first_version is not None:
+        scan = replace(scan, start=starting_offsets(log, first_version), from_point=True)
     elif isinstance(scan.start, ReadPoint):
         start = _offsets_at(topic, scan.start, log)
         if isinstance(start, dict) and not topic.key:
             warn_of_removals(topic, topic.offsets(), start, Seen.at(scan.start))
         scan = replace(scan, start=start, from_point=True)
-    if last is not None:
-        return replace(scan, end=ending_offsets(log, last))
+    if last_version is not None:
+        return replace(scan, end=ending_offsets(log, last_version))
     return replace(scan, end=_offsets_at(topic, scan.end, log.strict())) if isinstance(scan.end, ReadPoint) else scan
 
 
@@ -96,56 +96,56 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
     """Plans a scan that has `changes`, or the versions from `first` to `last` of it, and returns its rows."""
     topic = scan.topic
     log = LogAccess(scan.topic, scan.skip)
-    asked = scan.metadata or ()
+    requested_metadata = scan.metadata or ()
     topic.refresh()
     check_feed(topic)
-    check_commit_columns(topic, asked)
+    check_commit_columns(topic, requested_metadata)
     topic._check_ranges(scan.start, scan.end, scan.partitions)
     is_point = isinstance(scan.end, ReadPoint)
-    scan = _with_positions(scan, log, first, last)
+    scan = _resolve_positions(scan, log, first, last)
     if scan.columns is not None:
         scan = replace(scan, columns=[name for name in scan.columns if name != CHANGE_TYPE])
     if scan.metadata is not None:
-        scan = replace(scan, metadata=[name for name in asked if name not in COMMIT_TYPES])
+        scan = replace(scan, metadata=[name for name in requested_metadata if name not in COMMIT_TYPES])
     schema = feed_schema(*scan.selection())  # reports unknown columns before any planning error
     user_names = {name.lower() for name in topic.select(None).names}
-    commits = {name: pa.field(name, kind) for name, kind in COMMIT_TYPES.items() if name not in user_names}
-    fields = commits | {field.name: field for field in feed_schema(topic.select(None), tuple(METADATA_TYPES))}
+    commit_fields = {name: pa.field(name, kind) for name, kind in COMMIT_TYPES.items() if name not in user_names}
+    fields = commit_fields | {field.name: field for field in feed_schema(topic.select(None), tuple(METADATA_TYPES))}
     predicate = None if scan.where is None else parse_where(scan.where, fields)
-    filtered = [] if predicate is None else [path[0] for path in paths(predicate)]
-    has_commits = not commits.keys().isdisjoint([*asked, *filtered])
+    filter_names = [] if predicate is None else [path[0] for path in paths(predicate)]
+    has_commits = not commit_fields.keys().isdisjoint([*requested_metadata, *filter_names])
     if scan.end == "latest" and (has_commits or first is not None):  # the next read may start at the next version
         current_ends = {bounds.partition: bounds.end for bounds in topic.offsets()}
         scan = replace(scan, end=whole_version_ends(topic, current_ends))
     elif has_commits and last is None:
         scan = with_closed_end(
-            scan, is_point=is_point, shows_versions=COMMIT_VERSION in asked, by_version=first is not None
+            scan, is_point=is_point, shows_versions=COMMIT_VERSION in requested_metadata, by_version=first is not None
         )
     parts = planning.retry_for_new_bases(topic, lambda: planning.plan(replace(scan, where=None), log))
     schema = feed_schema(*scan.selection())
     if predicate is None and not has_commits:
         return pa.RecordBatchReader.from_batches(schema, read_feed(log, parts, *scan.selection(), BATCH_BYTES))
     fields |= {field.name: field for field in schema}  # planning may have found newer columns
-    used = [*schema.names, *filtered]
+    used_names = [*schema.names, *filter_names]
     if has_commits:
-        used.extend(COMMIT_SOURCES)
-    stored = {name: name for name in used if name != CHANGE_TYPE and name not in commits}
+        used_names.extend(COMMIT_SOURCES)
+    stored_names = {name: name for name in used_names if name != CHANGE_TYPE and name not in commit_fields}
     if predicate is not None:
-        parts = [part.only(part.pieces) for part in divide(topic, parts, Filter(predicate, stored), math.inf)]
-    user = pa.schema([fields[name] for name in stored if name not in METADATA_TYPES])
-    metadata = [name for name in stored if name in METADATA_TYPES]
-    rows = read_feed(log, parts, user, metadata, BATCH_BYTES)
+        parts = [part.only(part.pieces) for part in divide(topic, parts, Filter(predicate, stored_names), math.inf)]
+    user_schema = pa.schema([fields[name] for name in stored_names if name not in METADATA_TYPES])
+    metadata = [name for name in stored_names if name in METADATA_TYPES]
+    rows = read_feed(log, parts, user_schema, metadata, BATCH_BYTES)
     if has_commits:
-        spans = {part.rows.partition: (part.first, part.rows.spans[-1][1]) for part in parts if part.rows.spans}
-        rows = map(CommitColumns(log, spans).add_to, rows)
-    leading = [name for name in schema.names if name not in asked]
-    names = list(dict.fromkeys([*leading, *asked]))
+        ranges = {part.rows.partition: (part.first, part.rows.spans[-1][1]) for part in parts if part.rows.spans}
+        rows = map(CommitColumns(log, ranges).add_to, rows)
+    leading_names = [name for name in schema.names if name not in requested_metadata]
+    names = list(dict.fromkeys([*leading_names, *requested_metadata]))
     if predicate:
-        matching = (batch.select(names).filter(predicate.mask(batch)) for batch in rows)
+        output_batches = (batch.select(names).filter(predicate.mask(batch)) for batch in rows)
     else:
-        matching = (batch.select(names) for batch in rows)
+        output_batches = (batch.select(names) for batch in rows)
     schema = pa.schema([fields[name] for name in names])
-    return pa.RecordBatchReader.from_batches(schema, filter(len, matching))
+    return pa.RecordBatchReader.from_batches(schema, filter(len, output_batches))
 
 
 def read_feed(
@@ -155,34 +155,38 @@ def read_feed(
     topic = log.topic
     schema = feed_schema(user, metadata)
     request = TableRead((), user, tuple(metadata) or ("_offset",), log.skip, target_bytes=target_bytes)
-    parts = [each for each in parts if each.rows.spans]
+    parts = [part for part in parts if part.rows.spans]
     if not topic.key:
-        yield from _inserts(read_parts(log, parts, user, request.metadata, target_bytes), schema)
+        yield from _as_inserts(read_parts(log, parts, user, request.metadata, target_bytes), schema)
         return
-    moved = base_ends(topic, parts)
-    bases = []
-    changes = []
+    current_base_ends = base_ends(topic, parts)
+    base_parts = []
+    change_parts = []
     for part in parts:
         rows = part.rows
-        edge = part.base_end or 0
-        last = part.rows.spans[-1][1]
-        if part.first == rows.start and moved.get(rows.partition, math.inf) <= last:
-            edge = moved[rows.partition]  # no other part has rows that the newer base replaces
-            check_base_stays(log, part, edge)
-        if part.first < edge:
-            bases.append(rows._replace(end=edge, spans=((part.first, min(edge, last)),)))
-        if (first := max(edge, part.first)) < last:
-            changes.append(rows._replace(end=last, spans=((first, last),)))
-    if bases and changes:
+        base_end = part.base_end or 0
+        end = part.rows.spans[-1][1]
+        if part.first == rows.start and current_base_ends.get(rows.partition, math.inf) <= end:
+            base_end = current_base_ends[rows.partition]  # no other part has rows that the newer base replaces
+            check_base_stays(log, part, base_end)
+        if part.first < base_end:
+            base_parts.append(rows._replace(end=base_end, spans=((part.first, min(base_end, end)),)))
+        if (start := max(base_end, part.first)) < end:
+            change_parts.append(rows._replace(end=end, spans=((start, end),)))
+    if base_parts and change_parts:
         metadata = tuple(dict.fromkeys((*metadata, "_partition")))
         request = request._replace(metadata=metadata)
-    reads = [_inserts(topic.read_table(request._replace(parts=bases)), feed_schema(user, metadata))] if bases else []
-    if changes:
-        reads.append(topic.read_table(request._replace(parts=changes, metadata=tuple(metadata), changes=True)))
+    reads = (
+        [_as_inserts(topic.read_table(request._replace(parts=base_parts)), feed_schema(user, metadata))]
+        if base_parts
+        else []
+    )
+    if change_parts:
+        reads.append(topic.read_table(request._replace(parts=change_parts, metadata=tuple(metadata), changes=True)))
     yield from (rows.select(schema.names) for rows in in_order_of(parts, reads) if len(rows))
 
 
-def _inserts(batches: Iterable[pa.RecordBatch], schema: pa.Schema) -> Iterator[pa.RecordBatch]:
+def _as_inserts(batches: Iterable[pa.RecordBatch], schema: pa.Schema) -> Iterator[pa.RecordBatch]:
     for rows in batches:
         columns = [pa.repeat(INSERT, len(rows)) if name == CHANGE_TYPE else rows[name] for name in schema.names]
         yield pa.RecordBatch.from_arrays(columns, schema=schema)

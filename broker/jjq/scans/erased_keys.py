@@ -25,12 +25,12 @@ def report_keyless(
     partition = slices[0].partition
     erased_end = topic.row.config.get("redacted", {}).get("keys_end", {}).get(str(partition), 0)
     columns = pa.schema([field for field in topic.select(None) if field.name not in SOURCE.names])
-    skipped = []
+    skipped_offsets = []
     for rows in latest.records_at(offsets, slices, read, columns, ["_offset"]):
-        valid = (rows[name].is_valid() for name in columns.names)
-        filled = rows["_offset"].filter(functools.reduce(pc.or_, valid, pa.repeat(False, len(rows))))
-        if not skip and len(later := filled.filter(pc.greater_equal(filled, erased_end))):
-            latest.report_keyless(topic, partition, later, skip=False)
-        skipped.append(filled)
-    if any(map(len, skipped)):
-        latest.report_keyless(topic, partition, pa.concat_arrays(skipped), skip=True)
+        validity_masks = (rows[name].is_valid() for name in columns.names)
+        filled_offsets = rows["_offset"].filter(functools.reduce(pc.or_, validity_masks, pa.repeat(False, len(rows))))
+        if not skip and len(later_offsets := filled_offsets.filter(pc.greater_equal(filled_offsets, erased_end))):
+            latest.report_keyless(topic, partition, later_offsets, skip=False)
+        skipped_offsets.append(filled_offsets)
+    if any(map(len, skipped_offsets)):
+        latest.report_keyless(topic, partition, pa.concat_arrays(skipped_offsets), skip=True)

@@ -41,11 +41,11 @@ class RemovalWatch:
 
     def check(self, topic: TableSource, offsets: Mapping[int, PartitionOffsets], starts: Mapping[int, int]) -> None:
         """Checks a batch. `starts` lacks the partitions in which it has no records."""
-        seen = self._seen.get(topic.id)
-        reached = {partition: starts.get(partition, bounds.end) for partition, bounds in offsets.items()}
-        if seen is None and all(reached[partition] <= bounds.start for partition, bounds in offsets.items()):
-            reached = {}  # the stream begins at the earliest records
-        self._seen[topic.id] = warn_of_removals(topic, list(offsets.values()), reached, seen)
+        last_read = self._seen.get(topic.id)
+        read_ends = {partition: starts.get(partition, bounds.end) for partition, bounds in offsets.items()}
+        if last_read is None and all(read_ends[partition] <= bounds.start for partition, bounds in offsets.items()):
+            read_ends = {}  # the stream begins at the earliest records
+        self._seen[topic.id] = warn_of_removals(topic, list(offsets.values()), read_ends, last_read)
 
 
 def warn_of_removals(
@@ -57,16 +57,16 @@ def warn_of_removals(
     """
     seen = seen or Seen()
     redacted_at = last_redacted(topic.row)
-    now = Seen(removed=sum(bounds.start for bounds in offsets), redacted_at=redacted_at)
-    has_read = {p: start for p, start in starts.items() if start > emptied_at(topic.row, p)}
-    if topic.key or not has_read or not topic._log.has_feed_versions():
-        return now
+    this_read = Seen(removed=sum(bounds.start for bounds in offsets), redacted_at=redacted_at)
+    read_ends = {p: start for p, start in starts.items() if start > emptied_at(topic.row, p)}
+    if topic.key or not read_ends or not topic._log.has_feed_versions():
+        return this_read
 
     def may_have_read_before(time: int) -> bool:
         if seen.time is not None:
             return seen.time <= time
-        ends = topic.past_state(time).ends
-        return all(start <= ends[partition] for partition, start in has_read.items())
+        end_offsets = topic.past_state(time).ends
+        return all(start <= end_offsets[partition] for partition, start in read_ends.items())
 
     with contextlib.suppress(DamagedSegment):  # the read reports any damage within its own range
         if seen.redacted_at is not None:
@@ -80,19 +80,22 @@ def warn_of_removals(
                 topic.name,
                 iso(redacted_at),
             )
-        if seen.removed != now.removed:
-            own = [bounds for bounds in offsets if bounds.partition in has_read]
-            _warn_of_trim(topic, own, seen, may_have_read_before)
-    return now
+        if seen.removed != this_read.removed:
+            read_partitions = [bounds for bounds in offsets if bounds.partition in read_ends]
+            _warn_of_trim(topic, read_partitions, seen, may_have_read_before)
+    return this_read
 
 
 def _warn_of_trim(
-    topic: TableSource, offsets: Sequence[PartitionOffsets], seen: Seen, may_have_read_before: Callable[[int], bool]
+    topic: TableSource,
+    offsets: Sequence[PartitionOffsets],
+    last_read: Seen,
+    may_have_read_before: Callable[[int], bool],
 ) -> None:
     is_trimmed = any(bounds.start > emptied_at(topic.row, bounds.partition) for bounds in offsets)
     if not is_trimmed or has_bases(topic.row.config):
         return
-    if seen.removed is None:
+    if last_read.removed is None:
         removed_at = topic.past_state(topic._source.now_us()).removed_at
         if not removed_at or not may_have_read_before(removed_at):
             return

@@ -21,7 +21,9 @@ from jjq.scans.source import TableSource
 from jjq.start import At, Edge, parse_for
 
 _log = logging.getLogger("jjq.topic")
-_EVERY_CHANGE = "to get every change since an earlier run, start at a jjq.ReadPoint, or use a Spark stream's checkpoint"
+_EVERY_CHANGE_ADVICE = (
+    "to get every change since an earlier run, start at a jjq.ReadPoint, or use a Spark stream's checkpoint"
+)
 
 
 def emptied_at(row: TopicRow, partition: int) -> int:
@@ -37,7 +39,7 @@ def first_starts(row: TopicRow) -> Sequence[int]:
 
 def numbered_from(row: TopicRow) -> Sequence[int]:
     """The first offsets of a topic that replaced all rows of a marked one. Any other topic gives none."""
-    return found.starts if (found := row.swap.continuation) and not found.first_removed else ()
+    return continuation.starts if (continuation := row.swap.continuation) and not continuation.first_removed else ()
 
 
 def visible_from(row: TopicRow) -> int:
@@ -48,38 +50,41 @@ def visible_from(row: TopicRow) -> int:
 
 def table_starts(offsets: Iterable[PartitionOffsets], snapshots: Iterable[TableSnapshot]) -> dict[int, int]:
     """The first offset of each partition's table, which is below that of its log if it has a base."""
-    bases = {each.partition: each.start for each in snapshots if each.is_base}
-    return {each.partition: bases.get(each.partition, each.start) for each in offsets}
+    base_starts = {snapshot.partition: snapshot.start for snapshot in snapshots if snapshot.is_base}
+    return {bounds.partition: base_starts.get(bounds.partition, bounds.start) for bounds in offsets}
 
 
 def is_earliest(topic: TopicState, start: Any) -> Callable[[int], bool]:
     """Whether `start` asks for all of a partition."""
-    parsed = parse_for(start, topic.partitions)
-    return lambda partition: parsed.get(partition, Edge.EARLIEST) is Edge.EARLIEST
+    positions = parse_for(start, topic.partitions)
+    return lambda partition: positions.get(partition, Edge.EARLIEST) is Edge.EARLIEST
 
 
 def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: Any, end: Any) -> None:
     """Raises DataLoss if a time lies within a base. Fetch the snapshots after resolving the times."""
     _check_copied_base(topic, start, end)
-    if bases := [each for each in snapshots if each.is_base]:
+    if bases := [snapshot for snapshot in snapshots if snapshot.is_base]:
         now = topic._source.now_us()
-        for asked in (parse_for(start, topic.partitions, "start", now), parse_for(end, topic.partitions, "end", now)):
+        for positions in (
+            parse_for(start, topic.partitions, "start", now),
+            parse_for(end, topic.partitions, "end", now),
+        ):
             for base in bases:
-                if isinstance(time := asked.get(base.partition), At) and time.us <= base.max_ts:
+                if isinstance(time := positions.get(base.partition), At) and time.us <= base.max_ts:
                     raise before_base(topic, base, base.start)
 
 
 def _check_copied_base(topic: TopicState, start: Any, end: Any) -> None:
     """Raises DataLoss if a time lies within a base that a revert has turned into records."""
-    until = topic.row.swap.base_until
-    if not until:
+    base_until = topic.row.swap.base_until
+    if not base_until:
         return
     now = topic._source.now_us()
     starts = parse_for(start, topic.partitions, "start", now)
     ends = parse_for(end, topic.partitions, "end", now)
-    if any(isinstance(at, At) and at.us <= until for at in (*starts.values(), *ends.values())):
+    if any(isinstance(position, At) and position.us <= base_until for position in (*starts.values(), *ends.values())):
         raise DataLoss(
-            f"the history of topic {topic.name!r} does not reach back that far; use a time after {iso(until)}",
+            f"the history of topic {topic.name!r} does not reach back that far; use a time after {iso(base_until)}",
             topic=topic.name,
             partition=0,
             asked=0,
@@ -134,23 +139,28 @@ def feed_gap(topic: TopicState, event: str, partition: int = 0) -> DataLoss:
 
 
 def warn_of_late_changes(topic: TopicState, reason: str) -> None:
-    _log.warning("topic %r %s, so its feed can miss changes that arrived late; %s", topic.name, reason, _EVERY_CHANGE)
+    _log.warning(
+        "topic %r %s, so its feed can miss changes that arrived late; %s", topic.name, reason, _EVERY_CHANGE_ADVICE
+    )
 
 
 def warn_of_inexact_feed(topic: TopicState, start: Any) -> None:
     """Warns of positions at which consecutive reads of a feed can miss changes."""
     starts = parse_for(start, topic.partitions, "start", topic._source.now_us()).values()
-    replaced = topic.row.swap.last_replaced_at
-    named = topic.row.named_at
-    if replaced and any(isinstance(at, int) and at > 0 for at in starts):
+    replaced_at = topic.row.swap.last_replaced_at
+    named_at = topic.row.named_at
+    if replaced_at and any(isinstance(position, int) and position > 0 for position in starts):
         _log.warning(
             "topic %r was corrected or replaced at %s, so offsets from before then give the wrong changes; %s",
             topic.name,
-            iso(replaced),
-            _EVERY_CHANGE,
+            iso(replaced_at),
+            _EVERY_CHANGE_ADVICE,
         )
     # A deleted topic leaves no lasting trace. A time before a replacement is a loss, which `check_feed_start` reports.
-    if any(isinstance(at, At) and at.us < named and not (replaced and at.us <= replaced) for at in starts):
+    if any(
+        isinstance(position, At) and position.us < named_at and not (replaced_at and position.us <= replaced_at)
+        for position in starts
+    ):
         warn_of_later_name(topic)
 
 
@@ -160,20 +170,20 @@ def warn_of_later_name(topic: TopicState) -> None:
         "the feed lacks the change from its rows to these: discard what was computed, and start at 'earliest'; %s",
         topic.name,
         iso(topic.row.named_at),
-        _EVERY_CHANGE,
+        _EVERY_CHANGE_ADVICE,
     )
 
 
 def warn_of_reused_version(topic: TopicState, number: int) -> None:
     """Warns if a feed's starting version may have been saved from an earlier topic with the same name."""
-    earlier = EarlierUse.load(topic.row.config)
-    if earlier.name == topic.name and 0 < number <= earlier.next_version:
+    earlier_use = EarlierUse.load(topic.row.config)
+    if earlier_use.name == topic.name and 0 < number <= earlier_use.next_version:
         _log.warning(
             "topic %r was created after another with that name, which also had a version %d. If this feed continues "
             "a read of that topic, discard what was computed, and start at 'earliest'; %s",
             topic.name,
             number - 1,
-            _EVERY_CHANGE,
+            _EVERY_CHANGE_ADVICE,
         )
 
 
@@ -182,36 +192,40 @@ def is_first_load(topic: TableSource, since: int | None = None) -> bool:
 
     The table must have had its name at the time `since`.
     """
-    replaced = topic.row.swap.last_replaced_at
-    if not replaced or last_emptied(topic.row) or not topic._log.has_feed_versions():
+    replaced_at = topic.row.swap.last_replaced_at
+    if not replaced_at or last_emptied(topic.row) or not topic._log.has_feed_versions():
         return False
-    own = topic._log.feed_versions(-1, 1).later
-    if not own or not own[0].number or own[0].time < replaced:
+    own_versions = topic._log.feed_versions(-1, 1).later
+    if not own_versions or not own_versions[0].number or own_versions[0].time < replaced_at:
         return False
-    earlier = topic._log.versions(None, own[0].number)
-    if since is not None and any(v.timestamp > since for v in earlier if not v.version or v.operation == "rename"):
+    versions = topic._log.versions(None, own_versions[0].number)
+    if since is not None and any(v.timestamp > since for v in versions if not v.version or v.operation == "rename"):
         return False
-    is_complete = len(earlier) == own[0].number + 1 and all(version.operation != UNKNOWN for version in earlier)
-    return is_complete and not any(end for version in earlier[1:] for end, _ in version.places)
+    is_complete = len(versions) == own_versions[0].number + 1 and all(
+        version.operation != UNKNOWN for version in versions
+    )
+    return is_complete and not any(end for version in versions[1:] for end, _ in version.places)
 
 
 def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) -> None:
     """Raises DataLoss if `start` is a time, and rows were removed after it without delete records."""
     starts = parse_for(start, topic.partitions, "start", topic._source.now_us())
-    since = topic.row.swap.last_replaced_at
+    replaced_at = topic.row.swap.last_replaced_at
     check_rollbacks(topic, starts.values())
-    early = [at.us for at in starts.values() if isinstance(at, At) and at.us <= since]
-    if since and early and not is_first_load(topic, min(early)):
-        raise feed_gap(topic, f"was corrected or replaced at {iso(since)}")
+    early_times = [
+        position.us for position in starts.values() if isinstance(position, At) and position.us <= replaced_at
+    ]
+    if replaced_at and early_times and not is_first_load(topic, min(early_times)):
+        raise feed_gap(topic, f"was corrected or replaced at {iso(replaced_at)}")
     if EMPTIED not in topic.row.config:
         return
     for partition in partitions:
         offset = emptied_at(topic.row, partition)
-        asked = starts.get(partition)
-        if not offset or not isinstance(asked, At):
+        start_position = starts.get(partition)
+        if not offset or not isinstance(start_position, At):
             continue
         time = topic.row.config[EMPTIED]["at"]
-        if asked.us < time:
+        if start_position.us < time:
             raise DataLoss(
                 f"topic {topic.name!r} was emptied at {iso(time)}, and its change feed lacks the removed rows; start "
                 "at a later time, or at 'earliest'",
@@ -235,26 +249,29 @@ def check_history(
     That is so if it starts at the earliest record, or at a time that `resolve_start` maps to that record's offset. After
     `Topic.empty`, the table starts anew. `topic` must have been refreshed.
     """
-    resolved = functools.cache(resolve_start)
+    start_offsets = functools.cache(resolve_start)
     now = topic._source.now_us()
     starts = parse_for(start, topic.partitions, "start", now)
     ends = parse_for(end, topic.partitions, "end", now)
-    emptied = topic.row.config.get(EMPTIED) or {
+    emptying = topic.row.config.get(EMPTIED) or {
         "at": _original_emptied_at(topic.row),
         "offsets": first_starts(topic.row),
     }
-    for each in offsets:
-        asked = starts.get(each.partition, Edge.EARLIEST)
-        if not each.start or not (
-            asked is Edge.EARLIEST or (isinstance(asked, At) and resolved()[each.partition] <= each.start)
+    for bounds in offsets:
+        start_position = starts.get(bounds.partition, Edge.EARLIEST)
+        if not bounds.start or not (
+            start_position is Edge.EARLIEST
+            or (isinstance(start_position, At) and start_offsets()[bounds.partition] <= bounds.start)
         ):
             continue
-        first = dict(enumerate(emptied["offsets"])).get(each.partition, 0)
-        last = ends.get(each.partition)
-        if (isinstance(last, At) and last.us < emptied["at"]) or (isinstance(last, int) and last < first):
-            first = 0
-        if first < each.start and last != 0:
-            raise missing_keys(topic, each.partition, first, each.start)
+        table_start = dict(enumerate(emptying["offsets"])).get(bounds.partition, 0)
+        end_position = ends.get(bounds.partition)
+        if (isinstance(end_position, At) and end_position.us < emptying["at"]) or (
+            isinstance(end_position, int) and end_position < table_start
+        ):
+            table_start = 0
+        if table_start < bounds.start and end_position != 0:
+            raise missing_keys(topic, bounds.partition, table_start, bounds.start)
 
 
 def _original_emptied_at(row: TopicRow) -> int:

@@ -35,7 +35,7 @@ Changes = tuple[pa.Array, ...]  # keys, offsets and, with `sequence_by`, that co
 
 HELD_BYTES = 30 << 20  # of distinct keys and their offsets; removing duplicates takes about five times as much
 _MIN_PENDING_BYTES = 32 << 20  # keys and offsets are collected up to this size before duplicates are removed
-_GROWTH = 4  # or up to this multiple of the distinct ones, which bounds the repeated work
+_GROWTH_FACTOR = 4  # or up to this multiple of the distinct ones, which bounds the repeated work
 _TOGETHER_BYTES = 4 << 20  # the most that is fetched at once for several partitions
 _NO_COLUMNS = pa.schema([])
 _log = logging.getLogger("jjq.topic")
@@ -43,8 +43,8 @@ _log = logging.getLogger("jjq.topic")
 
 def table_columns(topic: TopicState, columns: Sequence[str] | None = None) -> pa.Schema:
     """The columns of a latest-by-key read. They include `_deleted`, which is then false, only on request."""
-    chosen = topic.select(columns)
-    return without_deleted(chosen) if topic.key and columns is None else chosen
+    schema = topic.select(columns)
+    return without_deleted(schema) if topic.key and columns is None else schema
 
 
 def end_times(topic: TopicState, end: Any) -> dict[int, int]:
@@ -55,12 +55,12 @@ def end_times(topic: TopicState, end: Any) -> dict[int, int]:
     """
     if topic.config.timestamps != "producer":
         return {}
-    ends = parse_for(end, topic.partitions, "end", topic._source.now_us())
-    return {partition: each.us for partition, each in ends.items() if isinstance(each, At)}
+    end_positions = parse_for(end, topic.partitions, "end", topic._source.now_us())
+    return {partition: position.us for partition, position in end_positions.items() if isinstance(position, At)}
 
 
 def times_of(parts: Iterable[TablePart]) -> dict[int, int]:
-    return {each.partition: each.before for each in parts if each.before is not None}
+    return {part.partition: part.before for part in parts if part.before is not None}
 
 
 def read_before(times: Mapping[int, int], read: Read) -> Read:
@@ -70,19 +70,19 @@ def read_before(times: Mapping[int, int], read: Read) -> Read:
     partitions = pa.array(times.keys(), pa.int32())
     limits = pa.array(times.values(), pa.int64())
 
-    def earlier(slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def read_earlier(slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
         for batch in read(slices, user, tuple(dict.fromkeys((*metadata, "_partition", "_timestamp")))):
-            own = limits.take(pc.index_in(batch.column("_partition"), partitions))
-            kept = pc.less(batch.column("_timestamp").cast(pa.int64()), own).fill_null(True)
-            if kept.true_count:
-                yield batch.select([*user.names, *metadata]).filter(kept)
+            row_limits = limits.take(pc.index_in(batch.column("_partition"), partitions))
+            is_earlier = pc.less(batch.column("_timestamp").cast(pa.int64()), row_limits).fill_null(True)
+            if is_earlier.true_count:
+                yield batch.select([*user.names, *metadata]).filter(is_earlier)
 
-    return earlier
+    return read_earlier
 
 
 def warn_of_ordinary_marker(topic: TopicState) -> None:
     """Warns if a topic looks like a copy of a keyed one but has no key, so that its deletes are returned as rows."""
-    if not topic.key and any(each.name == DELETED and each.type == pa.bool_() for each in topic.schema or ()):
+    if not topic.key and any(field.name == DELETED and field.type == pa.bool_() for field in topic.schema or ()):
         _log.warning(
             "topic %r has no declared key, so %s is an ordinary column and the result includes rows in which it is "
             "true; filter them out, or copy the records in time order to a topic with a declared key, but %s",
@@ -98,35 +98,35 @@ def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> N
     `slices` has the planned range of every partition. Of two such partitions, at least one is not where the key hashes
     to, so only those keys are searched for.
     """
-    if topic.key or len({each.partition for each in slices}) < 2:
+    if topic.key or len({log_slice.partition for log_slice in slices}) < 2:
         return
 
     def distinct_keys() -> Iterator[tuple[int, pa.Array]]:
-        for own, read_own in by_partition(slices, read, _NO_COLUMNS, ("_key",)):
-            changes = changes_in(topic, own, read_own, [])
+        for partition_slices, read_partition in by_partition(slices, read, _NO_COLUMNS, ("_key",)):
+            changes = changes_in(topic, partition_slices, read_partition, [])
             while len(keys := winners(changes, HELD_BYTES)[0]):
-                yield own[0].partition, keys
+                yield partition_slices[0].partition, keys
 
-    strays = []
-    origins = []
+    key_chunks = []
+    partition_chunks = []
     for partition, keys in distinct_keys():
-        strays.append(keys.filter(pc.not_equal(partition_of_each(keys, topic.partitions, 0), partition)))
-        origins.append(pa.repeat(partition, len(strays[-1])))
-    if not any(map(len, strays)):
+        key_chunks.append(keys.filter(pc.not_equal(partition_of_each(keys, topic.partitions, 0), partition)))
+        partition_chunks.append(pa.repeat(partition, len(key_chunks[-1])))
+    if not any(map(len, key_chunks)):
         return
-    wanted = pa.concat_arrays(strays)
-    origin = pa.concat_arrays(origins)
+    stray_keys = pa.concat_arrays(key_chunks)
+    stray_partitions = pa.concat_arrays(partition_chunks)
     for partition, keys in distinct_keys():
-        twice = pc.and_(pc.is_in(wanted, keys), pc.not_equal(origin, partition))
-        if (i := pc.index(twice, True).as_py()) >= 0:
-            found = sorted([origin[i].as_py(), partition])
+        is_duplicate = pc.and_(pc.is_in(stray_keys, keys), pc.not_equal(stray_partitions, partition))
+        if (i := pc.index(is_duplicate, True).as_py()) >= 0:
+            partitions = sorted([stray_partitions[i].as_py(), partition])
             raise KeyMoved(
-                f"topic {topic.name!r} has the key {short_repr(wanted[i].as_py())} in partitions {found[0]} and "
-                f"{found[1]}, so its latest record is uncertain. Partitions were added, or writers chose them; read a "
+                f"topic {topic.name!r} has the key {short_repr(stray_keys[i].as_py())} in partitions {partitions[0]} and "
+                f"{partitions[1]}, so its latest record is uncertain. Partitions were added, or writers chose them; read a "
                 "range from before that, or copy the records in time order to a topic with a declared key, "
                 f"but {COPY_LOSES}",
                 topic=topic.name,
-                partitions=found,
+                partitions=partitions,
             )
 
 
@@ -152,48 +152,51 @@ def by_partition(
 ) -> Iterator[tuple[list[Slice], Read]]:
     """Yields each partition's slices, with a `Read` for them that offers `columns`, `metadata` and `_offset`."""
     groups: list[list[list[Slice]]] = []
-    room = 0
-    for _, found in itertools.groupby(slices, lambda each: each.partition):
-        own = list(found)
-        size = sum(each.bytes for each in own)
-        if not groups or size > room:
+    free_bytes = 0
+    for _, slice_run in itertools.groupby(slices, lambda log_slice: log_slice.partition):
+        partition_slices = list(slice_run)
+        size = sum(log_slice.bytes for log_slice in partition_slices)
+        if not groups or size > free_bytes:
             groups.append([])
-            room = _TOGETHER_BYTES
-        groups[-1].append(own)
-        room -= size
+            free_bytes = _TOGETHER_BYTES
+        groups[-1].append(partition_slices)
+        free_bytes -= size
     metadata = tuple(dict.fromkeys((*metadata, "_partition", "_offset")))
     for group in groups:
         if len(group) == 1:
             yield group[0], read
             continue
-        held: dict[int, list[pa.RecordBatch]] = {}
-        for batch in read([each for own in group for each in own], columns, metadata):
+        buffered_batches: dict[int, list[pa.RecordBatch]] = {}
+        for batch in read([log_slice for member in group for log_slice in member], columns, metadata):
             for partition, rows in partition_runs(batch):
-                held.setdefault(partition, []).append(rows)
-        for own in group:
-            yield own, functools.partial(_read_held, held.get(own[0].partition, []))
+                buffered_batches.setdefault(partition, []).append(rows)
+        for partition_slices in group:
+            yield (
+                partition_slices,
+                functools.partial(_read_buffered, buffered_batches.get(partition_slices[0].partition, [])),
+            )
 
 
 def partition_runs(batch: pa.RecordBatch) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Splits a batch in which each partition's rows are adjacent."""
-    at = 0
+    start_row = 0
     for run in batch.column("_partition").value_counts().to_pylist():  # in order of first appearance
-        yield run["values"], batch.slice(at, run["counts"])
-        at += run["counts"]
+        yield run["values"], batch.slice(start_row, run["counts"])
+        start_row += run["counts"]
 
 
-def _read_held(
+def _read_buffered(
     batches: Sequence[pa.RecordBatch], slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """A `Read` of one partition's batches in memory."""
     for batch in batches:
         numbers = numbers_of(batch.column("_offset"))
-        chosen = batch.select([*user.names, *metadata])
-        for each in slices:
-            first = bisect.bisect_left(numbers, each.start)
-            last = bisect.bisect_left(numbers, each.end)
-            if first < last:
-                yield chosen.slice(first, last - first)
+        projected_batch = batch.select([*user.names, *metadata])
+        for log_slice in slices:
+            start_row = bisect.bisect_left(numbers, log_slice.start)
+            end_row = bisect.bisect_left(numbers, log_slice.end)
+            if start_row < end_row:
+                yield projected_batch.slice(start_row, end_row - start_row)
 
 
 def numbers_of(offsets: pa.Array) -> Sequence[int]:
@@ -245,20 +248,24 @@ def winners(changes: Iterator[Changes], most_bytes: float = math.inf) -> Changes
 
     A result that is larger than `most_bytes` may cover only the first changes. The others remain in the iterator.
     """
-    held: list[Changes] = []
-    room: float = _MIN_PENDING_BYTES
+    pending_changes: list[Changes] = []
+    free_bytes: float = _MIN_PENDING_BYTES
     for batch in changes:
-        held.append(batch)
-        if (room := room - size_of(batch)) <= 0:
-            held = [deduplicated(held)]
-            if (size := size_of(held[0])) > most_bytes:
-                return held[0]
-            room = max(_MIN_PENDING_BYTES, min(_GROWTH * size, max(most_bytes - size, 2 * _MIN_PENDING_BYTES)))
-    return deduplicated(held) if held else (pa.nulls(0, pa.large_binary()), pa.nulls(0, pa.int64()))
+        pending_changes.append(batch)
+        if (free_bytes := free_bytes - size_of(batch)) <= 0:
+            pending_changes = [deduplicated(pending_changes)]
+            if (size := size_of(pending_changes[0])) > most_bytes:
+                return pending_changes[0]
+            free_bytes = max(
+                _MIN_PENDING_BYTES, min(_GROWTH_FACTOR * size, max(most_bytes - size, 2 * _MIN_PENDING_BYTES))
+            )
+    return (
+        deduplicated(pending_changes) if pending_changes else (pa.nulls(0, pa.large_binary()), pa.nulls(0, pa.int64()))
+    )
 
 
-def deduplicated(held: Sequence[Changes]) -> Changes:
-    columns = [pa.concat_arrays(each) for each in zip(*held, strict=True)]
+def deduplicated(changes: Sequence[Changes]) -> Changes:
+    columns = [pa.concat_arrays(chunks) for chunks in zip(*changes, strict=True)]
     keys, _, *sequence = columns
     slots = None
     if pa.types.is_integer(keys.type):
@@ -269,10 +276,10 @@ def deduplicated(held: Sequence[Changes]) -> Changes:
         slots = keys.dictionary_encode().indices
     if sequence:
         order = pc.array_sort_indices(sequence[0])  # stable, so the later record wins a tie
-        last = order.take(pc.last_positions(slots.take(order)))
+        winning_rows = order.take(pc.last_positions(slots.take(order)))
     else:
-        last = pc.last_positions(slots)
-    return tuple(each.take(last) for each in columns)
+        winning_rows = pc.last_positions(slots)
+    return tuple(column.take(winning_rows) for column in columns)
 
 
 def records_at(
@@ -280,12 +287,14 @@ def records_at(
 ) -> Iterator[pa.RecordBatch]:
     """The records of the slices that are at the sorted `offsets`. `metadata` must have `_offset`."""
     numbers = numbers_of(offsets)
-    spans = ((each, *_between(numbers, each.start, each.end)) for each in slices)
-    if wanted := [each.part(numbers[first], numbers[last - 1] + 1) for each, first, last in spans if first < last]:
-        yield from rows_at(offsets, read(wanted, user, metadata))
+    index_ranges = ((log_slice, *_index_range(numbers, log_slice.start, log_slice.end)) for log_slice in slices)
+    if needed_slices := [
+        log_slice.part(numbers[first], numbers[last - 1] + 1) for log_slice, first, last in index_ranges if first < last
+    ]:
+        yield from rows_at(offsets, read(needed_slices, user, metadata))
 
 
-def _between(numbers: Sequence[int], start: int, end: int) -> tuple[int, int]:
+def _index_range(numbers: Sequence[int], start: int, end: int) -> tuple[int, int]:
     return bisect.bisect_left(numbers, start), bisect.bisect_left(numbers, end)
 
 
@@ -293,24 +302,26 @@ def rows_at(offsets: pa.Array, batches: Iterable[pa.RecordBatch]) -> Iterator[pa
     """The rows that are at the sorted `offsets`, from batches in offset order."""
     numbers = numbers_of(offsets)
     for batch in batches:
-        own = batch.column("_offset")
-        start = own[0].as_py()
-        end = own[-1].as_py() + 1
-        first, last = _between(numbers, start, end)
-        if last - first == end - start == len(own):
+        batch_offsets = batch.column("_offset")
+        start = batch_offsets[0].as_py()
+        end = batch_offsets[-1].as_py() + 1
+        start_index, end_index = _index_range(numbers, start, end)
+        if end_index - start_index == end - start == len(batch_offsets):
             yield batch
-        elif first < last:
-            here = offsets[first:last]
+        elif start_index < end_index:
+            wanted_offsets = offsets[start_index:end_index]
             yield (
-                batch.take(pc.subtract(here, own[0])) if end - start == len(own) else batch.filter(pc.is_in(own, here))
+                batch.take(pc.subtract(wanted_offsets, batch_offsets[0]))
+                if end - start == len(batch_offsets)
+                else batch.filter(pc.is_in(batch_offsets, wanted_offsets))
             )
 
 
 def without_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
     """`rows` must have the columns of `with_marker`."""
     if topic.key:
-        if (deleted := rows.column(DELETED)).true_count:
-            return rows.filter(pc.invert(deleted))
+        if (is_deleted := rows.column(DELETED)).true_count:
+            return rows.filter(pc.invert(is_deleted))
     elif topic.schema is None and (values := rows.column(RAW.names[0])).null_count:
         return rows.filter(values.is_valid())
     return rows

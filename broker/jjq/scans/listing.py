@@ -15,15 +15,15 @@ _log = logging.getLogger("jjq.topic")
 def list_versions(topic: TableSource, count: int | None, *, record: bool) -> tuple[list[Version], int]:
     """The last versions, and how many of the records that existed before the call are in none of them."""
     count = None if count is None else check_int(count, "limit", 1)
-    topic_id, ends = _current_ends(topic)
-    found = topic._log.versions(count, None if record else ANY_VERSION)
-    if not found:
+    topic_id, end_offsets = _current_ends(topic)
+    versions = topic._log.versions(count, None if record else ANY_VERSION)
+    if not versions:
         _current_ends(topic)  # raises if the table was deleted meanwhile
-    if found and found[0].topic_id == topic_id:
-        recorded = {partition: end for partition, (end, _) in enumerate(found[0].places)}
-        return found, sum(max(0, end - recorded.get(partition, 0)) for partition, end in enumerate(ends))
-    is_replaced_since = found and found[0].timestamp > topic.row.named_at
-    return found, 0 if is_replaced_since else sum(ends)
+    if versions and versions[0].topic_id == topic_id:
+        version_ends = {partition: end for partition, (end, _) in enumerate(versions[0].places)}
+        return versions, sum(max(0, end - version_ends.get(partition, 0)) for partition, end in enumerate(end_offsets))
+    is_replaced_since = versions and versions[0].timestamp > topic.row.named_at
+    return versions, 0 if is_replaced_since else sum(end_offsets)
 
 
 def _current_ends(topic: TableSource) -> tuple[str, list[int]]:
@@ -32,7 +32,7 @@ def _current_ends(topic: TableSource) -> tuple[str, list[int]]:
             topic.refresh()
             offsets = topic.offsets()
         except TopicDeleted:  # the handle of a replaced topic still lists its table
-            topic = topic.pinned(next((last.topic_id for last in topic._log.versions(1, ANY_VERSION)), None))
+            topic = topic.pinned(next((version.topic_id for version in topic._log.versions(1, ANY_VERSION)), None))
             offsets = topic.offsets()
     except DamagedSegment:
         offsets = []

@@ -37,22 +37,24 @@ class SnapshotRows(Protocol):
     ) -> Iterator[pa.RecordBatch]: ...
 
 
-class _Tail:
+class _TailWinners:
     """The winning change of each key in a tail, and which of those lose to the snapshot."""
 
     def __init__(self, topic: TopicState, changes: latest.Changes) -> None:
         self._sequence_by = topic.config.sequence_by
         self._changes = changes
         self._key = "_key" if (column := integer_key(topic)) is None else column.name
-        self._beaten: list[pa.Array] = []
+        self._beaten_offsets: list[pa.Array] = []
 
     def __len__(self) -> int:
         return len(self._changes[0])
 
     @cached_property
-    def _with_erased(self) -> latest.Changes:
-        keys, *others = self._changes
-        return pa.concat_arrays([keys, _digests(keys)]), *(pa.concat_arrays([each, each]) for each in others)
+    def _changes_with_digests(self) -> latest.Changes:
+        keys, *other_columns = self._changes
+        return pa.concat_arrays([keys, _digest_keys(keys)]), *(
+            pa.concat_arrays([column, column]) for column in other_columns
+        )
 
     def unreplaced(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """The snapshot's rows that the tail does not replace."""
@@ -61,20 +63,20 @@ class _Tail:
             return
         for rows in chunks(batches, max(_CHUNK_BYTES, min(_CHUNK_TAILS * self._changes[0].nbytes, _MAX_CHUNK_BYTES))):
             has_deletes = self._sequence_by is not None and pc.any(rows[DELETED]).as_py()
-            keys, offsets, *sequence = self._with_erased if has_deletes else self._changes
-            rivals = pc.index_in(rows[self._key].cast(keys.type), keys)
-            kept = rivals.is_null()
+            keys, offsets, *sequence = self._changes_with_digests if has_deletes else self._changes
+            rival_indexes = pc.index_in(rows[self._key].cast(keys.type), keys)
+            survives = rival_indexes.is_null()
             if sequence:
-                wins = pc.greater(rows[self._sequence_by], sequence[0].take(rivals))
-                self._beaten += offsets.take(rivals.filter(wins)).chunks
-                kept = wins.fill_null(True)
-            yield from rows.filter(kept).to_batches()
+                wins = pc.greater(rows[self._sequence_by], sequence[0].take(rival_indexes))
+                self._beaten_offsets += offsets.take(rival_indexes.filter(wins)).chunks
+                survives = wins.fill_null(True)
+            yield from rows.filter(survives).to_batches()
 
     def winners(self) -> pa.Array:
         """The offsets of the changes that no row given to `unreplaced` has beaten."""
         offsets = self._changes[1].cast(pa.int64())
-        if self._beaten:
-            return offsets.filter(pc.invert(pc.is_in(offsets, pa.concat_arrays(self._beaten))))
+        if self._beaten_offsets:
+            return offsets.filter(pc.invert(pc.is_in(offsets, pa.concat_arrays(self._beaten_offsets))))
         return offsets
 
 
@@ -84,16 +86,16 @@ def integer_key(topic: TopicState) -> pa.Field | None:
 
 
 def chunks(batches: Iterable[pa.RecordBatch], most_bytes: int) -> Iterator[pa.Table]:
-    held = []
-    room = most_bytes
+    pending_batches = []
+    free_bytes = most_bytes
     for batch in batches:
-        held.append(batch)
-        if (room := room - batch.get_total_buffer_size()) <= 0:
-            yield pa.Table.from_batches(held)
-            held = []
-            room = most_bytes
-    if held:
-        yield pa.Table.from_batches(held)
+        pending_batches.append(batch)
+        if (free_bytes := free_bytes - batch.get_total_buffer_size()) <= 0:
+            yield pa.Table.from_batches(pending_batches)
+            pending_batches = []
+            free_bytes = most_bytes
+    if pending_batches:
+        yield pa.Table.from_batches(pending_batches)
 
 
 def merged(
@@ -117,73 +119,79 @@ def merged(
         return
     keyless: list[pa.Array] = []
 
-    def kept_keyless() -> list[pa.Array]:
+    def keyless_to_include() -> list[pa.Array]:
         if keyless and on_keyless is not None:
             on_keyless(pa.concat_arrays(keyless))
             return []
         return keyless
 
-    def from_tail(offsets: pa.Array) -> Iterator[pa.RecordBatch]:
-        rows = latest.records_at(offsets, wanted, read, user, metadata)
-        return (_erase_deletes(topic, each) for each in rows) if for_snapshot else rows
+    def read_from_tail(offsets: pa.Array) -> Iterator[pa.RecordBatch]:
+        rows = latest.records_at(offsets, wanted_slices, read, user, metadata)
+        return (_erase_deletes(topic, batch) for batch in rows) if for_snapshot else rows
 
-    wanted = intersect(tail, spans)
-    rivals = spans
-    column = integer_key(topic)
-    if file is not None and topic.config.sequence_by and wanted:  # a row outside the spans can beat a change inside
+    wanted_slices = intersect(tail, spans)
+    rival_ranges = spans
+    key_field = integer_key(topic)
+    # A row outside the spans can beat a change inside.
+    if file is not None and topic.config.sequence_by and wanted_slices:
         is_covered = spans[0][0] <= file.snapshot.start and file.snapshot.end <= spans[0][1]
-        rivals = spans if is_covered else [(file.snapshot.start, file.snapshot.end)]
-    most_bytes = latest.HELD_BYTES * (1 if column is None else 2)  # Arrow compares integers in less memory
-    unread = latest.changes_in(topic, tail, read, keyless, column)
-    if latest.size_of(held := latest.winners(unread, most_bytes)) > most_bytes and tail:
-        surviving = SortedNumbers(tail[0].start if file is None else file.snapshot.start, tail[-1].end, pa.int64())
-        unread = itertools.chain(iter([held]), unread)
-        del held
+        rival_ranges = spans if is_covered else [(file.snapshot.start, file.snapshot.end)]
+    max_bytes = latest.HELD_BYTES * (1 if key_field is None else 2)  # Arrow compares integers in less memory
+    unread_changes = latest.changes_in(topic, tail, read, keyless, key_field)
+    if latest.size_of(tail_winners := latest.winners(unread_changes, max_bytes)) > max_bytes and tail:
+        survivors = SortedNumbers(tail[0].start if file is None else file.snapshot.start, tail[-1].end, pa.int64())
+        unread_changes = itertools.chain(iter([tail_winners]), unread_changes)
+        del tail_winners
         pa.default_memory_pool().release_unused()  # the allocator keeps the freed hash table, which raises the peak
-        _spill_winners(unread if file is None else _after_snapshot(topic, file, rivals, unread, surviving), surviving)
-        for offsets in kept_keyless():
-            surviving.add(offsets)
-        for offsets in surviving:
+        _spill_winners(
+            unread_changes
+            if file is None
+            else _snapshot_then_tail(topic, file, rival_ranges, unread_changes, survivors),
+            survivors,
+        )
+        for offsets in keyless_to_include():
+            survivors.add(offsets)
+        for offsets in survivors:
             if file is not None:
                 low = offsets[0].as_py()
                 high = offsets[-1].as_py() + 1
-                inside = [(max(start, low), min(end, high)) for start, end in spans if start < high and low < end]
-                yield from latest.rows_at(offsets, file.rows(inside, user, metadata))
-            yield from from_tail(offsets)
+                ranges = [(max(start, low), min(end, high)) for start, end in spans if start < high and low < end]
+                yield from latest.rows_at(offsets, file.rows(ranges, user, metadata))
+            yield from read_from_tail(offsets)
         return
-    changes = _Tail(topic, held)
-    kept = kept_keyless()
+    changes = _TailWinners(topic, tail_winners)
+    keyless_offsets = keyless_to_include()
     if file is not None:
         yield from changes.unreplaced(file.rows(spans, user, metadata))
-        if rivals != spans:
-            for _ in changes.unreplaced(file.rows(rivals, *working_columns(topic, pa.schema([]), ()))):
+        if rival_ranges != spans:
+            for _ in changes.unreplaced(file.rows(rival_ranges, *working_columns(topic, pa.schema([]), ()))):
                 pass
-    if len(offsets := pa.concat_arrays([changes.winners(), *kept])):
-        yield from from_tail(offsets.sort())
+    if len(offsets := pa.concat_arrays([changes.winners(), *keyless_offsets])):
+        yield from read_from_tail(offsets.sort())
 
 
-def _spill_winners(changes: Iterable[latest.Changes], surviving: SortedNumbers) -> None:
-    """Adds the offset of each key's winning change to `surviving`."""
-    by_key = Spill(lambda rows: group_by_hash(rows[0]))
+def _spill_winners(changes: Iterable[latest.Changes], survivors: SortedNumbers) -> None:
+    """Adds the offset of each key's winning change to `survivors`."""
+    spill = Spill(lambda rows: group_by_hash(rows[0]))
     for columns in changes:
-        by_key.add(pa.record_batch(list(columns), ["key", "offset", "sequence"][: len(columns)]))
-    for (batches,) in by_key.parts():
-        surviving.add(latest.winners(tuple(batch.columns) for batch in batches)[1])
+        spill.add(pa.record_batch(list(columns), ["key", "offset", "sequence"][: len(columns)]))
+    for (batches,) in spill.parts():
+        survivors.add(latest.winners(tuple(batch.columns) for batch in batches)[1])
 
 
-def _after_snapshot(
+def _snapshot_then_tail(
     topic: TopicState,
     file: SnapshotRows,
     spans: Sequence[tuple[int, int]],
     tail: Iterator[latest.Changes],
-    surviving: SortedNumbers,
+    survivors: SortedNumbers,
 ) -> Iterator[latest.Changes]:
-    """A snapshot's rows as changes, and then the tail's. Rows without a key are added to `surviving` instead."""
+    """A snapshot's rows as changes, and then the tail's. Rows without a key are added to `survivors` instead."""
     if (sequence_by := topic.config.sequence_by) is None:
         column = integer_key(topic)
         user, metadata = ([], ("_key", "_offset")) if column is None else ([column], ("_offset",))
         for rows in file.rows(spans, pa.schema(user), metadata):
-            surviving.add(rows["_offset"].filter(rows[0].is_null()))
+            survivors.add(rows["_offset"].filter(rows[0].is_null()))
             keys, offsets = rows.drop_null().columns
             if len(keys):
                 yield keys.cast(pa.large_binary() if column is None else pa.int64()), offsets
@@ -193,12 +201,12 @@ def _after_snapshot(
     assert topic.key
     for rows in file.rows(spans, topic.select([topic.key[0], sequence_by]), ("_key", "_offset")):
         keys = rows["_key"].cast(pa.large_binary())
-        yield pc.if_else(rows[topic.key[0]].is_null(), keys, _digests(keys)), rows["_offset"], rows[sequence_by]
-    for keys, *others in tail:
-        yield _digests(keys), *others
+        yield pc.if_else(rows[topic.key[0]].is_null(), keys, _digest_keys(keys)), rows["_offset"], rows[sequence_by]
+    for keys, *other_columns in tail:
+        yield _digest_keys(keys), *other_columns
 
 
-def _digests(keys: pa.Array) -> pa.Array:
+def _digest_keys(keys: pa.Array) -> pa.Array:
     return pa.array(map(erased, keys.to_pylist()), keys.type)
 
 
@@ -214,14 +222,14 @@ def _erase_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
     """Drops deletes or, where a late change must still lose to them, all but their order and a hash of their key."""
     if topic.config.sequence_by is None:
         return latest.without_deletes(topic, rows)
-    if not (deleted := rows.column(DELETED)).true_count:
+    if not (is_deleted := rows.column(DELETED)).true_count:
         return rows
-    live = pc.if_else(deleted, pa.scalar(None, pa.int64()), pc.arange(0, len(rows)))
-    kept = ("_timestamp", "_offset", DELETED, topic.config.sequence_by)
+    live_indexes = pc.if_else(is_deleted, pa.scalar(None, pa.int64()), pc.arange(0, len(rows)))
+    retained_names = ("_timestamp", "_offset", DELETED, topic.config.sequence_by)
     columns = {
-        name: each if name in kept else each.take(live)
-        for name, each in zip(rows.schema.names, rows.columns, strict=True)
+        name: column if name in retained_names else column.take(live_indexes)
+        for name, column in zip(rows.schema.names, rows.columns, strict=True)
     }
-    digests = _digests(rows.column("_key").filter(deleted))
-    columns["_key"] = pc.replace_with_mask(columns["_key"], deleted, digests)
+    digests = _digest_keys(rows.column("_key").filter(is_deleted))
+    columns["_key"] = pc.replace_with_mask(columns["_key"], is_deleted, digests)
     return pa.RecordBatch.from_arrays(list(columns.values()), schema=rows.schema)

@@ -16,12 +16,12 @@ def point_in_copy(copy: TopicRow, point: ReadPoint, *, needs_all_records: bool) 
     if original is None or point.emptied_at != original.emptied_at:
         return point
     removed = point.removed if needs_all_records else None
-    places = original.places_in_copy(point.places, removed)
-    if places is None:
+    end_positions = original.places_in_copy(point.places, removed)
+    if end_positions is None:
         return point
     if removed is not None:
         removed = sum(first_starts(copy))
-    return replace(point, topic_id=copy.id, places=tuple(places), emptied_at=0, removed=removed)
+    return replace(point, topic_id=copy.id, places=tuple(end_positions), emptied_at=0, removed=removed)
 
 
 def version_in_copy(copy: TopicRow, version: Version) -> list[Place] | None:

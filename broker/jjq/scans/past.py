@@ -48,8 +48,8 @@ class Gap(enum.Enum):
 
 
 INCOMPLETE = frozenset(Gap) - {Gap.REPLACED, Gap.NOT_CREATED}
-_OF_TOPIC = frozenset({Gap.NOT_KEPT, Gap.NOT_CREATED})
-_OF_OFFSETS = frozenset({Gap.TRIMMED, Gap.EXPIRED, Gap.LOST})
+_TOPIC_GAPS = frozenset({Gap.NOT_KEPT, Gap.NOT_CREATED})
+_OFFSET_GAPS = frozenset({Gap.TRIMMED, Gap.EXPIRED, Gap.LOST})
 
 
 @dataclass(frozen=True)
@@ -72,11 +72,11 @@ class Past(Generic[Source]):
 
     def start_of(self, start: Any) -> Any:
         """Makes a start such as -10 count back from these ends, rather than from the topic's current ones."""
-        parsed = parse_for(start, self.topic.partitions)
+        positions = parse_for(start, self.topic.partitions)
         offsets = {
-            bounds.partition: max(bounds.start, bounds.end - last.count)
+            bounds.partition: max(bounds.start, bounds.end - position.count)
             for bounds in self.offsets
-            if isinstance(last := parsed.get(bounds.partition), Last)
+            if isinstance(position := positions.get(bounds.partition), Last)
         }
         return {**start, **offsets} if isinstance(start, Mapping) else offsets or start
 
@@ -111,12 +111,12 @@ def locate(
     existed.
     """
     if isinstance(when, At):
-        return _at_time(topic, when.us, gaps)
+        return _locate_time(topic, when.us, gaps)
     if isinstance(when, Mapping):
-        return _at_offsets(topic, when)
+        return _locate_user_offsets(topic, when)
     if isinstance(when, ReadPoint):
-        return _at_point(topic, when, gaps)
-    return _at_version(topic, when)
+        return _locate_point(topic, when, gaps)
+    return _locate_version(topic, when)
 
 
 def version_of(topic: Source, version: object) -> Past[Source]:
@@ -132,7 +132,7 @@ def topic_to_read_at(topic: Source, time_us: int, *, skip: bool = False, may_be_
     """
     if topic.config.timestamps == "producer":
         return topic
-    source = locate(topic, At(time_us), _OF_TOPIC).require(f"read as it was at {iso(time_us)}").topic
+    source = locate(topic, At(time_us), _TOPIC_GAPS).require(f"read as it was at {iso(time_us)}").topic
     loss = rollbacks.loss_at(source.row, topic.name, time_us, source._log.failovers())
     if loss is None and not may_be_newer:
         loss = _loss_before_creation(source, time_us)
@@ -150,8 +150,8 @@ def _loss_before_creation(topic: TableSource, time_us: int) -> DataLoss | None:
     if time_us >= created_at:
         return None
     # Records can be older than their topic, if they were copied or an older release renamed it.
-    ends = topic.resolve(iso(max(time_us + 1, 0)), end=True)
-    if any(ends[bounds.partition] > bounds.start for bounds in topic.offsets()):
+    end_offsets = topic.resolve(iso(max(time_us + 1, 0)), end=True)
+    if any(end_offsets[bounds.partition] > bounds.start for bounds in topic.offsets()):
         return None
     return DataLoss(
         f"topic {topic.name!r} cannot be read as it was at {iso(time_us)}, because it was created at "
@@ -166,10 +166,10 @@ def _loss_before_creation(topic: TableSource, time_us: int) -> DataLoss | None:
 
 def resolve_scan(scan: Scan) -> Scan:
     """Points a scan of an earlier table at the topic that had its rows. The scan's topic must have been refreshed."""
-    return scan if scan.is_resolved else replace(_resolved(scan), is_resolved=True)
+    return scan if scan.is_resolved else replace(_resolve_topic_and_end(scan), is_resolved=True)
 
 
-def _resolved(scan: Scan) -> Scan:
+def _resolve_topic_and_end(scan: Scan) -> Scan:
     topic = scan.topic
     if scan.version is not None:
         if scan.end != "latest" or scan.skip:
@@ -179,17 +179,17 @@ def _resolved(scan: Scan) -> Scan:
     topic._check_ranges(scan.start, scan.end, scan.partitions)
     if scan.end == "latest" or scan.start != "earliest" or not (scan.current or scan.as_of):
         return scan
-    ends = set(parse_for(scan.end, topic.partitions, "end", topic._log.now_us()).values())
-    if len(ends) != 1 or not isinstance(at := ends.pop(), At):
+    end_positions = set(parse_for(scan.end, topic.partitions, "end", topic._log.now_us()).values())
+    if len(end_positions) != 1 or not isinstance(end_time := end_positions.pop(), At):
         return scan
-    topic = topic_to_read_at(topic, at.us - 1, skip=scan.skip)
+    topic = topic_to_read_at(topic, end_time.us - 1, skip=scan.skip)
     if scan.current or not scan.exact:  # the planner checks the history of a read by key
         return replace(scan, topic=topic)
-    starts = [bounds.start for bounds in topic.offsets()]
-    lasts = ends_as_of(topic, at.us - 1, with_base=scan.with_base, skip=scan.skip)
+    start_offsets = [bounds.start for bounds in topic.offsets()]
+    end_offsets = ends_as_of(topic, end_time.us - 1, with_base=scan.with_base, skip=scan.skip)
     if topic.config.timestamps == "producer":
         return replace(scan, topic=topic)
-    return replace(scan, topic=topic, end=dict(enumerate(map(max, starts, lasts))))
+    return replace(scan, topic=topic, end=dict(enumerate(map(max, start_offsets, end_offsets))))
 
 
 def find_gap(
@@ -205,35 +205,41 @@ def find_gap(
     Returns the offsets of that state, and the first gap with its partition.
     """
     offsets = []
-    found = dict[Gap, int]()
+    gap_partitions = dict[Gap, int]()
     # Records that moved to a base are not lost.
-    starts = (history.emptied_at(row, at.partition) if has_bases(row.config) else at.start for at in now)
+    starts = (history.emptied_at(row, bounds.partition) if has_bases(row.config) else bounds.start for bounds in now)
     if removed is not None and removed < sum(starts):
-        found[Gap.TRIMMED] = 0
+        gap_partitions[Gap.TRIMMED] = 0
     for bounds in now:
         end, lineage = places[bounds.partition] if bounds.partition < len(places) else (0, bounds.lineage)
-        first = None if lineage == bounds.lineage or Gap.LOST not in gaps else reused(bounds.partition, end, lineage)
-        intact = min(end, bounds.end) if first is None else first
-        if intact < end or end < bounds.start:
-            found.setdefault(Gap.LOST if intact < end else Gap.EXPIRED, bounds.partition)
-        offsets.append(PartitionOffsets(bounds.partition, bounds.start, intact, bounds.lineage))
+        reused_from = (
+            None if lineage == bounds.lineage or Gap.LOST not in gaps else reused(bounds.partition, end, lineage)
+        )
+        intact_end = min(end, bounds.end) if reused_from is None else reused_from
+        if intact_end < end or end < bounds.start:
+            gap_partitions.setdefault(Gap.LOST if intact_end < end else Gap.EXPIRED, bounds.partition)
+        offsets.append(PartitionOffsets(bounds.partition, bounds.start, intact_end, bounds.lineage))
     if any(end for end, _ in places[len(now) :]):
-        found.setdefault(Gap.LOST, len(now))
-    return next(((offsets, gap, partition) for gap, partition in found.items() if gap in gaps), (offsets, None, 0))
+        gap_partitions.setdefault(Gap.LOST, len(now))
+    return next(
+        ((offsets, gap, partition) for gap, partition in gap_partitions.items() if gap in gaps), (offsets, None, 0)
+    )
 
 
-def _at_places(topic: Source, places: Sequence[Place], removed: int | None, gaps: Collection[Gap]) -> Past[Source]:
-    return Past(topic, *find_gap(topic.row, topic.offsets(), places, removed, topic.reader.check_lineage, gaps))
-
-
-def _at_ends(
-    topic: Source, now: Sequence[PartitionOffsets], ends: Mapping[int, int], gaps: Collection[Gap]
+def _locate_positions(
+    topic: Source, positions: Sequence[Place], removed: int | None, gaps: Collection[Gap]
 ) -> Past[Source]:
-    places = [(min(ends.get(at.partition, 0), at.end), at.lineage) for at in now]
-    return Past(topic, *find_gap(topic.row, now, places, None, topic.reader.check_lineage, gaps))
+    return Past(topic, *find_gap(topic.row, topic.offsets(), positions, removed, topic.reader.check_lineage, gaps))
 
 
-def _at_point(topic: Source, point: ReadPoint, gaps: Collection[Gap]) -> Past[Source]:
+def _locate_end_offsets(
+    topic: Source, offsets: Sequence[PartitionOffsets], end_offsets: Mapping[int, int], gaps: Collection[Gap]
+) -> Past[Source]:
+    positions = [(min(end_offsets.get(bounds.partition, 0), bounds.end), bounds.lineage) for bounds in offsets]
+    return Past(topic, *find_gap(topic.row, offsets, positions, None, topic.reader.check_lineage, gaps))
+
+
+def _locate_point(topic: Source, point: ReadPoint, gaps: Collection[Gap]) -> Past[Source]:
     if Gap.REPLACED not in gaps:
         point = point_in_copy(topic.row, point, needs_all_records=not topic.key)
     if point.topic_id != topic.id:
@@ -246,39 +252,39 @@ def _at_point(topic: Source, point: ReadPoint, gaps: Collection[Gap]) -> Past[So
         topic = topic.pinned(point.topic_id)
     if Gap.EMPTIED in gaps and point.emptied_at != last_emptied(topic.row):
         return Past(topic, gap=Gap.EMPTIED)
-    if _OF_OFFSETS.isdisjoint(gaps):
+    if _OFFSET_GAPS.isdisjoint(gaps):
         return Past(topic)
-    return _at_places(topic, point.places, None if topic.key else point.removed, gaps)
+    return _locate_positions(topic, point.places, None if topic.key else point.removed, gaps)
 
 
-def _at_version(topic: Source, number: int) -> Past[Source]:
-    version = next((found for found in topic._log.versions(1, number) if found.version == number), None)
+def _locate_version(topic: Source, number: int) -> Past[Source]:
+    version = next((candidate for candidate in topic._log.versions(1, number) if candidate.version == number), None)
     if version is None:
-        latest = [found.version for found in topic._log.versions(1, ANY_VERSION)]
-        if latest and number < latest[0]:
+        latest_numbers = [version.version for version in topic._log.versions(1, ANY_VERSION)]
+        if latest_numbers and number < latest_numbers[0]:
             return Past(topic, gap=Gap.FORGOTTEN)
-        known = f"its latest is {latest[0]}" if latest else "listing its versions records the first"
-        raise InvalidArgument(f"topic {topic.name!r} has no version {number}; {known}", topic=topic.name)
+        advice = f"its latest is {latest_numbers[0]}" if latest_numbers else "listing its versions records the first"
+        raise InvalidArgument(f"topic {topic.name!r} has no version {number}; {advice}", topic=topic.name)
     if not version.readable:
         return Past(topic, gap=Gap.UNREADABLE)
-    return _at_readable_version(topic, version)
+    return _locate_readable_version(topic, version)
 
 
-def _at_readable_version(topic: Source, version: Version) -> Past[Source]:
+def _locate_readable_version(topic: Source, version: Version) -> Past[Source]:
     """Finds a version in its own topic, or in a copy that a revert has made. It prefers the current topic."""
     with contextlib.suppress(TopicDeleted):
-        if places := version_in_copy(topic.row, version):
-            return _at_places(topic, places, None, INCOMPLETE)
+        if end_positions := version_in_copy(topic.row, version):
+            return _locate_positions(topic, end_positions, None, INCOMPLETE)
         source = topic if version.topic_id == topic.id else topic.pinned(version.topic_id)
-        return _at_places(source, version.places, None, INCOMPLETE)
+        return _locate_positions(source, version.places, None, INCOMPLETE)
     with contextlib.suppress(TopicDeleted):
         for source in map(topic.pinned, replaced_ids(topic)):
-            if places := version_in_copy(source.row, version):
-                return _at_places(source, places, None, INCOMPLETE)
+            if end_positions := version_in_copy(source.row, version):
+                return _locate_positions(source, end_positions, None, INCOMPLETE)
     return Past(topic, gap=Gap.UNREADABLE)
 
 
-def _at_time(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Source]:
+def _locate_time(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Source]:
     if (source := _topic_at(topic, time_us)) is None:
         return Past(topic, gap=Gap.NOT_KEPT)
     if Gap.NOT_CREATED in gaps and source is not topic:
@@ -286,16 +292,16 @@ def _at_time(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Source]
         if swap.current_during and not swap.was_current(time_us):  # an overwrite from an empty result would erase it
             return Past(topic, gap=Gap.NOT_CREATED)
     if Gap.ROLLED_BACK in gaps:
-        rolled_back = rollbacks.loss_at(source.row, topic.name, time_us, source._log.failovers())
-        if rolled_back is not None:
-            return Past(source, gap=Gap.ROLLED_BACK, loss=rolled_back)
-    if _OF_OFFSETS.isdisjoint(gaps):
+        rollback_loss = rollbacks.loss_at(source.row, topic.name, time_us, source._log.failovers())
+        if rollback_loss is not None:
+            return Past(source, gap=Gap.ROLLED_BACK, loss=rollback_loss)
+    if _OFFSET_GAPS.isdisjoint(gaps):
         return Past(source)
     try:
-        ends = ends_as_of(source, time_us, with_base=True, skip=Gap.TRIMMED not in gaps)
+        end_offsets = ends_as_of(source, time_us, with_base=True, skip=Gap.TRIMMED not in gaps)
     except DataLoss as loss:
         return Past(source, gap=Gap.TRIMMED, loss=loss)
-    return _at_ends(source, source.offsets(), dict(enumerate(ends)), gaps)
+    return _locate_end_offsets(source, source.offsets(), dict(enumerate(end_offsets)), gaps)
 
 
 def _topic_at(topic: Source, time_us: int) -> Source | None:
@@ -308,41 +314,50 @@ def _topic_at(topic: Source, time_us: int) -> Source | None:
             candidates.append(topic.pinned(topic_id))
             if candidates[-1].row.swap.was_current(time_us):
                 return candidates[-1]
-    possible = [candidate for candidate in candidates if candidate.row.swap.may_have_been_current(time_us)]
-    return max(possible, key=lambda candidate: candidate.row.swap.history_from, default=None)
+    possible_topics = [candidate for candidate in candidates if candidate.row.swap.may_have_been_current(time_us)]
+    return max(possible_topics, key=lambda candidate: candidate.row.swap.history_from, default=None)
 
 
 def replaced_ids(topic: TableSource) -> list[str]:
-    described = topic._log.describe(topic)
-    return [kept["id"] for kept in (described.get("replaced"), *described.get("replaced_earlier", ())) if kept]
+    description = topic._log.describe(topic)
+    return [
+        predecessor["id"]
+        for predecessor in (description.get("replaced"), *description.get("replaced_earlier", ()))
+        if predecessor
+    ]
 
 
-def _at_offsets(topic: Source, given: Mapping[Any, int]) -> Past[Source]:
+def _locate_user_offsets(topic: Source, position: Mapping[Any, int]) -> Past[Source]:
     """Offsets whose earlier records are all gone count as a gap, since they may predate that removal."""
-    named = {int(partition): offset for partition, offset in given.items() if offset >= 0 and str(partition).isdigit()}
-    if any(named.values()) and topic.row.swap.last_replaced_at:
-        _check_offsets_are_own(topic, named)
-    ends = topic.resolve(given, end=True)
-    now = topic.offsets()
-    starts = [history.emptied_at(topic.row, at.partition) if has_bases(topic.row.config) else at.start for at in now]
-    if any(named.values()) and all(offset <= starts[partition] for partition, offset in named.items()):
+    explicit_ends = {
+        int(partition): offset for partition, offset in position.items() if offset >= 0 and str(partition).isdigit()
+    }
+    if any(explicit_ends.values()) and topic.row.swap.last_replaced_at:
+        _check_offsets_are_own(topic, explicit_ends)
+    end_offsets = topic.resolve(position, end=True)
+    offsets = topic.offsets()
+    starts = [
+        history.emptied_at(topic.row, bounds.partition) if has_bases(topic.row.config) else bounds.start
+        for bounds in offsets
+    ]
+    if any(explicit_ends.values()) and all(offset <= starts[partition] for partition, offset in explicit_ends.items()):
         return Past(topic, gap=Gap.TRIMMED)
-    return _at_ends(topic, now, ends | named, INCOMPLETE)
+    return _locate_end_offsets(topic, offsets, end_offsets | explicit_ends, INCOMPLETE)
 
 
-def _check_offsets_are_own(topic: TableSource, ends: Mapping[int, int]) -> None:
+def _check_offsets_are_own(topic: TableSource, end_offsets: Mapping[int, int]) -> None:
     """Offsets do not name their topic. Refuses those at which only a replaced one is known to have ended."""
-    matching = [
+    matches = [
         version
         for version in (topic._log.versions(None, ANY_VERSION) if topic._log.has_versions() else ())
-        if ends.items() <= {partition: end for partition, (end, _) in enumerate(version.places)}.items()
+        if end_offsets.items() <= {partition: end for partition, (end, _) in enumerate(version.places)}.items()
     ]
     event = f"topic {topic.name!r} was corrected or replaced at {iso(topic.row.swap.last_replaced_at)}"
-    if matching and all(version.topic_id != topic.id for version in matching):
+    if matches and all(version.topic_id != topic.id for version in matches):
         raise InvalidArgument(
-            f"{event}, and these are the end offsets of its earlier version {matching[0].version}; they now mean other "
+            f"{event}, and these are the end offsets of its earlier version {matches[0].version}; they now mean other "
             "rows, so restore to that version, or to a time or read point",
             topic=topic.name,
-            version=matching[0].version,
+            version=matches[0].version,
         )
     _log.warning("%s, so offsets from before then give other rows; a version or a read point names its topic", event)

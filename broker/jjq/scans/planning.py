@@ -45,25 +45,25 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
     Without `use_caches`, the store merges only a table that may have a base. It reads every part that has `where`.
     """
     topic = scan.topic
-    chosen = range(topic.partitions) if scan.partitions is None else topic.check_partitions(scan.partitions)
+    partitions = range(topic.partitions) if scan.partitions is None else topic.check_partitions(scan.partitions)
     if scan.where is not None and not topic._log.extends_tables():
         raise InvalidArgument(
             "this broker is too old for where; upgrade it, or read without where and filter the result"
         )
-    check_order(scan.start, scan.end, topic.partitions, chosen)
-    ranges, bases = _ranges(scan, log, chosen)
-    by_time = _with_backdated_rows(scan, ranges)
-    ranges |= by_time
+    check_order(scan.start, scan.end, topic.partitions, partitions)
+    ranges, bases = _resolve_ranges(scan, log, partitions)
+    backdated_ranges = _with_backdated_rows(scan, ranges)
+    ranges |= backdated_ranges
     if scan.where is not None and not scan.current:
         return [Part(topic.id, rows, current=False) for rows in ranges.values()]
     if not scan.current:
         included_bases = bases if scan.with_base else None
-        records = _of_records(log, list(ranges.values()), included_bases)
+        record_parts = _plan_record_parts(log, list(ranges.values()), included_bases)
         if scan.changes and topic.key:
-            return [replace(part, changes=True) for part in records]
-        if by_time:
-            return [replace(part, log=intersect(part.log or (), part.rows.spans)) for part in records]
-        return records
+            return [replace(part, changes=True) for part in record_parts]
+        if backdated_ranges:
+            return [replace(part, log=intersect(part.log or (), part.rows.spans)) for part in record_parts]
+        return record_parts
     latest.warn_of_ordinary_marker(topic)
     is_useful = has_bases(topic.row.config) or (use_caches and not scan.deletes)
     in_store = is_useful and topic.uses_snapshots(skip=scan.skip) and (not scan.deletes or topic._log.extends_tables())
@@ -78,67 +78,85 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
             for partition, slices in zip(ranges, logs, strict=True)
         }
     check_keys_stay(log, list(parts.values()))
-    return [parts[partition] for partition in chosen]
+    return [parts[partition] for partition in partitions]
 
 
-def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int, TablePart], dict[int, TableSnapshot]]:
+def _resolve_ranges(
+    scan: Scan, log: LogAccess, partitions: Sequence[int]
+) -> tuple[dict[int, TablePart], dict[int, TableSnapshot]]:
     """Resolves the positions, and checks that the history reaches them. Also returns the bases that the scan includes."""
     topic = scan.topic
-    own = set(chosen)
+    partition_set = set(partitions)
     # An undeclared key may also be in a partition that was not chosen.
-    needed = range(topic.partitions) if scan.current and not topic.key else chosen
+    needed_partitions = range(topic.partitions) if scan.current and not topic.key else partitions
     resolve = functools.partial(resolve_skipping_loss, topic) if scan.skip else topic.resolve
     times = latest.end_times(topic, scan.end) if scan.current else {}
     is_earliest = history.is_earliest(topic, scan.start)
-    asked = parse_for(scan.end, topic.partitions, "end")
-    late = [p for p in needed if not is_earliest(p)]
-    bounded = [p for p in needed if p not in times and asked.get(p, Edge.LATEST) is not Edge.LATEST]
-    start_at = scan.start
-    end_at = scan.end
+    end_positions = parse_for(scan.end, topic.partitions, "end")
+    partitions_with_start = [p for p in needed_partitions if not is_earliest(p)]
+    partitions_with_end = [
+        p for p in needed_partitions if p not in times and end_positions.get(p, Edge.LATEST) is not Edge.LATEST
+    ]
+    scan_start = scan.start
+    scan_end = scan.end
     if scan.changes:
         with contextlib.suppress(*[DamagedSegment] * scan.skip):  # then the timestamps of the intact records decide
-            end_at = feed_commits.resolve_times(topic, end_at, end=True)
-            start_at = feed_commits.resolve_times(topic, start_at, end=False)
-    firsts = resolve(start_at, partitions=late) if late else {}
-    lasts = resolve(end_at, end=True, partitions=bounded) if bounded else {}
+            scan_end = feed_commits.resolve_times(topic, scan_end, end=True)
+            scan_start = feed_commits.resolve_times(topic, scan_start, end=False)
+    resolved_starts = resolve(scan_start, partitions=partitions_with_start) if partitions_with_start else {}
+    resolved_ends = resolve(scan_end, end=True, partitions=partitions_with_end) if partitions_with_end else {}
     try:  # after resolving, so that expiry in between is noticed
         offsets = topic.offsets()
-        lineages = {each.partition: each.lineage for each in offsets}
+        lineages = {bounds.partition: bounds.lineage for bounds in offsets}
     except DamagedSegment:  # without `skip`, resolving raises this again if the partition is needed
-        lows = resolve("earliest", partitions=needed)
-        highs = resolve("latest", end=True, partitions=needed)
-        offsets = [PartitionOffsets(p, lows[p], highs[p], 0) for p in needed]
+        earliest_offsets = resolve("earliest", partitions=needed_partitions)
+        latest_offsets = resolve("latest", end=True, partitions=needed_partitions)
+        offsets = [PartitionOffsets(p, earliest_offsets[p], latest_offsets[p], 0) for p in needed_partitions]
         lineages = {}
     topic.refresh()  # its columns now hold every record before the ends
-    bases = topic._bases() if (scan.current or scan.with_base) and any(each.start for each in offsets) else {}
-    starts = history.table_starts(offsets, bases.values())
-    ends = {each.partition: each.end for each in offsets}
+    bases = topic._bases() if (scan.current or scan.with_base) and any(bounds.start for bounds in offsets) else {}
+    table_starts = history.table_starts(offsets, bases.values())
+    log_ends = {bounds.partition: bounds.end for bounds in offsets}
     if scan.current:
-        history.check_replaced(topic, asked.values())
-        history.check_bases(topic, [each for p, each in bases.items() if p in own], scan.start, scan.end)
+        history.check_replaced(topic, end_positions.values())
+        history.check_bases(topic, [base for p, base in bases.items() if p in partition_set], scan.start, scan.end)
         try:
-            tables = (replace(each, start=starts[each.partition]) for each in offsets if each.partition in own)
-            history.check_history(topic, tables, scan.start, scan.end, lambda: firsts)
+            tables = (
+                replace(bounds, start=table_starts[bounds.partition])
+                for bounds in offsets
+                if bounds.partition in partition_set
+            )
+            history.check_history(topic, tables, scan.start, scan.end, lambda: resolved_starts)
         except DataLoss as error:
             log.lost(error)
     if scan.changes:
         if not scan.from_point:
-            _warn_of_feed_start(scan, offsets, firsts)
+            _warn_of_feed_start(scan, offsets, resolved_starts)
         try:
-            history.check_bases(topic, [each for p, each in bases.items() if p in own], scan.start, scan.end)
+            history.check_bases(topic, [base for p, base in bases.items() if p in partition_set], scan.start, scan.end)
             _check_feed(
-                scan, [replace(each, start=starts[each.partition]) for each in offsets if each.partition in own]
+                scan,
+                [
+                    replace(bounds, start=table_starts[bounds.partition])
+                    for bounds in offsets
+                    if bounds.partition in partition_set
+                ],
             )
         except DataLoss as error:
             log.lost(error)
     ranges = {}
-    for p in needed:
-        end, lineage = scan.ends.get(p) or (lasts.get(p, ends[p]), lineages.get(p))
-        first = scan.starts.get(p, firsts.get(p, starts[p]))
-        end = min(end, lasts.get(p, end))
+    for partition in needed_partitions:
+        end, lineage = scan.ends.get(partition) or (
+            resolved_ends.get(partition, log_ends[partition]),
+            lineages.get(partition),
+        )
+        read_start = scan.starts.get(partition, resolved_starts.get(partition, table_starts[partition]))
+        end = min(end, resolved_ends.get(partition, end))
         # With `sequence_by`, a record before the start can still beat a later one.
-        start = min(first, starts[p]) if scan.current and topic.config.sequence_by else first
-        ranges[p] = TablePart(p, start, end, lineage, ((first, end),) if first < end else (), times.get(p))
+        start = min(read_start, table_starts[partition]) if scan.current and topic.config.sequence_by else read_start
+        ranges[partition] = TablePart(
+            partition, start, end, lineage, ((read_start, end),) if read_start < end else (), times.get(partition)
+        )
     return ranges, bases
 
 
@@ -149,50 +167,59 @@ def _with_backdated_rows(scan: Scan, ranges: Mapping[int, TablePart]) -> dict[in
     end = "latest" if scan.current else scan.end  # a table at a time has its own rules
     offsets = {partition: (rows.start, rows.end) for partition, rows in ranges.items()}
     limits = {partition: limit for partition, (limit, _) in scan.ends.items()}
-    by_time = backdated.spans_by_time(scan.topic, scan.start, end, offsets, limits, skip=scan.skip)
-    changed = {}
-    for partition, spans in by_time.items():
+    time_ranges = backdated.spans_by_time(scan.topic, scan.start, end, offsets, limits, skip=scan.skip)
+    changed_ranges = {}
+    for partition, spans in time_ranges.items():
         rows = ranges[partition]
-        changed[partition] = rows._replace(end=max(rows.end, backdated.end_of(spans)), spans=tuple(spans))
-    return changed
+        changed_ranges[partition] = rows._replace(end=max(rows.end, backdated.end_of(spans)), spans=tuple(spans))
+    return changed_ranges
 
 
-def _warn_of_feed_start(scan: Scan, offsets: Sequence[PartitionOffsets], firsts: Mapping[int, int]) -> None:
+def _warn_of_feed_start(scan: Scan, offsets: Sequence[PartitionOffsets], start_offsets: Mapping[int, int]) -> None:
     """Warns of the changes that a feed from a time or from offsets lacks."""
     topic = scan.topic
     history.warn_of_inexact_feed(topic, scan.start)
-    asked = parse_for(scan.start, topic.partitions, "start", topic._source.now_us())
-    time = min((at.us for at in asked.values() if isinstance(at, At)), default=None)
-    resumed = {partition: first for partition, first in firsts.items() if isinstance(asked[partition], At | int)}
-    warn_of_removals(topic, offsets, resumed, Seen(time=time))
+    positions = parse_for(scan.start, topic.partitions, "start", topic._source.now_us())
+    time = min((position.us for position in positions.values() if isinstance(position, At)), default=None)
+    resume_offsets = {
+        partition: offset for partition, offset in start_offsets.items() if isinstance(positions[partition], At | int)
+    }
+    warn_of_removals(topic, offsets, resume_offsets, Seen(time=time))
 
 
 def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
     """Raises DataLoss if earlier values have expired, or rows were removed without deletes since a time in the scan."""
-    history.check_feed_start(scan.topic, scan.start, [each.partition for each in tables])
+    history.check_feed_start(scan.topic, scan.start, [bounds.partition for bounds in tables])
     topic = scan.topic
     now = scan.topic._source.now_us()
-    ends = parse_for(scan.end, topic.partitions, "end", now).values()
-    history.check_replaced(topic, ends)
-    history.check_rollbacks(topic, ends)
+    end_positions = parse_for(scan.end, topic.partitions, "end", now).values()
+    history.check_replaced(topic, end_positions)
+    history.check_rollbacks(topic, end_positions)
     if not topic.key:
-        ends_before_emptying = any(isinstance(end, At) and end.us < last_emptied(topic.row) for end in ends)
+        ends_before_emptying = any(isinstance(end, At) and end.us < last_emptied(topic.row) for end in end_positions)
         if ends_before_emptying and topic.config.cleanup_policy == "compact":
             history.check_history(topic, tables, "earliest", scan.end, dict)
         return
     starts = parse_for(scan.start, topic.partitions, "start", now)
     history.check_history(topic, tables, "earliest", scan.end, dict)
-    emptied = {each.partition: at for each in tables if (at := history.emptied_at(topic.row, each.partition))}
+    emptied_offsets = {
+        bounds.partition: offset for bounds in tables if (offset := history.emptied_at(topic.row, bounds.partition))
+    }
     # The caller may have noted these offsets before or after the emptying.
-    if emptied and emptied.items() <= starts.items() and not scan.from_point:
+    if emptied_offsets and emptied_offsets.items() <= starts.items() and not scan.from_point:
         _log.warning("topic %r was emptied where this change feed starts; the removed rows have no deletes", topic.name)
 
 
-def _of_records(log: LogAccess, ranges: Sequence[TablePart], bases: Mapping[int, TableSnapshot] | None) -> list[Part]:
-    ends = [None if bases is None else _base_end(log.topic, each, bases) for each in ranges]
-    logs = log.slices([(each, at or each.start, each.end) for each, at in zip(ranges, ends, strict=True)])
+def _plan_record_parts(
+    log: LogAccess, ranges: Sequence[TablePart], bases: Mapping[int, TableSnapshot] | None
+) -> list[Part]:
+    base_ends = [None if bases is None else _base_end(log.topic, rows, bases) for rows in ranges]
+    logs = log.slices(
+        [(rows, base_end or rows.start, rows.end) for rows, base_end in zip(ranges, base_ends, strict=True)]
+    )
     return [
-        Part(log.topic.id, each, False, log=own, base_end=at) for each, own, at in zip(ranges, logs, ends, strict=True)
+        Part(log.topic.id, rows, False, log=slices, base_end=base_end)
+        for rows, slices, base_end in zip(ranges, logs, base_ends, strict=True)
     ]
 
 
@@ -209,20 +236,20 @@ def _base_end(topic: TableSource, rows: TablePart, bases: Mapping[int, TableSnap
 def omitted_base_rows(topic: TableSource, start: Any, partitions: Iterable[int] | None = None) -> int:
     """Counts the rows of the base that a plain read omits, if it starts at the beginning or at a time in the base."""
     starts = [start.get(p) for p in range(topic.partitions)] if isinstance(start, Mapping) else [start]
-    if all(isinstance(each, int) or str(each) == "latest" for each in starts) or not topic._log.reads_tables(
-        skip=False
-    ):
+    if all(
+        isinstance(position, int) or str(position) == "latest" for position in starts
+    ) or not topic._log.reads_tables(skip=False):
         return 0
     # The handle's settings are not consulted, because they may be from before the topic got a history.
-    if not (bases := {each.partition: each for each in topic._log.snapshots() if each.is_base}):
+    if not (bases := {snapshot.partition: snapshot for snapshot in topic._log.snapshots() if snapshot.is_base}):
         return 0
     topic.catch_up()
-    asked = parse_for(start, topic.partitions, "start", topic._source.now_us())
+    positions = parse_for(start, topic.partitions, "start", topic._source.now_us())
     rows = 0
-    for p in bases.keys() if partitions is None else bases.keys() & set(partitions):
-        at = asked.get(p, Edge.EARLIEST)
-        if at is Edge.EARLIEST or (isinstance(at, At) and at.us <= bases[p].max_ts):
-            rows += bases[p].rows
+    for partition in bases.keys() if partitions is None else bases.keys() & set(partitions):
+        position = positions.get(partition, Edge.EARLIEST)
+        if position is Edge.EARLIEST or (isinstance(position, At) and position.us <= bases[partition].max_ts):
+            rows += bases[partition].rows
     return rows
 
 
@@ -252,14 +279,14 @@ def refuse_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int
 
 def stream_starts(log: LogAccess, start: Any, partitions: Iterable[int]) -> dict[int, int]:
     """The first offset of the table, in the partitions where a stream begins with the rows of a base."""
-    found = log.topic._bases()
+    bases_by_partition = log.topic._bases()
     is_earliest = history.is_earliest(log.topic, start)
-    bases = [found[p] for p in partitions if p in found]
+    bases = [bases_by_partition[p] for p in partitions if p in bases_by_partition]
     try:
         history.check_bases(log.topic, bases, start, "latest")
     except DataLoss as error:
         log.lost(error)
-    return {each.partition: each.start for each in bases if is_earliest(each.partition)}
+    return {base.partition: base.start for base in bases if is_earliest(base.partition)}
 
 
 def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bool) -> list[Part]:
@@ -269,11 +296,11 @@ def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bo
     """
     topic = log.topic
     bases = log.topic._bases()
-    ranges = [each for each in ranges if _base_end(topic, each, bases) is not None]
+    ranges = [rows for rows in ranges if _base_end(topic, rows, bases) is not None]
     if not current:
-        return _with_first_deletes(log, _of_records(log, ranges, bases))
-    parts = [Part(topic.id, each, True, deletes=each.partition not in bases) for each in ranges]
-    return [each for each in parts if not each.deletes or topic._log.extends_tables()]
+        return _with_first_deletes(log, _plan_record_parts(log, ranges, bases))
+    parts = [Part(topic.id, rows, True, deletes=rows.partition not in bases) for rows in ranges]
+    return [part for part in parts if not part.deletes or topic._log.extends_tables()]
 
 
 def _with_first_deletes(log: LogAccess, parts: list[Part]) -> list[Part]:
@@ -281,60 +308,62 @@ def _with_first_deletes(log: LogAccess, parts: list[Part]) -> list[Part]:
     topic = log.topic
     marker = latest.with_marker(log.topic, pa.schema([]))
     if not marker.names:
-        return [replace(each, deletes_from=each.rows.end) for each in parts]
+        return [replace(part, deletes_from=part.rows.end) for part in parts]
     name = marker.names[0]
-    found = {}
-    unsure = []
-    room = _CHECKED_BYTES
+    first_deletes = {}
+    slices_to_check = []
+    budget_bytes = _CHECKED_BYTES
     column = Column((name,), marker.types[0])
     is_delete = Filter(OneOf(column, (True,)) if topic.key else IsNull(column), {name: name})
     try:
-        for oldest in (each.log[:_CHECKED_SLICES] for each in parts if each.log):
-            found[oldest[0].partition] = oldest[-1].end
-            for piece in is_delete.prune(oldest, topic.reader):
-                if piece.bytes > room:
-                    found[piece.partition] = piece.start
+        for oldest_slices in (part.log[:_CHECKED_SLICES] for part in parts if part.log):
+            first_deletes[oldest_slices[0].partition] = oldest_slices[-1].end
+            for log_slice in is_delete.prune(oldest_slices, topic.reader):
+                if log_slice.bytes > budget_bytes:
+                    first_deletes[log_slice.partition] = log_slice.start
                     break
-                unsure.append(piece)
-                room -= piece.bytes
-        for batch in log.strict().read(unsure, marker, ("_partition", "_offset")):
+                slices_to_check.append(log_slice)
+                budget_bytes -= log_slice.bytes
+        for batch in log.strict().read(slices_to_check, marker, ("_partition", "_offset")):
             deletes = batch.filter(is_delete.predicate.mask(batch))
             for p in deletes["_partition"].unique().to_pylist():
-                found[p] = min(found[p], deletes["_offset"][pc.index(deletes["_partition"], p).as_py()].as_py())
+                first_deletes[p] = min(
+                    first_deletes[p], deletes["_offset"][pc.index(deletes["_partition"], p).as_py()].as_py()
+                )
     except (DamagedSegment, DataLoss):  # the tasks apply the policy
         return parts
-    return [replace(each, deletes_from=found.get(each.rows.partition, 0)) for each in parts]
+    return [replace(part, deletes_from=first_deletes.get(part.rows.partition, 0)) for part in parts]
 
 
 def retry_for_new_bases(topic: TableSource, call: Callable[[], Result]) -> Result:
     """Repeats a call that lost records to a base that was added meanwhile."""
-    seen: dict[int, TableSnapshot] = {}
+    previous_bases: dict[int, TableSnapshot] = {}
     while True:
         try:
             return call()
         except DataLoss:
-            if (bases := topic._bases()) == seen:
+            if (bases := topic._bases()) == previous_bases:
                 raise
-            seen = bases
+            previous_bases = bases
 
 
 def check_keys_stay(log: LogAccess, parts: Sequence[Part]) -> None:
     """Raises KeyMoved if an undeclared key has records in two of the parts."""
-    if any(each.log is None for each in parts):
-        check_parts(log.topic, [each.rows for each in parts], log.topic.read_table, log.skip)
+    if any(part.log is None for part in parts):
+        check_parts(log.topic, [part.rows for part in parts], log.topic.read_table, log.skip)
     else:
-        read = latest.read_before(latest.times_of(each.rows for each in parts), log.read)
-        latest.check_placement(log.topic, [piece for each in parts for piece in each.log or ()], read)
+        read = latest.read_before(latest.times_of(part.rows for part in parts), log.read)
+        latest.check_placement(log.topic, [log_slice for part in parts for log_slice in part.log or ()], read)
 
 
 def lookup_parts(topic: TopicState, keys: Iterable[bytes]) -> list[TablePart]:
     """The parts of a keyed topic's current table that have these record keys."""
-    by_partition: dict[int, list[bytes]] = {}
+    keys_by_partition: dict[int, list[bytes]] = {}
     for key in keys:
-        by_partition.setdefault(partition_of(key, topic.partitions), []).append(key)
+        keys_by_partition.setdefault(partition_of(key, topic.partitions), []).append(key)
     return [
-        TablePart(partition, history.emptied_at(topic.row, partition), NOW, None, (), None, tuple(own))
-        for partition, own in sorted(by_partition.items())
+        TablePart(partition, history.emptied_at(topic.row, partition), NOW, None, (), None, tuple(partition_keys))
+        for partition, partition_keys in sorted(keys_by_partition.items())
     ]
 
 
@@ -344,12 +373,12 @@ def check_parts(
     """`latest.check_placement` for the parts of all partitions."""
     if topic.key:
         return
-    by_partition: Mapping[int, TablePart] = {each.partition: each for each in parts}
+    parts_by_partition: Mapping[int, TablePart] = {part.partition: part for part in parts}
 
     def read_keys(slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        chosen = [by_partition[each.partition] for each in slices]
-        return read(TableRead(chosen, user, tuple(metadata), skip, unfiltered=True))
+        parts_to_read = [parts_by_partition[log_slice.partition] for log_slice in slices]
+        return read(TableRead(parts_to_read, user, tuple(metadata), skip, unfiltered=True))
 
-    ranges = [(each.partition, each.start, each.end) for each in parts if each.start < each.end]
+    ranges = [(part.partition, part.start, part.end) for part in parts if part.start < part.end]
     slices = [Slice(topic.id, topic.name, p, start, end, 0, (end - start) * _KEY_BYTES) for p, start, end in ranges]
     latest.check_placement(topic, slices, read_keys)

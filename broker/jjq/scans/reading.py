@@ -22,12 +22,12 @@ from jjq.scans.scan import Part, Scan
 from jjq.scans.source import LogAccess, TableSource
 
 
-def open_scan(given: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
+def open_scan(requested_scan: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
     """Plans a scan, and returns its parts and their rows. Those of an earlier table may be from a replaced topic."""
-    if given.version is None:
-        given.topic.refresh()
-    scan = past.resolve_scan(given)
-    if scan.topic is not given.topic:
+    if requested_scan.version is None:
+        requested_scan.topic.refresh()
+    scan = past.resolve_scan(requested_scan)
+    if scan.topic is not requested_scan.topic:
         scan.topic.refresh()
     scan.selection()  # reports unknown columns before any planning error
     scan = replace(scan, topic=scan.topic._fixed())
@@ -38,7 +38,7 @@ def open_scan(given: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
         if scan.version is not None:
             if not scan.current:
                 planning.refuse_omitted_base(scan.topic, scan.start, scan.partitions)
-            past.version_of(given.topic, scan.version)  # records may have been removed during planning
+            past.version_of(requested_scan.topic, scan.version)  # records may have been removed during planning
         user, metadata = scan.selection()
         rows = read_parts(log, parts, user, metadata, BATCH_BYTES, scan.where)
         return parts, pa.RecordBatchReader.from_batches(output_schema(user, metadata), rows)
@@ -48,7 +48,7 @@ def open_scan(given: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
     except TopicDeleted:  # a swap may have come after the refresh
         if scan.topic._is_pinned:
             raise
-    return open_scan(replace(given, topic=given.topic.pinned()))
+    return open_scan(replace(requested_scan, topic=requested_scan.topic.pinned()))
 
 
 def read_parts(
@@ -63,52 +63,58 @@ def read_parts(
 
     Unless one `needs_store`, only the topic's definition is used.
     """
-    found = []
-    kinds = itertools.groupby(parts, lambda each: (each.current, each.log is None, each.deletes))
-    for (current, in_store, deletes), own in ((kind, list(group)) for kind, group in kinds):
-        request = TableRead([each.rows for each in own], user, tuple(metadata), log.skip, False, target_bytes, deletes)
+    reads = []
+    part_runs = itertools.groupby(parts, lambda part: (part.current, part.log is None, part.deletes))
+    for (current, in_store, deletes), run in ((kind, list(group)) for kind, group in part_runs):
+        request = TableRead([part.rows for part in run], user, tuple(metadata), log.skip, False, target_bytes, deletes)
         if in_store:
-            found.append(log.topic.read_table(request._replace(where=where, records=not current)))
+            reads.append(log.topic.read_table(request._replace(where=where, records=not current)))
         elif current:
-            found.append(_from_log(log, own, request))
+            reads.append(_merge_from_log(log, run, request))
         else:
-            found.append(_records(log, own, request))
-    return filter(len, itertools.chain(*found))
+            reads.append(_read_records(log, run, request))
+    return filter(len, itertools.chain(*reads))
 
 
-def _from_log(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iterator[pa.RecordBatch]:
+def _merge_from_log(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iterator[pa.RecordBatch]:
     return read_latest(
         log.topic,
-        [piece for each in parts for piece in each.log or ()],
+        [log_slice for part in parts for log_slice in part.log or ()],
         latest.read_before(latest.times_of(request.parts), log.read),
         request.user,
         request.metadata,
-        candidates=[piece for each in parts for piece in intersect(each.log or (), each.rows.spans)],
+        candidates=[log_slice for part in parts for log_slice in intersect(part.log or (), part.rows.spans)],
         skip_keyless=request.skip,
         keep_deletes=request.deletes,
         target_bytes=request.target_bytes,
     )
 
 
-def _records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iterator[pa.RecordBatch]:
+def _read_records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iterator[pa.RecordBatch]:
     """The rows of the bases, and then the records after them. A read that a base overtakes continues in that base."""
     names = [*request.user.names, *request.metadata]
     access = log.strict()
     has_failed = False
     request = request._replace(metadata=tuple(dict.fromkeys((*request.metadata, "_partition", "_offset"))))
-    left = {each.rows.partition: each for each in parts}
-    ends = base_ends(log.topic, parts)
+    unread_parts = {part.rows.partition: part for part in parts}
+    current_ends = base_ends(log.topic, parts)
     while True:
-        left |= {p: _with_base(log, left[p], end, is_forced=has_failed) for p, end in ends.items()}
+        unread_parts |= {
+            p: _switch_to_base(log, unread_parts[p], end, is_forced=has_failed) for p, end in current_ends.items()
+        }
         try:
-            for batch in _bases_and_logs(access, list(left.values()), ends, request):
+            for batch in _read_bases_and_logs(access, list(unread_parts.values()), current_ends, request):
                 yield batch.select(names)
-                for p, own in latest.partition_runs(batch):
-                    left[p] = replace(left[p], rows=left[p].rows.after(own["_offset"][-1].as_py()), is_first=False)
+                for p, run in latest.partition_runs(batch):
+                    unread_parts[p] = replace(
+                        unread_parts[p], rows=unread_parts[p].rows.after(run["_offset"][-1].as_py()), is_first=False
+                    )
             return
         except (DataLoss, DamagedSegment):
-            seen, ends, has_failed = ends, base_ends(log.topic, parts), True
-            if ends == seen and all(left[p].base_end == end for p, end in ends.items()):
+            previous_ends, current_ends, has_failed = current_ends, base_ends(log.topic, parts), True
+            if current_ends == previous_ends and all(
+                unread_parts[p].base_end == end for p, end in current_ends.items()
+            ):
                 if access is log or not log.skip:
                     raise
                 access = log  # no base has the missing records, so they may be skipped
@@ -116,60 +122,68 @@ def _records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Itera
 
 def base_ends(topic: TableSource, parts: Sequence[Part]) -> dict[int, int]:
     """Where the parts' bases end now, unless that is beyond their ranges."""
-    limits = {each.rows.partition: each.rows.end for each in parts if each.base_end is not None}
+    limits = {part.rows.partition: part.rows.end for part in parts if part.base_end is not None}
     return {p: base.end for p, base in topic._bases().items() if base.end <= limits.get(p, -1)} if limits else {}
 
 
 def check_base_stays(log: LogAccess, part: Part, end: int) -> None:
     """Reports a loss if the base that ends at `end` has replaced records of a fixed part."""
-    if part.is_fixed and (first := part.base_end or 0) < end and part.rows.spans and part.first < end:
+    if part.is_fixed and (planned_end := part.base_end or 0) < end and part.rows.spans and part.first < end:
         consequence = "after the DataFrame's first use, so their changes are gone; call load() again"
-        log.lost(_base_passed(log, part, first, end, consequence))
+        log.lost(_history_expired_error(log, part, planned_end, end, consequence))
 
 
-def _base_passed(log: LogAccess, part: Part, first: int, last: int, consequence: str) -> DataLoss:
+def _history_expired_error(
+    log: LogAccess, part: Part, start_offset: int, end_offset: int, consequence: str
+) -> DataLoss:
     return DataLoss(
-        f"the history of topic {log.topic.name!r} passed offsets {first} to {last - 1} of partition "
+        f"the history of topic {log.topic.name!r} passed offsets {start_offset} to {end_offset - 1} of partition "
         f"{part.rows.partition} {consequence}",
         topic=log.topic.name,
         partition=part.rows.partition,
-        asked=first,
-        earliest=last,
-        lost=last - first,
+        asked=start_offset,
+        earliest=end_offset,
+        lost=end_offset - start_offset,
     )
 
 
-def _with_base(log: LogAccess, part: Part, end: int, *, is_forced: bool) -> Part:
+def _switch_to_base(log: LogAccess, part: Part, end: int, *, is_forced: bool) -> Part:
     """Takes the base that ends at `end` in place of the records that it has replaced.
 
     The base lacks the deletes among those records, and a row that was already returned may need one. In that case,
     the read stays on the records for as long as their files remain.
     """
     check_base_stays(log, part, end)
-    first = max(part.first, part.base_end or 0)
-    last = min(end, part.rows.spans[-1][1] if part.rows.spans else 0)
-    if not part.is_first and max(first, part.deletes_from) < last:
+    replaced_start = max(part.first, part.base_end or 0)
+    replaced_end = min(end, part.rows.spans[-1][1] if part.rows.spans else 0)
+    if not part.is_first and max(replaced_start, part.deletes_from) < replaced_end:
         if not is_forced:
             return part
         log.lost(
-            _base_passed(log, part, first, last, "during the read, so deletes may be missing; run the query again")
+            _history_expired_error(
+                log,
+                part,
+                replaced_start,
+                replaced_end,
+                "during the read, so deletes may be missing; run the query again",
+            )
         )
     return replace(part, base_end=end)
 
 
-def _bases_and_logs(
-    log: LogAccess, parts: Sequence[Part], ends: Mapping[int, int], request: TableRead
+def _read_bases_and_logs(
+    log: LogAccess, parts: Sequence[Part], current_ends: Mapping[int, int], request: TableRead
 ) -> Iterator[pa.RecordBatch]:
-    wanted = []
+    base_parts = []
     slices = []
-    for each in parts:
-        edge = each.base_end or 0
-        if spans := tuple((first, min(last, edge)) for first, last in each.rows.spans if first < edge):
-            wanted.append(each.rows._replace(end=ends.get(each.rows.partition, edge), spans=spans))
-        slices += intersect(each.log or (), [(max(edge, each.first), each.rows.end)])
+    for part in parts:
+        base_end = part.base_end or 0
+        if spans := tuple((start, min(end, base_end)) for start, end in part.rows.spans if start < base_end):
+            base_parts.append(part.rows._replace(end=current_ends.get(part.rows.partition, base_end), spans=spans))
+        slices += intersect(part.log or (), [(max(base_end, part.first), part.rows.end)])
     reads = []
-    if wanted:  # without a declared key, the records that have no key are rows too
-        reads.append(log.topic.read_table(request._replace(parts=wanted, unfiltered=not log.topic.key)))
+    if base_parts:  # without a declared key, the records that have no key are rows too
+        reads.append(log.topic.read_table(request._replace(parts=base_parts, unfiltered=not log.topic.key)))
     if slices:
         reads.append(log.read(slices, request.user, request.metadata))
     yield from in_order_of(parts, reads)
@@ -202,14 +216,23 @@ def read_latest(
     be: only the survivors in those slices are read. A record without a key raises InvalidArgument, or is left out with
     a warning if `skip_keyless` is set. With `keep_deletes`, the result is each key's last change.
     """
-    marked = columns = latest.with_marker(topic, user)
+    marked_schema = columns = latest.with_marker(topic, user)
     for field in filter(None, (latest.integer_key(topic), latest.sequence_field(topic))):
         columns = columns if field.name in columns.names else columns.append(field)
-    chosen = itertools.groupby(slices if candidates is None else candidates, lambda each: each.partition)
-    spans = {p: spans_of(own) for p, own in chosen}
-    stored = tuple(dict.fromkeys((*metadata, "_offset")))
-    for own, read_own in latest.by_partition(slices, read, columns, (*metadata, "_key")):
-        report = functools.partial(erased_keys.report_keyless, topic, own, read, skip=skip_keyless)
-        rows = merged(topic, None, own, read_own, spans.get(own[0].partition, ()), marked, stored, on_keyless=report)
-        kept = (each if keep_deletes else latest.without_deletes(topic, each) for each in rows)
-        yield from rebatch((each.select([*user.names, *metadata]) for each in kept), target_bytes)
+    slice_runs = itertools.groupby(slices if candidates is None else candidates, lambda log_slice: log_slice.partition)
+    ranges = {partition: spans_of(run) for partition, run in slice_runs}
+    merge_metadata = tuple(dict.fromkeys((*metadata, "_offset")))
+    for tail, read_tail in latest.by_partition(slices, read, columns, (*metadata, "_key")):
+        report = functools.partial(erased_keys.report_keyless, topic, tail, read, skip=skip_keyless)
+        rows = merged(
+            topic,
+            None,
+            tail,
+            read_tail,
+            ranges.get(tail[0].partition, ()),
+            marked_schema,
+            merge_metadata,
+            on_keyless=report,
+        )
+        result_batches = (batch if keep_deletes else latest.without_deletes(topic, batch) for batch in rows)
+        yield from rebatch((batch.select([*user.names, *metadata]) for batch in result_batches), target_bytes)

@@ -79,25 +79,25 @@ class TableSource(TopicState):
 
     def _move_to_successor(self) -> None:
         log = self._log
-        old = self._row
+        old_row = self._row
         if (row := self.successor_row()) is None:
             return
-        if self._switches == "to consume" and row.numbered_by != old.numbered_by:
+        if self._switches == "to consume" and row.numbered_by != old_row.numbered_by:
             return
-        moved = copy.copy(self)
-        moved._log = log.for_topic(row)
-        TopicState.__init__(moved, moved._log, row)
+        successor = copy.copy(self)
+        successor._log = log.for_topic(row)
+        TopicState.__init__(successor, successor._log, row)
         if self._switches == "to write":
-            moved._first_row = self._first_row or old
+            successor._first_row = self._first_row or old_row
         if self._log is log:
-            vars(self).update(vars(moved))  # in one step, for other threads
+            vars(self).update(vars(successor))  # in one step, for other threads
         if self._switches == "to consume":
             log.wake_readers()
 
     def _check_offsets(self, *positions: Any, partitions: Sequence[int] | None = None) -> None:
         """Raises TopicDeleted for an offset that meant another record before this handle switched to a successor."""
-        first = self._first_row
-        if first is None:
+        first_row = self._first_row
+        if first_row is None:
             return
         continuation = self._row.swap.continuation
         if continuation is None:
@@ -108,12 +108,12 @@ class TableSource(TopicState):
                 is_used = isinstance(offset, int) and offset > 0 and (partitions is None or partition in partitions)
                 if not is_used:
                     continue
-                moved = translate(self._row, first, partition, offset)
-                if not moved.is_past_removals or moved.offset != offset:
+                translation = translate(self._row, first_row, partition, offset)
+                if not translation.is_past_removals or translation.offset != offset:
                     raise TopicDeleted(
                         f"topic {self.name!r} was corrected after this handle was opened, which changed the record at "
                         f"offset {offset}; to use the new offsets, get a handle with store.topic({self.name!r})",
-                        topic_id=first.id,
+                        topic_id=first_row.id,
                         topic=self.name,
                     )
 
@@ -142,12 +142,12 @@ class TableSource(TopicState):
 
         ends_without_start = {}
         for partition in range(self.partitions):
-            last = _given_offset(end, partition)
-            if last is not None and (partitions is None or partition in partitions):
-                first = _given_offset(start, partition)
-                check_range(self._row, partition, first, last, current_end)
-                if first is None:
-                    ends_without_start[partition] = last
+            end_offset = _given_offset(end, partition)
+            if end_offset is not None and (partitions is None or partition in partitions):
+                start_offset = _given_offset(start, partition)
+                check_range(self._row, partition, start_offset, end_offset, current_end)
+                if start_offset is None:
+                    ends_without_start[partition] = end_offset
         check_end_offsets(self._row, ends_without_start)
 
     def _fixed(self) -> Self:
@@ -219,14 +219,14 @@ class TableSource(TopicState):
         return self._log.visible_ends(ts_us)
 
     def _bases(self) -> dict[int, TableSnapshot]:
-        found = self.table_snapshots() if has_bases(self.row.config) else []
-        return {each.partition: each for each in found if each.is_base}
+        snapshots = self.table_snapshots() if has_bases(self.row.config) else []
+        return {snapshot.partition: snapshot for snapshot in snapshots if snapshot.is_base}
 
 
 def _given_offset(position: Any, partition: int) -> int | None:
     """Returns a partition's part of a position, if that is a plain offset."""
-    own = position.get(partition) if isinstance(position, Mapping) else position
-    return own if isinstance(own, int) and own >= 0 else None
+    offset = position.get(partition) if isinstance(position, Mapping) else position
+    return offset if isinstance(offset, int) and offset >= 0 else None
 
 
 class LogAccess:
@@ -247,16 +247,21 @@ class LogAccess:
 
     def slices(self, ranges: Sequence[tuple[TablePart, int, int]], /) -> list[list[Slice]]:
         """Plans the offsets `[start, end)` of each part's partition, together."""
-        intact = self.topic._log.plan_intact({p.partition: (start, end) for p, start, end in ranges if start < end})
-        found = []
+        intact_slices = self.topic._log.plan_intact(
+            {p.partition: (start, end) for p, start, end in ranges if start < end}
+        )
+        plans = []
         for part, start, end in ranges:
-            own = (
-                (intact.get(part.partition) or self._plan_with_loss(part.partition, start, end)) if start < end else []
+            slices = (
+                (intact_slices.get(part.partition) or self._plan_with_loss(part.partition, start, end))
+                if start < end
+                else []
             )
-            if own and part.lineage is not None and own[0].lineage > part.lineage:
-                self.topic._plan(part.partition, own[0].start, end, part.lineage, skip_lost=True)  # checks the lineage
-            found.append(own)
-        return found
+            if slices and part.lineage is not None and slices[0].lineage > part.lineage:
+                # This call checks the lineage.
+                self.topic._plan(part.partition, slices[0].start, end, part.lineage, skip_lost=True)
+            plans.append(slices)
+        return plans
 
     def _plan_with_loss(self, partition: int, start: int, end: int) -> list[Slice]:
         try:
@@ -271,7 +276,11 @@ class LogAccess:
         return False
 
     def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        def plain(slices: Sequence[Slice]) -> Iterator[pa.RecordBatch]:
+        def read_strictly(slices: Sequence[Slice]) -> Iterator[pa.RecordBatch]:
             return self.topic.reader.read(slices, user, metadata, SEALED_BATCH_BYTES)
 
-        return read_skipping_loss(self.topic, slices, plain, self._can_recover) if self.skip else plain(slices)
+        return (
+            read_skipping_loss(self.topic, slices, read_strictly, self._can_recover)
+            if self.skip
+            else read_strictly(slices)
+        )

@@ -43,6 +43,13 @@ def test_a_lookup_sees_new_and_wider_columns(table, reopen, columns):
         assert table.get(1 << 40) == {"id": 1 << 40, "n": 1 << 41, "note": "new"}
 
 
+def test_columns_from_an_iterator_survive_a_refresh(table, reopen):
+    reopen(maintenance=False).alter_topic("t", add_columns={"note": str})
+    assert table.get(1, columns=iter(["n"])) == {"n": 1}
+    with pytest.raises(jjq.InvalidArgument):
+        table.get_many([1], columns=iter(["missing"]))
+
+
 def test_a_lookup_sees_that_the_topic_was_emptied(table, reopen):
     writer = reopen(maintenance=False).topic("t")
     writer.empty()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -53,6 +53,8 @@ def current_rows(
     topic: TableSource, keys: pa.Array, columns: Sequence[str] | None, metadata: tuple[str, ...], *, skip: bool
 ) -> CurrentRows:
     """Looks up distinct record keys."""
+    if isinstance(columns, Iterator):  # each attempt reads the names again
+        columns = list(columns)
     while True:
         definition = topic.row
         if topic.key and len(keys):

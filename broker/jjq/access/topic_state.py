@@ -310,7 +310,8 @@ class TopicState:
         if columns is None:
             return schema
         columns = list_of(columns, str, "columns must be a list of names")
-        unknown = [name for name in columns if name not in schema.names]
+        known_names = set(schema.names)
+        unknown = [name for name in columns if name not in known_names]
         if unknown:
             metadata = [name for name in unknown if name in METADATA_TYPES]
             hint = Hint(

@@ -75,7 +75,9 @@ def check_keeps_keys(old_schema: pa.Schema, new_schema: pa.Schema, key: Sequence
 
 
 def without_deleted(schema: pa.Schema) -> pa.Schema:
-    return pa.schema([field for field in schema if field.name != DELETED])
+    for index in sorted(schema.get_all_field_indices(DELETED), reverse=True):
+        schema = schema.remove(index)
+    return schema.remove_metadata()
 
 
 def _is_exact(kind: pa.DataType) -> bool:

@@ -19,6 +19,8 @@ _CACHED_ROWS = 1 << 15  # constant columns up to this length are cached
 
 
 def output_schema(user: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
+    if not metadata:
+        return user.remove_metadata()  # much faster than listing the fields
     return pa.schema([*user, *(pa.field(name, METADATA_TYPES[name]) for name in metadata)])
 
 

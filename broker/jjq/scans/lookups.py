@@ -50,7 +50,12 @@ def aligned_rows(topic: TableSource, keys: pa.Table, columns: Sequence[str]) -> 
 
 
 def current_rows(
-    topic: TableSource, keys: pa.Array, columns: Sequence[str] | None, metadata: tuple[str, ...], *, skip: bool
+    topic: TableSource,
+    keys: pa.Array,
+    columns: Sequence[str] | Iterator[str] | None,
+    metadata: tuple[str, ...],
+    *,
+    skip: bool,
 ) -> CurrentRows:
     """Looks up distinct record keys."""
     if isinstance(columns, Iterator):  # each attempt reads the names again

@@ -10,14 +10,14 @@ from tests.support.debezium import COLUMNS, TEXT, Table, table_of
 from tests.support.pipes import mirror, piped, push, rows
 
 
-def snapshot(table, ids, markers=None):
+def snapshot(table, ids, markers=None, invalid_id=None):
     """Send the rows of a snapshot, which all have one log position."""
     markers = markers or [*["first", *["true"] * len(ids)][: len(ids) - 1], "last"]
     lsn = table.lsn
     for number, marker in zip(ids, markers, strict=True):
         table.lsn = lsn
         table.source["snapshot"] = marker
-        table.emit("r", {"id": number, "n": 0, "note": "a"})
+        table.emit("r", {"id": number, "n": "text" if number == invalid_id else 0, "note": "a"})
     table.source["snapshot"] = "false"
 
 
@@ -45,6 +45,22 @@ def test_advice_after_a_second_snapshot_removes_only_the_deleted_rows(store, thr
     with pytest.raises(jjq.InvalidArgument):
         store.rebuild_pipe("orders")
     assert store.rebuild_pipe("orders", accept_loss=True).warnings == (warning,)
+
+
+@pytest.mark.embedded
+def test_repair_after_a_retry_of_both_snapshots_dead_letters_leaves_the_current_rows(store):
+    table = table_of(store)
+    mirror(store, on_error="dead_letter")
+    snapshot(table, [1, 2, 3], invalid_id=2)
+    store.run_pipes()
+    snapshot(table, [1, 3], invalid_id=3)
+    (warning,) = warnings_of(store)
+    assert store.pipe("orders").dead == 2
+    store.create_pipe("orders.dead", "orders", on_error="rescue")
+    store.run_pipes()
+    *_, condition = shlex.split(warning.split("`")[1])
+    store.delete_rows("orders", condition)
+    assert [row[0] for row in rows(store)] == [1, 3]
 
 
 @pytest.mark.embedded

@@ -174,8 +174,8 @@ class Mirror:
             return f"{problem}; take a new snapshot into a new topic"
         condition = f"_source_topic = '{self._settings.source}' AND _source_offset < {repeat.event.offset}"
         return (
-            f"{problem}; if the snapshot had no filter, wait until it has ended and the pipe has caught up, and run "
-            f'`jjq topic delete-rows {self._settings.target} --where "{condition}"`'
+            f"{problem}; if the snapshot had no filter, wait until it has ended and the pipe has caught up, retry any "
+            f'dead letters, and run `jjq topic delete-rows {self._settings.target} --where "{condition}"`'
         )
 
     def _check_gaps(

@@ -29,12 +29,13 @@ def json_prefix(registry, **properties):
 @pytest.mark.parametrize("on_error", ["stop", "rescue"])
 def test_new_columns_have_the_types_of_their_json_schema(store, registry, on_error):
     text_struct = pa.struct({"text": pa.string()})
+    mixed_type = pa.int64() if on_error == "rescue" else pa.string()
     cases = {  # the schema, two successive values, and the column's type
         "text": (TEXT, DAY, "beta", pa.string()),
         "nullable": ({"anyOf": [{"type": "null"}, {"$ref": "#/$defs/text"}]}, DAY, "beta", pa.string()),
         "imported": ({"$ref": "common.json#/$defs/a~1b"}, DAY, "beta", pa.string()),
         "choice": ({"enum": [DAY, "beta"]}, DAY, "beta", pa.string()),
-        "mixed": ({"type": ["integer", "string"]}, 1, "beta", pa.string()),
+        "mixed": ({"type": ["integer", "string"]}, 1, "beta", mixed_type),
         "day": (TEXT | {"format": "date"}, DAY, DAY, pa.date32()),
         "price": (NUMBER, 1, 2, pa.float64()),
         "large": (NUMBER, 2**60 + 1, 2, pa.int64()),
@@ -55,6 +56,21 @@ def test_new_columns_have_the_types_of_their_json_schema(store, registry, on_err
     assert progress(store) == ("running", 0, 2, 0)
     assert {name: store.topic("table").schema.field(name).type for name in cases} == types
     assert column(store, "text") == [DAY, "beta"]
+
+
+def test_pattern_property_does_not_get_the_type_of_additional_properties(store, registry):
+    labels = {"patternProperties": {"^n_": {"type": "integer"}}, "additionalProperties": TEXT}
+    row = {"labels": {"n_items": 1, "shop": "a"}}
+    piped(store, json_prefix(registry, labels=labels) + encoded(row), registry=registry.url)
+    assert column(store, "labels") == [row["labels"]]
+
+
+@pytest.mark.parametrize("value", [1, DAY, {"day": DAY}, [1]])
+def test_first_value_of_a_property_with_several_types_is_not_rescued(store, registry, value):
+    code = {"type": ["integer", "string", "object", "array"], "properties": {"day": TEXT}}
+    prefix = json_prefix(registry, code=code)
+    piped(store, prefix + encoded({"code": value}), registry=registry.url, on_error="rescue")
+    assert column(store, "code") == [value]
 
 
 def test_registry_is_asked_only_for_new_json_columns(store, registry):
@@ -151,6 +167,13 @@ def test_renamed_avro_key_still_updates_and_deletes(store, registry):
     assert column(store, "n") == [5]
 
 
+@pytest.mark.parametrize("settings", [{}, {"key": "b"}, {"max_columns": 0}])
+def test_older_records_of_a_batch_fill_the_declared_column_of_their_new_name(store, registry, settings):
+    values = [avro_value(registry, {"a": 1}), avro_value(registry, {"b": 2}, ["a"])]
+    piped(store, *values, format="avro", registry=registry.url, schema={"b": int}, **settings)
+    assert sorted(column(store, "b"), key=str) == [1, 2]
+
+
 def test_alias_takes_no_column_from_another_field_or_record(registry):
     renamed = [avro_value(registry, {"a": 1}), avro_value(registry, {"b": 2}, ["a"])]
     for row, record_name in [({"b": 3, "a": 4}, "Order"), ({"b": 3}, "Refund")]:
@@ -165,7 +188,9 @@ def test_alias_takes_no_column_from_another_field_or_record(registry):
 def test_rebuild_keeps_the_columns_of_a_renamed_field(store, registry, is_nested, accept_loss, first_aliases):
     versions = [({"a": 1}, []), ({"b": 2}, first_aliases), ({"b": 3}, ["a"])]
     values = [avro_value(registry, row, aliases, is_nested=is_nested) for row, aliases in versions]
-    piped(store, *values, format="avro", registry=registry.url)
+    source = piped(store, *values[:2], format="avro", registry=registry.url)
+    push(source, values[2])
+    store.run_pipes()
     rows_before = store.topic("table").read().read_all().to_pylist()
     store.rebuild_pipe("table", accept_loss=accept_loss)
     assert store.topic("table").read().read_all().to_pylist() == rows_before

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -138,11 +138,19 @@ class AvroFormat:
         value = reader.for_column(reader.typed([reader.read(data)])[0].as_py(), reader.type, pa.struct(reader.table))
         return value["value"] if list(value) == ["value"] else value
 
+    def _collect_aliases(self, prefixes: Iterable[tuple[bytes, str | None]], rows: Rows) -> None:
+        """Load all schemas of a batch, because only a later version links an older field to its new name."""
+        for prefix, subject in prefixes:
+            with contextlib.suppress(ValueError):  # `read` rejects the records of that schema
+                self._get_reader(schema_name(prefix, subject), rows.schema, self._new_field_mode, rows.before_rebuild)
+
     def read(self, values: pa.Array, indices: pa.Array, rows: Rows, subjects: Sequence[str | None]) -> None:
         by_schema: dict[tuple[bytes, str | None], dict[int, bytes]] = {}
         for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
             by_schema.setdefault((prefix_of(data), subjects[index]), {})[index] = data
         self._registry.expect(by_schema)
+        if len(by_schema) > 1:
+            self._collect_aliases(by_schema, rows)
         for name, records in by_schema.items():
             try:
                 reader = self._get_reader(schema_name(*name), rows.schema, self._new_field_mode, rows.before_rebuild)

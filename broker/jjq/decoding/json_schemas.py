@@ -77,14 +77,19 @@ def parse_schema(sources: Sequence[tuple[str, str]]) -> Subschema:
 
 
 def with_registered_types(
-    new_schema: pa.Schema, old_schema: pa.Schema, schemas: Sequence[Subschema], objects: Collection[Any], rules: Rules
+    new_schema: pa.Schema,
+    old_schema: pa.Schema,
+    schemas: Sequence[Subschema],
+    objects: Collection[Any],
+    rules: Rules,
+    rescue: bool,
 ) -> pa.Schema:
     """Correct the fields that inference has added to `old_schema` for some objects.
 
     A sequence keeps its inferred type, because times and numbers have another order as text. A key is never a double.
     """
     key_names = {name.lower() for name in rules.key}
-    corrected_fields = _correct_fields(new_schema, old_schema, _expand_alternatives(schemas), objects)
+    corrected_fields = _correct_fields(new_schema, old_schema, _expand_alternatives(schemas), objects, rescue)
     fields = []
     for field, corrected_field in zip(new_schema, corrected_fields, strict=True):
         is_sequence = field.name.lower() == (rules.sequence_by or "").lower()
@@ -134,12 +139,26 @@ def _property_schemas(schemas: Sequence[Subschema]) -> dict[str, list[Subschema]
     return by_name
 
 
+def _other_property_schemas(schemas: Sequence[Subschema]) -> list[Subschema]:
+    """Return the subschemas of the properties that are not listed, or none if a pattern may describe them instead.
+
+    Patterns are not evaluated, because a regular expression can take exponential time.
+    """
+    if any(schema.keywords.get("patternProperties") for schema in schemas):
+        return []
+    return _child_schemas(schemas, "additionalProperties")
+
+
 def _correct_fields(
-    fields: Iterable[pa.Field], old_fields: Iterable[pa.Field], schemas: Sequence[Subschema], objects: Collection[Any]
+    fields: Iterable[pa.Field],
+    old_fields: Iterable[pa.Field],
+    schemas: Sequence[Subschema],
+    objects: Collection[Any],
+    rescue: bool,
 ) -> Iterator[pa.Field]:
     old_fields_by_name = {field.name: field for field in old_fields}
     properties = _property_schemas(schemas)
-    other_properties = _child_schemas(schemas, "additionalProperties")
+    other_properties = _other_property_schemas(schemas)
     for field in fields:
         old_field = old_fields_by_name.get(field.name)
         if old_field is not None and old_field.equals(field, check_metadata=True):
@@ -148,37 +167,43 @@ def _correct_fields(
         field_schemas = _expand_alternatives(properties.get(column_name(field.name).lower(), other_properties))
         values = [parent.get(field.name) for parent in objects if type(parent) is dict]
         if old_field is not None and not is_placeholder(old_field):
-            yield field.with_type(_correct_type(field.type, old_field.type, field_schemas, values))
+            yield field.with_type(_correct_type(field.type, old_field.type, field_schemas, values, rescue))
             continue
-        new_field = inferred_field(field.name, _correct_type(known_type(field), None, field_schemas, values))
+        new_field = inferred_field(field.name, _correct_type(known_type(field), None, field_schemas, values, rescue))
         can_change = old_field is None or replacements([old_field], [new_field])
         yield new_field if can_change else field
 
 
 def _correct_type(
-    new_type: pa.DataType, old_type: pa.DataType | None, schemas: Sequence[Subschema], values: Sequence[Any]
+    new_type: pa.DataType,
+    old_type: pa.DataType | None,
+    schemas: Sequence[Subschema],
+    values: Sequence[Any],
+    rescue: bool,
 ) -> pa.DataType:
     """Return the type for some values. Within an `old_type`, only new fields change."""
     json_types = set[str]().union(*(schema.json_types() for schema in schemas))
     if "number" in json_types:
         json_types.discard("integer")
     if old_type is None and len(json_types) > 1:
-        return pa.string()  # it takes the other values as JSON
-    if old_type is None and json_types - {"object", "array"}:
+        # A text column takes other values as JSON, but with `rescue` they would all be null in it.
+        if not rescue or pa.types.is_temporal(new_type):
+            return pa.string()
+    elif old_type is None and json_types - {"object", "array"}:
         return _scalar_type(json_types.pop(), new_type, schemas, values)
     if pa.types.is_struct(new_type):
-        return pa.struct(_correct_fields(new_type, old_type or (), schemas, values))
+        return pa.struct(_correct_fields(new_type, old_type or (), schemas, values, rescue))
     if pa.types.is_list(new_type):
         items = [item for value in values if type(value) is list for item in value]
         old_items = None if old_type is None else old_type.value_type
         item_type = _correct_type(
-            new_type.value_type, old_items, _child_schemas(schemas, "items", "prefixItems"), items
+            new_type.value_type, old_items, _child_schemas(schemas, "items", "prefixItems"), items, rescue
         )
         return pa.list_(new_type.value_field.with_type(item_type))
     if pa.types.is_map(new_type) and not _property_schemas(schemas):
         items = [item for value in values if type(value) is dict for item in value.values()]
         old_items = None if old_type is None else old_type.item_type
-        item_type = _correct_type(new_type.item_type, old_items, _child_schemas(schemas, "additionalProperties"), items)
+        item_type = _correct_type(new_type.item_type, old_items, _other_property_schemas(schemas), items, rescue)
         return pa.map_(new_type.key_field, new_type.item_field.with_type(item_type))
     return new_type
 

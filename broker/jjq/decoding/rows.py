@@ -292,7 +292,7 @@ class Rows:
             )
             schema = pa.schema(grown_fields(self.schema, list(samples), choices))
             if self._json_schemas:
-                schema = with_registered_types(schema, self.schema, self._json_schemas, objects, rules)
+                schema = with_registered_types(schema, self.schema, self._json_schemas, objects, rules, self.rescue)
             if self._keep_used_types(schema):
                 continue
             try:

@@ -4,8 +4,10 @@ The job copies 1 and 2 in separate micro-batches, something happens, and then 3 
 the commands in its error.
 """
 
+import contextlib
 import json
 import logging
+import random
 import re
 import shlex
 import shutil
@@ -383,12 +385,93 @@ def test_query_without_resume_writer_continues_after_a_restore(job):
     assert job.rows() == [1, 3]
 
 
-def test_acceptance_does_not_cover_a_later_restore(job):
+@pytest.mark.parametrize("operation", [restore_target, recreate_target])
+def test_acceptance_does_not_cover_a_later_restore(job, operation):
     job.copy(1, 2)
     job.store.backend.writer_positions().accept("job")
-    restore_target(job)
+    operation(job)
     job.push(3)
     job.refusal()
+
+
+def rewind(job, version):
+    job.store.backend.writer_positions().rewind("job", version)
+    job.lose_checkpoint()
+
+
+@pytest.mark.parametrize("operation", [revert_target, restore_last_commit])
+def test_rows_that_return_after_a_rewind_are_not_written_again(job, operation):
+    Case([restore_target], []).run(job, keeps_checkpoint=True)
+    rewind(job, job.versions[1])
+    operation(job)
+    job.follow(job.refusal(), accepts=False)
+    job.start().finish()
+    assert job.rows() == [1, 2, 3]
+
+
+def test_rewind_to_the_result_of_an_earlier_restore_writes_its_rows_again(job):
+    Case([restore_target], []).run(job, keeps_checkpoint=True)
+    version = job.target.versions(1)[0].version
+    push_to_target(job)
+    job.store.restore_topic("out", version=version)
+    rewind(job, version)
+    job.start().finish()
+    assert job.rows() == [1, 2, 3]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
+def test_random_restores_and_rewinds_leave_each_row_once(job, seed):
+    choices = random.Random(seed)
+    job.start().finish()
+    job.copy(0, 1)
+    for number in range(2, 6):
+        for _ in range(choices.randrange(1, 4)):
+            readable_versions = [state.version for state in job.target.versions() if state.readable]
+            version = choices.choice(readable_versions)
+            job.store.restore_topic("out", version=version)
+            if choices.random() < 0.5:
+                with contextlib.suppress(jjq.InvalidArgument):  # the restore may have been harmless
+                    rewind(job, version)
+        job.push(number)
+        try:
+            job.start().finish()
+        except jjq.WriterConflict:
+            rewind(job, version)
+            job.start().finish()
+        assert job.rows() == list(range(number + 1))
+
+
+@pytest.mark.embedded
+@either_advice
+@pytest.mark.parametrize(("operation", "rows"), [(restore_target, [1, 3]), (replace_target, [3])])
+def test_rebuilt_catalog_does_not_hide_undone_commits(job, operation, rows, accepts):
+    Case([operation, rebuild_catalog], []).run(job, keeps_checkpoint=True)
+    job.follow(job.refusal(), accepts=accepts)
+    job.start().finish()
+    job.copy(4)
+    expected = rows if accepts else [1, 2, 3]
+    assert job.rows() == [*expected, 4]
+
+
+@pytest.mark.embedded
+def test_rewind_outlasts_a_rebuilt_catalog(job):
+    Case([restore_target], []).run(job, keeps_checkpoint=True)
+    rewind(job, job.versions[1])
+    rebuild_catalog(job)
+    job.start().finish()
+    assert job.rows() == [1, 2, 3]
+
+
+@pytest.mark.embedded
+def test_reset_writer_continues_if_it_has_committed_since_the_store_was_restored(job):
+    job.copy(1)
+    back_up_store(job)
+    restore_store(job)
+    job.copy(2)
+    job.store.reset_writer("job")
+    job.copy(3)
+    assert job.rows() == [1, 2, 3]
 
 
 def test_rewind_needs_the_restored_version_and_fences_the_old_checkpoint(job):

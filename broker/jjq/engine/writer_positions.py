@@ -39,16 +39,13 @@ class EnginePositions:
         last = batches[-1]
         if last.target_version is None or not last.query.is_sink or not last.query.info.targets:
             raise _cannot_rewind(writer_id, f"its commits do not record a target's version. {_start_over(writer_id)}")
-        states = TargetHistory(self._context, last.query.info.targets[0]).states(last)
+        target = last.query.info.targets[0]
+        states = TargetHistory(self._context, target).states(last)
         _check_rolled_back(last, states, version)
-        matching = _batch_at(batches, states, version)
-        if matching is None:
-            raise _cannot_rewind(
-                writer_id,
-                f"version {version} is before its first commit or its last {KEPT_BATCHES}. {_start_over(writer_id)}",
-            )
+        source_offsets = _source_offsets_at(batches, states, version)
         number = last.last_batch + 1
-        info = replace(last.query.info, source_offsets=matching.query.info.source_offsets)
+        restored_target = replace(target, id=states[-1].topic_id)
+        info = replace(last.query.info, source_offsets=source_offsets, targets=(restored_target,))
         query = replace(last.query, info=info, first_batch=number, target_version=states[-1].version)
         run = last.run._replace(run=uuid.uuid4().hex, source="", is_first=False, query=query)
         staging.commit(self._context, CommitRequest([], (writer_id, number, str(uuid.uuid4())), str(run)))
@@ -91,8 +88,35 @@ def _check_rolled_back(last: BatchRecord, states: Sequence[TableState], version:
         )
 
 
+def _source_offsets_at(batches: Sequence[BatchRecord], states: Sequence[TableState], version: int) -> tuple[str, ...]:
+    """Return the source offsets up to which a version of the target has the writer's rows. Raises InvalidArgument."""
+    writer_id = batches[-1].writer
+    possible_offsets = set()
+    pending_versions = {version}
+    while pending_versions:
+        candidate_version = max(pending_versions)
+        pending_versions.remove(candidate_version)
+        batch = _batch_at(batches, states, candidate_version)
+        if batch is None:
+            reason = f"version {candidate_version} is before its first commit or its last {KEPT_BATCHES}"
+            raise _cannot_rewind(writer_id, f"{reason}. {_start_over(writer_id)}")
+        assert batch.target_version is not None
+        undo = find_undo([state for state in states if state.version <= candidate_version], batch.target_version)
+        if undo is None:
+            possible_offsets.add(batch.query.info.source_offsets)
+        else:  # this version is itself the result of a rollback
+            pending_versions.update(undo.matching_versions)
+        if len(possible_offsets) > 1 or (undo is not None and not undo.matching_versions):
+            raise _cannot_rewind(
+                writer_id,
+                f"version {version} follows an earlier rollback. Restore the target to a version that this writer has "
+                f"committed, and rewind to that. {_start_over(writer_id)}",
+            )
+    return possible_offsets.pop()
+
+
 def _batch_at(batches: Sequence[BatchRecord], states: Sequence[TableState], version: int) -> BatchRecord | None:
-    """Return the last batch whose rows are all in a version of the target, or None if that is unknown."""
+    """Return the last batch that was committed up to a version of the target, or None if that is unknown."""
     listed_versions = {state.version for state in states}
     own_versions = [state.version for state in states if state.is_by_writer and state.version <= version]
     for batch in reversed(batches):

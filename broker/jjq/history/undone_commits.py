@@ -36,21 +36,32 @@ class Undo(NamedTuple):
 
     state: TableState
     matching_versions: list[int]
+    may_repeat_rows: bool  # it may have brought back rows that an earlier rollback had removed
 
 
 def find_undo(states: Sequence[TableState], checked_version: int) -> Undo | None:
-    """Return the version after `checked_version` since which the writer's rows may be missing. `states` are oldest first."""
+    """Return the version after `checked_version` since which the writer's rows may be missing or repeated.
+
+    `states` are oldest first.
+    """
     undo = None
-    first_complete = None  # the result of the writer's last write
+    first_complete = None  # the result of the writer's last write, or of a later rollback that it has seen
     complete_versions: set[int] = set()
     for index, state in enumerate(states):
-        if state.version > checked_version and state.may_undo:
+        is_new_start = state.is_by_writer or (first_complete is None and state.version == checked_version)
+        if state.may_undo:
             matches = _matching_states(state, states[:index])
             is_harmless = _has_all_rows(state, matches, first_complete, complete_versions)
-            undo = None if is_harmless else Undo(state, [match.version for match in matches])
+            if is_harmless:
+                undo = None
+            elif state.version > checked_version:
+                may_repeat_rows = first_complete is not None and _may_bring_rows_back(state, first_complete)
+                undo = Undo(state, [match.version for match in matches], may_repeat_rows)
+            elif first_complete is not None:  # after a rewind, the earlier states no longer match the writer's offsets
+                is_new_start = True
         if undo is not None:
             continue
-        if state.is_by_writer or (first_complete is None and state.version == checked_version):
+        if is_new_start:
             first_complete = state
             complete_versions.clear()
         if first_complete is not None:
@@ -69,12 +80,17 @@ def _matching_states(rollback: TableState, earlier_states: Sequence[TableState])
     return [state for state in earlier_states if state.records == rollback.records]
 
 
+def _may_bring_rows_back(rollback: TableState, first_complete: TableState) -> bool:
+    return first_complete.may_undo and rollback.records > first_complete.records
+
+
 def _has_all_rows(
     rollback: TableState, matches: Sequence[TableState], first_complete: TableState | None, complete_versions: set[int]
 ) -> bool:
     if first_complete is None:
         return False
-    if not first_complete.end_sum:  # the writer has written nothing
+    has_written_nothing = not first_complete.end_sum
+    if has_written_nothing and not _may_bring_rows_back(rollback, first_complete):
         return True
     # A smaller copy may also be a state that is no longer listed, or one between two versions.
     if rollback.topic_id != first_complete.topic_id and rollback.records < first_complete.records:

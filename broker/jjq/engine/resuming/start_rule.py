@@ -145,7 +145,8 @@ def _unknown_checkpoint(context: Context, batch: MicroBatch) -> _Refusal | None:
     """Judge a checkpoint of which the store has no commit. That is normal after a reset or a change of the sink."""
     if not _commits_every_batch(batch) or batch.is_copy:
         return None
-    if not any(TargetHistory(context, target).was_store_restored() for target in batch.query.info.targets):
+    histories = [TargetHistory(context, target) for target in batch.query.info.targets]
+    if not any(history.was_store_restored(history.last_written_at(batch.writer)) for history in histories):
         return None
     if _has_preceding_batch(context, batch):
         return None
@@ -222,6 +223,7 @@ def _undone_commits(context: Context, batch: MicroBatch, last: BatchRecord) -> _
             "has written its earlier rows to another topic of this name, which has been deleted or renamed",
             f"if it was renamed, use its new name. Otherwise, {_start_over(batch)}",
             alternative,
+            max(TargetHistory(context, target).named_at() for target in batch.query.info.targets),
         )
     # Rows that name their topics may leave out any target, and a later commit would no longer see what happened to it.
     targets = batch.query.info.targets if last.run.topic_id else last.query.info.targets
@@ -229,14 +231,27 @@ def _undone_commits(context: Context, batch: MicroBatch, last: BatchRecord) -> _
         changed_origins = {row[0] for row in context.catalog.driver.rows("tables_rolled_back", since=last.updated_at)}
         targets = tuple(target for target in targets if target.origin in changed_origins)
     for target in targets:
-        undo = TargetHistory(context, target).undo_since(last, batch.query.target_version)
+        history = TargetHistory(context, target)
+        undo = history.undo_since(last, batch.query.target_version)
         if undo is not None:
+            effect = "removed"
+            if undo.may_repeat_rows:
+                effect = "removed or brought back"
+                alternative = "continue although rows may be missing or repeated"
             return _Refusal(
                 f"has committed rows to topic {target.name!r} that version {undo.state.version} "
-                f"({undo.state.operation}) may have removed",
+                f"({undo.state.operation}) may have {effect}",
                 _write_again(batch, last, target, undo),
                 alternative,
                 undo.state.recorded_at,
+            )
+        if history.has_unlisted_replacement(last):
+            return _Refusal(
+                f"has committed rows to topic {target.name!r}, which has since been restored, replaced or corrected, "
+                "and its versions no longer show which",
+                _start_over(batch),
+                "continue with the rows that it has now",
+                history.named_at(),
             )
     return None
 
@@ -280,7 +295,7 @@ def _write_again(batch: MicroBatch, last: BatchRecord, target: WrittenTopic, und
     command = f"`jjq writer rewind {last.writer} --version N`, where N is the version that {target.name!r} returned to"
     if len(undo.matching_versions) == 1:
         command = f"`jjq writer rewind {last.writer} --version {undo.matching_versions[0]}`"
-    return f"to write them again, run {command}, and use a new checkpoint"
+    return f"to get each row once, run {command}, and use a new checkpoint"
 
 
 def _start_over(batch: MicroBatch) -> str:

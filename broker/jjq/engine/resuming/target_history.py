@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 from jjq.access.rollbacks import rollbacks_of
 from jjq.catalog import versions
 from jjq.catalog.meta_keys import Meta
 from jjq.catalog.writers import BatchRecord
 from jjq.history.queries import WrittenTopic
 from jjq.history.undone_commits import TableState, Undo, find_undo
+from jjq.history.versions import UNKNOWN
 from jjq.model import PartitionOffsets
 from jjq.storage.context import Context
 
@@ -49,6 +52,27 @@ class TargetHistory:
                 return None
         states = self.states(last)
         return find_undo(states, _checked_version(states, last))
+
+    def has_unlisted_replacement(self, last: BatchRecord) -> bool:
+        """Return whether the topic of the last commit was replaced, and no version says how, as in a rebuilt catalog."""
+        topic_ids = {target.name: target.id for target in last.query.info.targets}
+        written_id = topic_ids.get(self._target.name, self._target.id)
+        if written_id == self._target.id:
+            return False
+        for before, after in pairwise(self.states(last)):
+            if before.topic_id == written_id and after.topic_id != written_id and after.operation != UNKNOWN:
+                return False
+        return True
+
+    def named_at(self) -> int:
+        """Return when the current topic got the target's name, or 0 if there is none."""
+        topic = self._context.catalog.topic(self._target.name)
+        return 0 if topic is None else topic.named_at
+
+    def last_written_at(self, writer: str) -> int:
+        """Return the time of a writer's last listed version, which outlasts a reset of the writer, or 0."""
+        rows = versions.find(self._context.catalog.driver, self._target.origin, None)
+        return max((row.recorded_at for row in rows if row.summary.writer == writer), default=0)
 
     def removal_since(self, last: BatchRecord) -> TableState | None:
         """Return the last truncation, overwrite or delete, unless a rollback or an empty replacement has followed."""

@@ -5,6 +5,7 @@ the commands in its error.
 """
 
 import contextlib
+import functools
 import json
 import logging
 import random
@@ -21,6 +22,7 @@ import jjq
 import jjq.recovery
 from jjq.cli import main
 from jjq.server.auth.tokens import TokenFile
+from pyspark_jjq.write.writer import StreamWriter
 from tests.support.checkpointed_queries import Query
 from tests.support.cold import maintain
 from tests.support.connector_broker import broker
@@ -392,6 +394,15 @@ def test_acceptance_does_not_cover_a_later_restore(job, operation):
     operation(job)
     job.push(3)
     job.refusal()
+
+
+@either_advice
+def test_advice_works_for_a_target_that_to_table_has_recreated(job, accepts, monkeypatch):
+    Case([recreate_target], []).run(job, keeps_checkpoint=True)
+    monkeypatch.setattr(StreamWriter, "__init__", functools.partialmethod(StreamWriter.__init__, is_first=True))
+    job.follow(job.refusal(), accepts=accepts)
+    job.start().finish()
+    assert job.rows() == ([3] if accepts else [1, 2, 3])
 
 
 def rewind(job, version):

@@ -8,6 +8,8 @@ from jjq.access.stage import CommitRequest
 from jjq.base.checks import counted
 from jjq.catalog.rows import Positions
 from jjq.catalog.writers import BatchRecord, batch_record, last_batches, reset_advice, topic_ids_in
+from jjq.engine.resuming.acceptances import is_accepted
+from jjq.engine.resuming.target_history import TargetHistory
 from jjq.errors import Hint, WriterConflict
 from jjq.history.run_ids import RunId
 from jjq.model import Commit
@@ -42,7 +44,8 @@ def find_renamed_repeat(context: Context, request: CommitRequest) -> Commit | No
     records = last_batches(context.catalog.driver, query_id)
     if not writer.startswith(f"spark:{query_id}:"):
         own_records = (record for record in records if record.writer == writer)
-        if any(record.targets and not is_same_target(request, record) for record in own_records):
+        has_new_target = any(record.targets and not is_same_target(request, record) for record in own_records)
+        if has_new_target and not _is_new_target_accepted(context, request, writer):
             raise WriterConflict(
                 f"the earlier micro-batches of writer {writer!r} went to another table, which may have been dropped or "
                 "renamed, and this empty one lacks their rows; nothing was written",
@@ -64,6 +67,13 @@ def find_renamed_repeat(context: Context, request: CommitRequest) -> Commit | No
                 return None
             return skip_repeat(context, request._replace(writer=former), known)
     return None
+
+
+def _is_new_target_accepted(context: Context, request: CommitRequest, writer: str) -> bool:
+    query = RunId.parse(request.run_id).query
+    if query is None:
+        return False
+    return any(is_accepted(context, writer, TargetHistory(context, target).named_at()) for target in query.info.targets)
 
 
 def is_same_target(request: CommitRequest, record: BatchRecord) -> bool:

@@ -46,8 +46,8 @@ def find(name: str) -> Any:
         if name not in EXPORTS:
             return importlib.import_module(f"jjq.{name}")
         module, attribute = EXPORTS[name]
-        found = getattr(importlib.import_module(f"jjq.{module}"), attribute)
-    return vars(sys.modules["jjq"]).setdefault(name, found)
+        export = getattr(importlib.import_module(f"jjq.{module}"), attribute)
+    return vars(sys.modules["jjq"]).setdefault(name, export)
 
 
 def names() -> list[str]:

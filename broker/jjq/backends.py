@@ -41,7 +41,7 @@ def open_engine(
         from jjq.storage.cache import HotStore
         from jjq.storage.context import Context
 
-    hot = HotStore(hot_bytes)
+    hot_store = HotStore(hot_bytes)
     storage: Storage
     if is_database_url(path):
         with late_import():
@@ -59,7 +59,7 @@ def open_engine(
             from jjq.directory.storage import DirectoryStorage
 
         storage = DirectoryStorage(path, create=create, read_only=read_only, lock_fd=lock_fd)
-    return Engine(Context(storage, hot), create_topics)
+    return Engine(Context(storage, hot_store), create_topics)
 
 
 def connect_client(url: str, **options: Any) -> Backend:

@@ -108,19 +108,19 @@ class TopicConfig:
             )
         for name in _MAPPINGS:
             object.__setattr__(self, name, _text_pairs(name, getattr(self, name)))
-        _check_notes(self.comment, self.properties)
-        _one_of("sync", self.sync, SYNC_MODES)
-        _one_of("timestamps", self.timestamps, TIMESTAMPS)
-        _one_of("compression", self.compression, COMPRESSIONS)
+        _check_comment_and_properties(self.comment, self.properties)
+        _check_choice("sync", self.sync, SYNC_MODES)
+        _check_choice("timestamps", self.timestamps, TIMESTAMPS)
+        _check_choice("compression", self.compression, COMPRESSIONS)
         check_int(self.sync_interval_ms, "sync_interval_ms", 1, 3_600_000)
         check_int(self.segment_bytes, "segment_bytes", 4096, 1 << 40)
         check_int(self.max_record_bytes, "max_record_bytes", 1, MAX_RECORD_BYTES)
         check_int(self.max_batch_bytes, "max_batch_bytes", 1, 1 << 40)
-        _one_of("when_full", self.when_full, WHEN_FULL)
+        _check_choice("when_full", self.when_full, WHEN_FULL)
         if self.local_retention_bytes is not None:
             check_int(self.local_retention_bytes, "local_retention_bytes")
         flag(self.ephemeral, "ephemeral")
-        _one_of("cleanup_policy", self.cleanup_policy, ("delete", "compact"))
+        _check_choice("cleanup_policy", self.cleanup_policy, ("delete", "compact"))
         limits = (self.retention_us, self.retention_bytes, self.retention_segments, self.ephemeral)
         if self.cleanup_policy == "compact" and any(limits):
             raise InvalidArgument(
@@ -138,7 +138,7 @@ class TopicConfig:
         if self.max_records is not None and not self.ephemeral:
             raise InvalidArgument("max_records is for ephemeral topics; use retention or retention_bytes instead")
         if not isinstance(self.retention_waits, bool):  # JSON supplies a list
-            object.__setattr__(self, "retention_waits", _names("retention_waits", self.retention_waits))
+            object.__setattr__(self, "retention_waits", _check_names("retention_waits", self.retention_waits))
         for name in (
             "segment_rows",
             "segment_age_us",
@@ -169,11 +169,11 @@ class TopicConfig:
     @property
     def delete_retention_us(self) -> int:
         """How long a base keeps deletes: Kafka's `delete.retention.ms`, if a Kafka client has set it or compaction."""
-        stored = {} if self.sequence_by else dict(self.kafka_settings)
+        settings = {} if self.sequence_by else dict(self.kafka_settings)
         try:
-            return max(0, int(stored["delete.retention.ms"]) * 1000)
+            return max(0, int(settings["delete.retention.ms"]) * 1000)
         except (KeyError, ValueError):
-            return DAY_US if "compact" in stored.get("cleanup.policy", "") else 0
+            return DAY_US if "compact" in settings.get("cleanup.policy", "") else 0
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self) | {name: list(map(list, getattr(self, name))) for name in _MAPPINGS}  # as JSON returns it
@@ -181,8 +181,8 @@ class TopicConfig:
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> TopicConfig:
         """Load stored settings, ignoring those from later versions and defaulting missing ones."""
-        known = {field.name for field in fields(cls)}
-        return cls(**{name: value for name, value in values.items() if name in known})
+        known_names = {field.name for field in fields(cls)}
+        return cls(**{name: value for name, value in values.items() if name in known_names})
 
     def changed(self, settings: Mapping[str, Any], beside: Sequence[str] = ()) -> TopicConfig:
         """Return a copy with `settings` applied. Raises InvalidArgument.
@@ -191,8 +191,8 @@ class TopicConfig:
         """
         values = normalise(settings, beside)
         for name in _MAPPINGS:
-            if isinstance(given := values.get(name), Mapping):  # merged, so that concurrent changes are all kept
-                values[name] = dict(getattr(self, name)) | dict(given)
+            if isinstance(changes := values.get(name), Mapping):  # merged, so that concurrent changes are all kept
+                values[name] = dict(getattr(self, name)) | dict(changes)
         return replace(self, **values)
 
 
@@ -206,22 +206,22 @@ _DURATIONS = {
 
 def normalise(settings: Mapping[str, Any], beside: Sequence[str] = ()) -> dict[str, Any]:
     """Convert durations to microseconds and sizes to bytes. Raises InvalidArgument for unknown settings."""
-    known = {field.name for field in fields(TopicConfig)} - set(_DURATIONS.values())
-    result: dict[str, Any] = {}
+    known_names = {field.name for field in fields(TopicConfig)} - set(_DURATIONS.values())
+    field_values: dict[str, Any] = {}
     for name, value in settings.items():
         if name in _DURATIONS:
             if isinstance(value, (int, float)) and not isinstance(value, bool):  # days read as seconds would lose data
                 raise InvalidArgument(
                     f"{name} needs a unit: write '{short_repr(value)} days' or '{short_repr(value)} s', or give a timedelta"
                 )
-            result[_DURATIONS[name]] = parse_duration(value, name)
-        elif name in known:
-            result[name] = size(value, name) if name.endswith("_bytes") and isinstance(value, str) else value
+            field_values[_DURATIONS[name]] = parse_duration(value, name)
+        elif name in known_names:
+            field_values[name] = size(value, name) if name.endswith("_bytes") and isinstance(value, str) else value
         else:
-            names = sorted({*known, *_DURATIONS, *beside})
+            names = sorted({*known_names, *_DURATIONS, *beside})
             hint = did_you_mean(name, names, "'") or f"available: {', '.join(names)}"
             raise InvalidArgument(f"a topic has no setting {name!r}; {hint}")
-    return result
+    return field_values
 
 
 def stored_settings(settings: Mapping[str, Any], *, types_changed: bool = False) -> dict[str, Any]:
@@ -280,15 +280,15 @@ def check_partitions(count: object) -> int:
     return check_int(count, "partitions", 1, MAX_PARTITIONS)
 
 
-def _one_of(name: str, value: object, choices: tuple[object, ...]) -> None:
+def _check_choice(name: str, value: object, choices: tuple[object, ...]) -> None:
     if value not in choices:
-        listed = ", ".join(repr(choice) for choice in choices)
-        raise InvalidArgument(f"{name} must be one of {listed}, not {short_repr(value)}")
+        choices_text = ", ".join(repr(choice) for choice in choices)
+        raise InvalidArgument(f"{name} must be one of {choices_text}, not {short_repr(value)}")
 
 
 def _key_columns(value: object) -> tuple[str, ...]:
     names = [value] if isinstance(value, str) else value
-    if not isinstance(names, (list, tuple)) or not names or not all(isinstance(each, str) for each in names):
+    if not isinstance(names, (list, tuple)) or not names or not all(isinstance(name, str) for name in names):
         raise InvalidArgument(f"key must be a column name or a list of them, not {short_repr(value)}")
     return tuple(names)
 
@@ -297,12 +297,12 @@ def _text_pairs(name: str, value: Any) -> tuple[tuple[str, str], ...]:
     """JSON supplies a list of lists."""
     with contextlib.suppress(TypeError, ValueError):
         pairs = [(key, text) for key, text in dict(value).items() if text is not None]
-        if all(isinstance(each, str) for pair in pairs for each in pair):
+        if all(isinstance(text, str) for pair in pairs for text in pair):
             return tuple(sorted(pairs))
     raise InvalidArgument(f"{name} must map names to text, not {short_repr(value)}")
 
 
-def _check_notes(comment: object, properties: Sequence[tuple[str, str]]) -> None:
+def _check_comment_and_properties(comment: object, properties: Sequence[tuple[str, str]]) -> None:
     if not isinstance(comment, str | None):
         raise InvalidArgument(f"comment must be text, not {short_repr(comment)}")
     try:
@@ -313,7 +313,7 @@ def _check_notes(comment: object, properties: Sequence[tuple[str, str]]) -> None
         raise InvalidArgument(f"the comment and properties have {length:,} bytes; the limit is {_MAX_NOTE_BYTES:,}")
 
 
-def _names(name: str, value: object) -> tuple[str, ...]:
+def _check_names(name: str, value: object) -> tuple[str, ...]:
     if not isinstance(value, (list, tuple)):
         raise InvalidArgument(f"{name} must be true, false, or a list of names, not {short_repr(value)}")
-    return tuple(check_name(each, "channel") for each in value)
+    return tuple(check_name(consumer, "channel") for consumer in value)

@@ -60,10 +60,10 @@ class JjqError(Exception):
     def message_for(self, interface: Literal["cli", "http", "spark"]) -> str:
         """Return the message with its hint worded for `interface`."""
         hint = self.details.get("hint", {})
-        before, found, after = self.message.rpartition(f"; {hint.get('python')}")
-        if not found or interface not in hint:
+        prefix, python_hint, suffix = self.message.rpartition(f"; {hint.get('python')}")
+        if not python_hint or interface not in hint:
             return self.message
-        return f"{before}; {hint[interface]}{after}" if hint[interface] else before + after
+        return f"{prefix}; {hint[interface]}{suffix}" if hint[interface] else prefix + suffix
 
     @property
     def outcome(self) -> str | None:
@@ -74,7 +74,7 @@ class JjqError(Exception):
     @property
     def written(self) -> list[PositionRange]:
         """The offsets that the call is known to have written before it failed."""
-        return [PositionRange(**each) for each in self.details.get("written", ())]
+        return [PositionRange(**fields) for fields in self.details.get("written", ())]
 
     @property
     def unwritten(self) -> list[int] | None:

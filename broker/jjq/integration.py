@@ -332,11 +332,11 @@ def rewound_writers(store: Store, query_id: str, batch: int) -> AbstractContextM
 def file_identity(path: str) -> tuple[str, int, int] | None:
     """Identify a file or directory across machines by boot, device and inode. Return None if it does not exist."""
     try:
-        found = os.stat(path)
+        status = os.stat(path)
     except (OSError, ValueError):  # opening the store reports an invalid path
         return None
     # On systems without a boot ID, the rest of the substitute is a boot time that can drift by a second.
-    return boot_id().partition("-")[0], found.st_dev, found.st_ino
+    return boot_id().partition("-")[0], status.st_dev, status.st_ino
 
 
 def store_identity(path: str) -> tuple[str, int, int] | None:

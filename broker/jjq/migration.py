@@ -52,7 +52,7 @@ class MigrationReport:
     skipped: int = 0
 
 
-class _File(NamedTuple):
+class _FileToCopy(NamedTuple):
     subject: str  # a segment's ID or a large object's hash
     path: Path
     length: int
@@ -77,16 +77,16 @@ def migrate(
         raise InvalidArgument(f"a shared store needs the `postgres` extra; {install_advice('postgres')}") from error
     with files.translated("migrate", root):
         directory.prepare(root, create=False, read_only=False)
-        retired = _read_retired(root)
+        retired_identity = _read_retired(root)
         with contextlib.closing(Import(url)) as target:
             report = MigrationReport(target.location)
-            if not target.has_catalog(retired.get("migration")):
+            if not target.has_catalog(retired_identity.get("migration")):
                 with _open_alone(root) as source:
                     target.begin(source.id, bucket)
                     _seal(source)
                     _copy_files(source, target, report, progress)
                     with contextlib.closing(sqlite3.connect(root / layout.CATALOG)) as catalog:
-                        receipt = target.copy_catalog(catalog, _tokens(root))
+                        receipt = target.copy_catalog(catalog, _read_tokens(root))
                     _retire(root, target.location, receipt)
             report.topics = target.publish()
     return report
@@ -127,58 +127,64 @@ def _open_alone(root: Path) -> Context:
 
 
 def _seal(source: Context) -> None:
-    with Maintenance(source) as work:
+    with Maintenance(source) as maintenance:
         for topic in source.catalog.topics():
             with source.storage.topics.lock(topic.id) as lock:
                 lock.close_active("linked")
             for partition in range(topic.partitions):
-                work.compact(topic, partition)
+                maintenance.compact(topic, partition)
                 row, segments = source.catalog.segments(topic.id, partition)
                 end = source.reader(topic.id, topic.name).offsets(partition).end
-                if end != row.end_offset or any(each.kind == "arrows" for each in segments):
-                    reason = work.report.errors[-1] if work.report.errors else "run `jjq verify`"
+                if end != row.end_offset or any(segment.kind == "arrows" for segment in segments):
+                    reason = maintenance.report.errors[-1] if maintenance.report.errors else "run `jjq verify`"
                     raise StoreError(f"cannot seal partition {partition} of topic {topic.name!r}: {reason}")
 
 
-def _files(source: Context) -> Iterator[_File]:
+def _list_files(source: Context) -> Iterator[_FileToCopy]:
     for topic in source.catalog.topics():
         bases = source.catalog.snapshots.bases(topic.id)
         for partition in range(topic.partitions):
-            own = [each.file for each in bases if each.partition == partition]
-            for each in own + source.catalog.segments(topic.id, partition)[1]:
-                if each.kind == "arrow":
-                    path = source.storage.partition_dir(topic.id, partition) / layout.data_name(each)
-                    yield _File(
-                        each.uuid, path, each.length, each.crc, segment_key(topic.id, partition, uuid.uuid4().hex)
+            base_files = [base.file for base in bases if base.partition == partition]
+            for segment in base_files + source.catalog.segments(topic.id, partition)[1]:
+                if segment.kind == "arrow":
+                    path = source.storage.partition_dir(topic.id, partition) / layout.data_name(segment)
+                    yield _FileToCopy(
+                        segment.uuid,
+                        path,
+                        segment.length,
+                        segment.crc,
+                        segment_key(topic.id, partition, uuid.uuid4().hex),
                     )
     for digest, length, is_pushed in source.catalog.driver.rows("objects_to_migrate"):
         path = Path(source.objects.location(digest))
         if is_pushed or path.exists() or source.catalog.uploads.live(digest):  # an interrupted push may have no file
-            yield _File(digest, path, length, None, object_key(digest, uuid.uuid4().hex))
+            yield _FileToCopy(digest, path, length, None, object_key(digest, uuid.uuid4().hex))
 
 
 def _copy_files(source: Context, target: Import, report: MigrationReport, progress: Progress | None) -> None:
-    wanted = list(_files(source))
-    done = target.uploaded()
-    missing = [each for each in wanted if each.subject not in done]
-    report.skipped = len(wanted) - len(missing)
-    meter = ProgressMeter(progress, total=sum(each.length for each in missing))
+    all_files = list(_list_files(source))
+    uploaded_subjects = target.uploaded()
+    missing_files = [file for file in all_files if file.subject not in uploaded_subjects]
+    report.skipped = len(all_files) - len(missing_files)
+    meter = ProgressMeter(progress, total=sum(file.length for file in missing_files))
 
-    archived = {each.subject: source.catalog.uploads.live(each.subject) for each in missing if not each.path.exists()}
-    cold = source.cold.objects() if any(archived.values()) else None
+    archive_keys = {
+        file.subject: source.catalog.uploads.live(file.subject) for file in missing_files if not file.path.exists()
+    }
+    cold = source.cold.objects() if any(archive_keys.values()) else None
 
-    def begin(file: _File) -> _File:
+    def begin(file: _FileToCopy) -> _FileToCopy:
         target.begin_upload(file.new_key, file.subject, file.length)
         return file
 
-    def copy(file: _File) -> _File:  # runs in another thread, so it uses no catalog
-        with _local_copy(file, cold, archived.get(file.subject)) as path:
+    def copy(file: _FileToCopy) -> _FileToCopy:  # runs in another thread, so it uses no catalog
+        with _local_copy(file, cold, archive_keys.get(file.subject)) as path:
             _verify(file, path)
             target.objects.put_file(file.new_key, path)
         return file
 
-    with contextlib.closing(target.objects.map(copy, map(begin, missing), lambda each: each.length)) as copied:
-        for file in copied:
+    with contextlib.closing(target.objects.map(copy, map(begin, missing_files), lambda file: file.length)) as copies:
+        for file in copies:
             target.finish_upload(file.new_key)
             report.copied += 1
             report.copied_bytes += file.length
@@ -186,7 +192,7 @@ def _copy_files(source: Context, target: Import, report: MigrationReport, progre
 
 
 @contextlib.contextmanager
-def _local_copy(file: _File, cold: ObjectStore | None, key: str | None) -> Iterator[Path]:
+def _local_copy(file: _FileToCopy, cold: ObjectStore | None, key: str | None) -> Iterator[Path]:
     """Yields the file's path, or a temporary download if it is only in the cold store."""
     if cold is None or key is None:
         yield file.path
@@ -198,17 +204,17 @@ def _local_copy(file: _File, cold: ObjectStore | None, key: str | None) -> Itera
         yield Path(copy.name)
 
 
-def _verify(file: _File, path: Path) -> None:
-    intact = False
+def _verify(file: _FileToCopy, path: Path) -> None:
+    is_intact = False
     with contextlib.suppress(FileNotFoundError), path.open("rb") as stream:
         if file.crc is None:
-            intact = hashlib.file_digest(stream, "sha256").hexdigest() == file.subject
+            is_intact = hashlib.file_digest(stream, "sha256").hexdigest() == file.subject
         else:
             crc = 0
             for chunk in iter(partial(stream.read, CHUNK_BYTES), b""):
                 crc = crc32c(chunk, crc)
-            intact = (stream.tell(), crc) == (file.length, file.crc)
-    if not intact:
+            is_intact = (stream.tell(), crc) == (file.length, file.crc)
+    if not is_intact:
         raise DamagedSegment(
             f"{file.path} is missing or damaged; follow the advice of `jjq verify`, then migrate again",
             path=str(file.path),
@@ -217,7 +223,7 @@ def _verify(file: _File, path: Path) -> None:
         )
 
 
-def _tokens(root: Path) -> str | None:
+def _read_tokens(root: Path) -> str | None:
     path = root / layout.TOKENS
     return files.read(path).decode() if path.exists() else None
 
@@ -226,5 +232,5 @@ def _retire(root: Path, location: str, receipt: str) -> None:
     """Keeps forgotten producers from writing records that the shared store would never see."""
     identity = {key: value for key, value in directory.read_identity(root).items() if key != "crc32c"}
     layout.write_json(root / ORIGINAL_IDENTITY, identity)
-    retired = {"format": directory.MIGRATED_FORMAT, "migrated_to": location, "migration": receipt}
-    layout.write_json(root / layout.IDENTITY, identity | retired)
+    retirement_fields = {"format": directory.MIGRATED_FORMAT, "migrated_to": location, "migration": receipt}
+    layout.write_json(root / layout.IDENTITY, identity | retirement_fields)

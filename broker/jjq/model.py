@@ -65,19 +65,19 @@ class Positions(Sequence[Position]):
         self._each: list[Position] | None = None
 
     def __len__(self) -> int:
-        return sum(each.end - each.start for each in self.ranges)
+        return sum(offsets.end - offsets.start for offsets in self.ranges)
 
     def __getitem__(self, index: int) -> Position:  # type: ignore[override]
-        return self._all()[index]
+        return self._expand_ranges()[index]
 
     def __iter__(self) -> Iterator[Position]:
-        return iter(self._all())
+        return iter(self._expand_ranges())
 
     def __repr__(self) -> str:
-        inside = ", ".join(f"{r.partition}:[{r.start}, {r.end})" for r in self.ranges)
-        return f"Positions({inside})"
+        ranges_text = ", ".join(f"{r.partition}:[{r.start}, {r.end})" for r in self.ranges)
+        return f"Positions({ranges_text})"
 
-    def _all(self) -> list[Position]:
+    def _expand_ranges(self) -> list[Position]:
         if self._each is None:
             if self._partitions is None:
                 self._each = [
@@ -86,13 +86,13 @@ class Positions(Sequence[Position]):
                     for o in range(r.start, r.end)
                 ]
             else:
-                following = {r.partition: r.start for r in self.ranges}
+                next_offsets = {r.partition: r.start for r in self.ranges}
                 stamps = {r.partition: r.timestamp for r in self.ranges}
                 self._each = []
                 for partition in self._partitions:
-                    self._each.append(Position(partition, following[partition], stamps[partition]))
-                    if following[partition] >= 0:  # dropped records all have the offset -1
-                        following[partition] += 1
+                    self._each.append(Position(partition, next_offsets[partition], stamps[partition]))
+                    if next_offsets[partition] >= 0:  # dropped records all have the offset -1
+                        next_offsets[partition] += 1
         return self._each
 
 
@@ -249,8 +249,8 @@ class Slice:
         """Two slices that meet at offset `at`, which must lie inside."""
         if not self.start < at < self.end:
             raise ValueError(f"{at} is not inside [{self.start}, {self.end})")
-        left = int(self.bytes * (at - self.start) / (self.end - self.start))
-        return self._cut(self.start, at, left), self._cut(at, self.end, self.bytes - left)
+        left_bytes = int(self.bytes * (at - self.start) / (self.end - self.start))
+        return self._cut(self.start, at, left_bytes), self._cut(at, self.end, self.bytes - left_bytes)
 
     def part(self, start: int, end: int) -> Slice:
         """The sub-slice for `[start, end)`."""
@@ -527,7 +527,7 @@ def is_id(name: str) -> bool:
     return _ID.fullmatch(name) is not None
 
 
-_SEGMENT_FIELDS = tuple(each.name for each in fields(Segment) if each.name != "key")
+_SEGMENT_FIELDS = tuple(member.name for member in fields(Segment) if member.name != "key")
 
 
 def segment_to_json(segment: Segment) -> dict[str, Any]:
@@ -539,8 +539,8 @@ def segment_to_json(segment: Segment) -> dict[str, Any]:
 
 def segment_from_json(values: dict[str, Any]) -> Segment:
     """Ignores unknown fields. Raises KeyError, TypeError or ValueError for an invalid segment."""
-    known = {name: values["end_offset" if name == "end" else name] for name in _SEGMENT_FIELDS}
-    segment = Segment(**known, key=values.get("key"))
+    known_fields = {name: values["end_offset" if name == "end" else name] for name in _SEGMENT_FIELDS}
+    segment = Segment(**known_fields, key=values.get("key"))
     if not is_id(segment.uuid) or not 0 <= segment.base < segment.end:
         raise ValueError(f"no segment: {segment}")
     return segment

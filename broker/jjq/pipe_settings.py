@@ -35,10 +35,10 @@ class Decoding:
     message: str | None = None
 
     def __post_init__(self) -> None:
-        _one_of("format", self.format, FORMATS if isinstance(self, PipeSettings) else FORMATS[:-1])
+        _check_choice("format", self.format, FORMATS if isinstance(self, PipeSettings) else FORMATS[:-1])
         check_int(self.max_columns, "max_columns", 0, 4000)
         if self.epoch_unit is not None:
-            _one_of("epoch_unit", self.epoch_unit, EPOCH_UNITS)
+            _check_choice("epoch_unit", self.epoch_unit, EPOCH_UNITS)
         if self.timezone is not None:
             _check_timezone(self.timezone)
         if self.registry is not None:
@@ -58,7 +58,7 @@ class Decoding:
     @classmethod
     def of(cls, given: dict[str, Any]) -> Self:
         """The settings with these values, where None stands for the default. Raises InvalidArgument."""
-        names = [each.name for each in fields(cls)]
+        names = [field.name for field in fields(cls)]
         for name in given.keys() - names:
             hint = did_you_mean(name, names, "'") or f"available: {', '.join(names)}"
             raise InvalidArgument(f"there is no setting {name!r}; {hint}")
@@ -84,16 +84,16 @@ class PipeSettings(Decoding):
 
     def __post_init__(self) -> None:
         Decoding.__post_init__(self)
-        given: Any = self.key
-        key = [given] if isinstance(given, str) else given
-        if not isinstance(key, (list, tuple)) or not all(isinstance(each, str) and each for each in key):
+        raw_key: Any = self.key
+        key = [raw_key] if isinstance(raw_key, str) else raw_key
+        if not isinstance(key, (list, tuple)) or not all(isinstance(name, str) and name for name in key):
             raise InvalidArgument(f"key must be a column name or a list of them, not {short_repr(key)}")
         object.__setattr__(self, "key", tuple(key))
         for name in ("sequence_by", "history", "schema", "placeholder"):
             if not isinstance(getattr(self, name), str | None):
                 raise InvalidArgument(f"{name} must be text, not {short_repr(getattr(self, name))}")
         if self.on_error is not None:
-            _one_of("on_error", self.on_error, ON_ERROR)
+            _check_choice("on_error", self.on_error, ON_ERROR)
         if (
             self.allow_new_columns is not None
             and flag(self.allow_new_columns, "allow_new_columns")
@@ -101,13 +101,13 @@ class PipeSettings(Decoding):
         ):
             raise InvalidArgument("allow_new_columns needs the format debezium; other pipes always add columns")
         if self.decimals is not None:
-            _one_of("decimals", self.decimals, DECIMALS)
+            _check_choice("decimals", self.decimals, DECIMALS)
             if self.decimals == "base64" and not self.mirrors:
                 raise InvalidArgument("decimals in base64 need the format debezium")
         if self.mirrors and self.sequence_by:
             raise InvalidArgument("Debezium's events are in order, and its deletes have no sequence; omit sequence_by")
         names = [self.source, self.target, *([] if self.dead_letter is None else [self.dead_letter])]
-        if any(check_name(each, "topic").endswith(EPHEMERAL) for each in names):
+        if any(check_name(name, "topic").endswith(EPHEMERAL) for name in names):
             raise InvalidArgument("a pipe cannot use an ephemeral topic, which may drop records")
         if len(set(names)) < len(names):
             raise InvalidArgument("a pipe's source, target and dead-letter topic must be different topics")
@@ -118,15 +118,15 @@ class PipeSettings(Decoding):
         stored = stored | {"on_error": "rescue"} if stored.get("rescue") else stored
         stored = stored | {"format": DEBEZIUM} if stored.get(DEBEZIUM) else stored
         stored = stored | stored.get(PROTOBUF, {})
-        return cls(**{each.name: stored[each.name] for each in fields(cls) if each.name in stored})
+        return cls(**{field.name: stored[field.name] for field in fields(cls) if field.name in stored})
 
     def to_dict(self) -> dict[str, Any]:
         """Older versions run no pipes at all if one has an unknown `on_error` or `format`, so those are stored apart."""
         stored = asdict(self) | ({"on_error": None, "rescue": True} if self.on_error == "rescue" else {})
         if self.format == PROTOBUF:
             # They cannot read this `schema`, which keeps them from altering the pipe or running it as JSON.
-            own = {name: stored.pop(name) for name in ("format", "schema", "proto", "message")}
-            return stored | {"format": "json", "schema": PROTOBUF, PROTOBUF: own}
+            protobuf_settings = {name: stored.pop(name) for name in ("format", "schema", "proto", "message")}
+            return stored | {"format": "json", "schema": PROTOBUF, PROTOBUF: protobuf_settings}
         return stored | ({"format": "json", DEBEZIUM: True} if self.mirrors else {})
 
     @property
@@ -183,22 +183,27 @@ class PipeInfo:
     def to_dict(self) -> dict[str, Any]:
         """The fields in JSON's types."""
         lists = {"key": list(self.key), "warnings": list(self.warnings)}
-        return asdict(self) | {"positions": {str(p): at for p, at in self.positions.items()}} | lists
+        return asdict(self) | {"positions": {str(p): offset for p, offset in self.positions.items()}} | lists
 
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> PipeInfo:
-        changed = {"positions": {int(p): at for p, at in values["positions"].items()}, "key": tuple(values["key"])}
-        changed["warnings"] = tuple(values.get("warnings", ()))
-        return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values} | changed)
+        conversions = {
+            "positions": {int(p): offset for p, offset in values["positions"].items()},
+            "key": tuple(values["key"]),
+        }
+        conversions["warnings"] = tuple(values.get("warnings", ()))
+        return cls(**{field.name: values[field.name] for field in fields(cls) if field.name in values} | conversions)
 
 
 def describe_rebuild(report: dict[str, Any]) -> str:
     """The counts of `PipeInfo.rebuilt` as text."""
-    before, after = ((each["rows"], each["dead"], len(each["columns"])) for each in (report["before"], report["after"]))
+    before, after = (
+        (counts["rows"], counts["dead"], len(counts["columns"])) for counts in (report["before"], report["after"])
+    )
     return ", ".join(map("{} {:,} -> {:,}".format, ("rows", "dead letters", "columns"), before, after))
 
 
-def _one_of(name: str, value: object, choices: tuple[str, ...]) -> None:
+def _check_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
     if value not in choices:
         raise InvalidArgument(f"{name} must be one of {', '.join(map(repr, choices))}, not {short_repr(value)}")
 

@@ -62,9 +62,11 @@ def restore_backup(
 def _directories(path: object, directory: object) -> tuple[Path, Path]:
     if is_database_url(path) or is_database_url(directory):
         raise InvalidArgument("a shared store is backed up with its database and bucket; see docs/guides/backup.md")
-    for each in (path, directory):
-        if "://" in str(each):
-            raise InvalidArgument(f"a backup copies one local directory to another, not {without_password(str(each))}")
+    for location in (path, directory):
+        if "://" in str(location):
+            raise InvalidArgument(
+                f"a backup copies one local directory to another, not {without_password(str(location))}"
+            )
     return directory_of(path), directory_of(directory)
 
 
@@ -78,8 +80,8 @@ def verify(
     if isinstance(store, Store):
         return store.verify(progress, sample=sample)
     try:
-        with Store(store, create=False, read_only=True) as opened:
-            return opened.verify(progress, sample=sample)
+        with Store(store, create=False, read_only=True) as open_store:
+            return open_store.verify(progress, sample=sample)
     except StoreFormat as error:
         if "path" not in error.details:  # only errors about damage have a path
             raise

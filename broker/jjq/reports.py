@@ -53,8 +53,8 @@ class Problem:
     end: int | None = None
 
     def __str__(self) -> str:
-        redundant = _REPAIR in self.message and self.advice.startswith(RUN_REPAIR)
-        return f"{self.code}: {self.message}" if redundant else f"{self.code}: {self.message}. {self.advice}"
+        repeats_advice = _REPAIR in self.message and self.advice.startswith(RUN_REPAIR)
+        return f"{self.code}: {self.message}" if repeats_advice else f"{self.code}: {self.message}. {self.advice}"
 
 
 @dataclass(slots=True)
@@ -84,12 +84,12 @@ class VerifyReport:
 
     def __str__(self) -> str:
         state = "intact" if self.ok else counted(len(self.problems), "problem")
-        parts = [(self.topics, "topic"), (self.segments, "segment"), (self.records, "record")]
-        counts = ", ".join([*(counted(number, what) for number, what in parts), sized(self.bytes)])
+        totals = [(self.topics, "topic"), (self.segments, "segment"), (self.records, "record")]
+        counts = ", ".join([*(counted(number, noun) for number, noun in totals), sized(self.bytes)])
         lines = [f"{self.path}: {state}; {counts}"]
-        lines += [str(each) for each in self.problems]
-        lines += [f"note: {each}" for each in self.notes]
-        lines += [f"unknown file: {each}" for each in self.unknown]
+        lines += [str(problem) for problem in self.problems]
+        lines += [f"note: {note}" for note in self.notes]
+        lines += [f"unknown file: {path}" for path in self.unknown]
         return "\n".join(lines)
 
 
@@ -191,9 +191,9 @@ class RepairReport:
             )
         if self.saved:
             lines.append(f"salvaged {counted(self.saved, 'record')} from damaged files")
-        lines += [f"lost: {each}" for each in (*self.lost, *self.gone)]
-        lines += [f"quarantined: {each}" for each in self.quarantined]
-        lines += [f"note: {each}" for each in self.notes]
+        lines += [f"lost: {loss}" for loss in (*self.lost, *self.gone)]
+        lines += [f"quarantined: {path}" for path in self.quarantined]
+        lines += [f"note: {note}" for note in self.notes]
         return "\n".join(lines)
 
 
@@ -228,15 +228,17 @@ class RestoreReport:
         return asdict(self)
 
     def __str__(self) -> str:
-        lines = [f"{self.path}: restored {counted(len({each.topic for each in self.partitions}), 'topic')}"]
-        for each in self.partitions:
-            found = f"no archived records from offset {each.end} on" if each.end else "no archived records"
-            if each.appended_at is not None:
-                found = f"offsets {each.start} to {each.end - 1}, appended up to {iso(each.appended_at)}"
-            lines.append(f"{each.topic} partition {each.partition}: {found}")
-        lines += [f"lost: {each}" for each in self.lost]
-        lines += [f"skipped, because it is damaged or its data is missing: {each}" for each in self.skipped]
-        lines += [f"recreated at the oldest record, because retention waits for it: {each}" for each in self.consumers]
+        lines = [f"{self.path}: restored {counted(len({partition.topic for partition in self.partitions}), 'topic')}"]
+        for partition in self.partitions:
+            summary = f"no archived records from offset {partition.end} on" if partition.end else "no archived records"
+            if partition.appended_at is not None:
+                summary = (
+                    f"offsets {partition.start} to {partition.end - 1}, appended up to {iso(partition.appended_at)}"
+                )
+            lines.append(f"{partition.topic} partition {partition.partition}: {summary}")
+        lines += [f"lost: {loss}" for loss in self.lost]
+        lines += [f"skipped, because it is damaged or its data is missing: {key}" for key in self.skipped]
+        lines += [f"recreated at the oldest record, because retention waits for it: {name}" for name in self.consumers]
         lines.append("Later records, consumers' positions, writers and tokens are not in the archive.")
         if self.needs_tokens:
             lines.append(
@@ -298,9 +300,9 @@ class BrokerInfo:
     @classmethod
     def serving(cls, urls: Mapping[str, str], **fields: Any) -> BrokerInfo:
         """Describe a broker from the URLs of its protocols, by name, and the remaining fields."""
-        others = {name: url for name, url in urls.items() if name not in _URL_FIELDS}
+        other_urls = {name: url for name, url in urls.items() if name not in _URL_FIELDS}
         fields |= {name: urls.get(name) for name in _URL_FIELDS}
-        return cls(other_urls=others or None, **fields)
+        return cls(other_urls=other_urls or None, **fields)
 
     @property
     def urls(self) -> dict[str, str]:

@@ -63,14 +63,14 @@ def parse_for(value: object, partitions: int, what: str = "start", now: int | No
     """Parse one position for all partitions, or a mapping by partition. Unnamed partitions are left out."""
     if not isinstance(value, Mapping):
         return dict.fromkeys(range(partitions), parse(value, what, now))
-    result: dict[int, Parsed] = {}
-    for partition, each in value.items():
+    positions: dict[int, Parsed] = {}
+    for partition, position in value.items():
         if isinstance(partition, bool) or not isinstance(partition, int) or not 0 <= partition < partitions:
             raise InvalidArgument(
                 f"{what} names partition {short_repr(partition)}; the topic has 0 to {partitions - 1}"
             )
-        result[partition] = parse(each, f"{what} of partition {partition}", now)
-    return result
+        positions[partition] = parse(position, f"{what} of partition {partition}", now)
+    return positions
 
 
 def check_order(start: object, end: object, partitions: int, chosen: Iterable[int]) -> None:
@@ -81,19 +81,19 @@ def check_order(start: object, end: object, partitions: int, chosen: Iterable[in
     starts = parse_for(start, partitions)
     ends = parse_for(end, partitions, "end")
     ranges = [(starts.get(partition), ends.get(partition)) for partition in chosen]
-    if ranges and all(_is_reversed(*each) for each in ranges):
+    if ranges and all(_is_reversed(*bounds) for bounds in ranges):
         first, last = ranges[0]
-        raise InvalidArgument(f"the end, {_format(last)}, is before the start, {_format(first)}")
+        raise InvalidArgument(f"the end, {_format_position(last)}, is before the start, {_format_position(first)}")
 
 
-def _is_reversed(first: Parsed | None, last: Parsed | None) -> bool:
-    if isinstance(first, int) and isinstance(last, int):
-        return last < first
-    return first is Edge.LATEST and last is Edge.EARLIEST
+def _is_reversed(start: Parsed | None, end: Parsed | None) -> bool:
+    if isinstance(start, int) and isinstance(end, int):
+        return end < start
+    return start is Edge.LATEST and end is Edge.EARLIEST
 
 
-def _format(one: Parsed | None) -> str:
-    return repr(one.value) if isinstance(one, Edge) else str(one)
+def _format_position(position: Parsed | None) -> str:
+    return repr(position.value) if isinstance(position, Edge) else str(position)
 
 
 def offset_of(
@@ -110,8 +110,8 @@ def offset_of(
     if isinstance(start, Last):
         return max(bounds.start, bounds.end - start.count)
     if isinstance(start, At):
-        found = seek(start.us)
-        return bounds.end if found is None else found
+        offset = seek(start.us)
+        return bounds.end if offset is None else offset
     if start > bounds.end and not closed:
         instant = guess_instant(start)
         hint = "" if instant is None else f"; numbers are offsets, so write a time as {instant!r}"

@@ -27,7 +27,7 @@ from jjq.model import ChannelRow, Record, Slice
 PROTOCOL = 1
 PORT = 4750
 TOKEN_HEADER = "authorization"  # noqa: S105 - as in HTTP: `Bearer <token>`
-# extra columns of a staged write
+# A staged write may have these extra columns.
 KEYS = "_jjq_keys"
 HEADERS = "_jjq_headers"
 TIMESTAMPS = "_jjq_timestamps"
@@ -70,17 +70,17 @@ def encode(message: Any) -> bytes:
     if isinstance(message, Encoded):
         return message
     tail: list[bytes] = []
-    at = 0
+    tail_length = 0
 
-    def special(value: object) -> dict[str, Any]:
-        nonlocal at
+    def encode_special(value: object) -> dict[str, Any]:
+        nonlocal tail_length
         if isinstance(value, (bytes, bytearray, memoryview, pa.Buffer)):
             tail.append(bytes(value))
-            at += len(tail[-1])
-            return {"$b": [at - len(tail[-1]), len(tail[-1])]}
+            tail_length += len(tail[-1])
+            return {"$b": [tail_length - len(tail[-1]), len(tail[-1])]}
         if isinstance(value, datetime):
-            aware = value.tzinfo is not None
-            return {"$t": [(value - (_EPOCH if aware else _EPOCH.replace(tzinfo=None))) // _US, aware]}
+            is_aware = value.tzinfo is not None
+            return {"$t": [(value - (_EPOCH if is_aware else _EPOCH.replace(tzinfo=None))) // _US, is_aware]}
         if isinstance(value, timedelta):
             return {"$i": value // _US}
         if isinstance(value, date):
@@ -92,7 +92,11 @@ def encode(message: Any) -> bytes:
         raise InvalidArgument(f"{short_repr(value)} cannot be sent to a broker: it is {type(value).__name__}")
 
     try:
-        text = json.JSONEncoder(default=special, separators=(",", ":"), check_circular=False).encode(message).encode()
+        text = (
+            json.JSONEncoder(default=encode_special, separators=(",", ":"), check_circular=False)
+            .encode(message)
+            .encode()
+        )
     except InvalidArgument:
         raise
     except (TypeError, ValueError, RecursionError) as error:
@@ -105,23 +109,23 @@ def decode(data: bytes | pa.Buffer) -> Any:
     data = data.to_pybytes() if isinstance(data, pa.Buffer) else data
     end = data.find(b"\0")
     text, start = (data, len(data)) if end < 0 else (data[:end], end + 1)
-    left = len(data) - start  # without this limit, repeated references could expand to any size
+    remaining_bytes = len(data) - start  # without this limit, repeated references could expand to any size
 
-    def special(found: dict[str, Any]) -> Any:
-        nonlocal left
-        if len(found) != 1:
-            return found
-        ((name, value),) = found.items()
+    def decode_special(json_object: dict[str, Any]) -> Any:
+        nonlocal remaining_bytes
+        if len(json_object) != 1:
+            return json_object
+        ((name, value),) = json_object.items()
         match name:
             case "$b":
-                at, length = value
-                left -= length
-                if min(at, length, left) < 0 or start + at + length > len(data):
+                position, length = value
+                remaining_bytes -= length
+                if min(position, length, remaining_bytes) < 0 or start + position + length > len(data):
                     raise ValueError("byte range out of bounds")
-                return data[start + at : start + at + length]
+                return data[start + position : start + position + length]
             case "$t":
-                us, aware = value
-                return (_EPOCH if aware else _EPOCH.replace(tzinfo=None)) + us * _US
+                us, is_aware = value
+                return (_EPOCH if is_aware else _EPOCH.replace(tzinfo=None)) + us * _US
             case "$i":
                 return value * _US
             case "$c":
@@ -134,10 +138,10 @@ def decode(data: bytes | pa.Buffer) -> Any:
                 return tuple(value)
             case "$m":
                 return dict(value)
-        return found
+        return json_object
 
     try:
-        decoder = json.JSONDecoder(object_hook=special) if b'"$' in text else _PLAIN_DECODER
+        decoder = json.JSONDecoder(object_hook=decode_special) if b'"$' in text else _PLAIN_DECODER
         return decoder.decode(text.removeprefix(codecs.BOM_UTF8).decode("utf-8", "surrogatepass"))
     except (TypeError, ValueError, OverflowError, ArithmeticError, RecursionError) as error:
         raise InvalidArgument(f"invalid jjq message: {error}") from error
@@ -167,21 +171,21 @@ class OneValue(NamedTuple):
         """Returns None for other kinds of message. Raises InvalidArgument for a malformed one."""
         if not data or data[0] not in {_ONE, _ONE_KEYED}:
             return None
-        begin = _ONE_VALUE.size
+        key_start = _ONE_VALUE.size
         key_end = _ONE_VALUE.size
-        keyed = data[0] == _ONE_KEYED
+        has_key = data[0] == _ONE_KEYED
         try:
             _, partition, among, number, done = _ONE_VALUE.unpack_from(data)
-            if keyed:
-                begin += _KEY_LENGTH.size
-                key_end = begin + _KEY_LENGTH.unpack_from(data, _ONE_VALUE.size)[0]
+            if has_key:
+                key_start += _KEY_LENGTH.size
+                key_end = key_start + _KEY_LENGTH.unpack_from(data, _ONE_VALUE.size)[0]
         except struct.error as error:
             raise InvalidArgument(f"invalid jjq message: {error}") from error
         if min(number, done) < 0:
             raise InvalidArgument("invalid jjq message: negative request number")
         if key_end > len(data):
             raise InvalidArgument("invalid jjq message: truncated key")
-        return cls(partition, among, number, done, data[key_end:], data[begin:key_end] if keyed else None)
+        return cls(partition, among, number, done, data[key_end:], data[key_start:key_end] if has_key else None)
 
 
 def pack_answer(start: int, timestamp: int) -> bytes:
@@ -194,8 +198,8 @@ def unpack_answer(data: bytes) -> dict[str, Any]:
     if data[:1] == b"\1":
         _, start, timestamp = _ONE_ANSWER.unpack(data)
         return {"start": start, "timestamp": timestamp}
-    found: dict[str, Any] = decode(data)
-    return found
+    reply: dict[str, Any] = decode(data)
+    return reply
 
 
 def outgoing(value: Any) -> Any:
@@ -203,26 +207,26 @@ def outgoing(value: Any) -> Any:
     if type(value) in _SCALARS:
         return value
     if isinstance(value, (dict, Mapping)):
-        return {"$m": [[key, outgoing(each)] for key, each in value.items()]}
+        return {"$m": [[key, outgoing(member)] for key, member in value.items()]}
     if isinstance(value, tuple):
-        return {"$u": [outgoing(each) for each in value]}
+        return {"$u": [outgoing(element) for element in value]}
     if isinstance(value, list):
-        return [outgoing(each) for each in value]
+        return [outgoing(element) for element in value]
     return value
 
 
 def pack_records(records: Sequence[Record]) -> list[Any]:
     return [
         [
-            each.topic,
-            each.partition,
-            each.offset,
-            each.timestamp,
-            each.key,
-            each.headers,
-            outgoing(each.value) if type(each.value) is dict else each.value,
+            record.topic,
+            record.partition,
+            record.offset,
+            record.timestamp,
+            record.key,
+            record.headers,
+            outgoing(record.value) if type(record.value) is dict else record.value,
         ]
-        for each in records
+        for record in records
     ]
 
 
@@ -257,8 +261,8 @@ def pack_channel(row: ChannelRow) -> dict[str, Any]:
 
 
 def unpack_channel(packed: Mapping[str, Any]) -> ChannelRow:
-    known = {name: value for name, value in packed.items() if name in ChannelRow.__annotations__}
-    return ChannelRow(**known | {"ack_timeout_us": round(packed["ack_timeout"] * 1_000_000), "paused": False})
+    fields = {name: value for name, value in packed.items() if name in ChannelRow.__annotations__}
+    return ChannelRow(**fields | {"ack_timeout_us": round(packed["ack_timeout"] * 1_000_000), "paused": False})
 
 
 def pack_schema(schema: pa.Schema | None) -> bytes | None:
@@ -279,18 +283,18 @@ def unpack_schema(data: object) -> pa.Schema | None:
 def pack_start(start: Any) -> Any:
     """Wraps a start position so that integer partition keys survive JSON."""
     if isinstance(start, Mapping):
-        return {"$m": [[key if isinstance(key, int) else short_repr(key), each] for key, each in start.items()]}
+        return {"$m": [[key if isinstance(key, int) else short_repr(key), value] for key, value in start.items()]}
     return start
 
 
-def _kinds(kind: type[JjqError] = JjqError) -> Iterator[type[JjqError]]:
+def _error_classes(kind: type[JjqError] = JjqError) -> Iterator[type[JjqError]]:
     yield kind
-    for each in kind.__subclasses__():
-        if each.__module__ == errors.__name__:
-            yield from _kinds(each)
+    for subclass in kind.__subclasses__():
+        if subclass.__module__ == errors.__name__:
+            yield from _error_classes(subclass)
 
 
-KINDS = {each.code: each for each in _kinds()}
+KINDS = {error_class.code: error_class for error_class in _error_classes()}
 
 
 def settle(error: JjqError) -> None:
@@ -304,10 +308,10 @@ def pack_error(error: JjqError, store: str) -> dict[str, Any]:
     # The outcome goes first, so that it is never the part that does not fit.
     for name, value in sorted(error.details.items(), key=lambda item: item[0] not in ("outcome", "written_count")):
         text = hidden(str(value), store) if isinstance(value, (str, bytes)) or hasattr(value, "__fspath__") else value
-        with_it = {**details, name: text}
+        extended_details = {**details, name: text}
         try:
-            if len(json.dumps(with_it, default=str)) <= _MOST_DETAILS:
-                details = with_it
+            if len(json.dumps(extended_details, default=str)) <= _MOST_DETAILS:
+                details = extended_details
         except (TypeError, ValueError, RecursionError):
             continue
     return {
@@ -343,8 +347,8 @@ def hidden(value: Any, store: str) -> Any:
     if isinstance(value, str):
         return value.replace(f"{store}/", "").replace(store, "the store")
     if isinstance(value, dict):
-        return {key: hidden(each, store) for key, each in value.items()}
-    return [hidden(each, store) for each in value] if isinstance(value, (list, tuple)) else value
+        return {key: hidden(member, store) for key, member in value.items()}
+    return [hidden(element, store) for element in value] if isinstance(value, (list, tuple)) else value
 
 
 def unpack_error(packed: Mapping[str, Any]) -> JjqError:
@@ -395,13 +399,13 @@ class Ticket:
     @classmethod
     def unpack(cls, data: bytes) -> Ticket:
         """Raises InvalidArgument for a malformed ticket."""
-        found = decode(data)
+        fields = decode(data)
         try:
-            ranges = tuple(Range(*(_number(n) for n in each)) for each in found["ranges"])
-            schema = unpack_schema(found["schema"])
-            target = _number(found["target_bytes"])
-            topic_id = found["topic_id"]
-            metadata = tuple(found["metadata"])
+            ranges = tuple(Range(*(_check_number(n) for n in numbers)) for numbers in fields["ranges"])
+            schema = unpack_schema(fields["schema"])
+            target = _check_number(fields["target_bytes"])
+            topic_id = fields["topic_id"]
+            metadata = tuple(fields["metadata"])
             if schema is None or not isinstance(topic_id, str) or not all(isinstance(m, str) for m in metadata):
                 raise TypeError("a part is missing")
         except (KeyError, TypeError, ValueError) as error:
@@ -413,7 +417,7 @@ class Ticket:
         return replace(self, ranges=tuple(behind(self.ranges, rows)))
 
 
-def _number(value: object) -> int:
+def _check_number(value: object) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < 1 << 63:
         raise ValueError(f"{short_repr(value)} is not a non-negative 64-bit integer")
     return value
@@ -421,11 +425,15 @@ def _number(value: object) -> int:
 
 def ranges_of(slices: Sequence[Slice]) -> tuple[Range, ...]:
     """Converts slices to ranges, merging adjacent ones."""
-    found: list[Range] = []
-    for each in slices:
-        last = found[-1] if found else None
-        if last and (last.partition, last.end, last.lineage) == (each.partition, each.start, each.lineage):
-            found[-1] = Range(last.partition, last.start, each.end, last.lineage)
+    ranges: list[Range] = []
+    for log_slice in slices:
+        last_range = ranges[-1] if ranges else None
+        if last_range and (last_range.partition, last_range.end, last_range.lineage) == (
+            log_slice.partition,
+            log_slice.start,
+            log_slice.lineage,
+        ):
+            ranges[-1] = Range(last_range.partition, last_range.start, log_slice.end, last_range.lineage)
         else:
-            found.append(Range(each.partition, each.start, each.end, each.lineage))
-    return tuple(found)
+            ranges.append(Range(log_slice.partition, log_slice.start, log_slice.end, log_slice.lineage))
+    return tuple(ranges)

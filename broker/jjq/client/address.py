@@ -18,9 +18,9 @@ from jjq.base.urls import is_loopback
 from jjq.errors import InvalidArgument, JjqError
 
 _URL = re.compile(r"(jjq(?:\+tls)?)://(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(?::([0-9]{1,5}))?/?")
-_ASK_S = 2.0  # timeout of the TLS probe
-_NO_FLIGHT = "this is not a Flight port; `jjq serve` prints the Flight address, by default jjq://host:4750"
-_SILENT = ("before receiving SETTINGS frame", "Endpoint closing")
+_TLS_PROBE_S = 2.0  # timeout of the TLS probe
+_NO_FLIGHT_ADVICE = "this is not a Flight port; `jjq serve` prints the Flight address, by default jjq://host:4750"
+_NO_RESPONSE_PHRASES = ("before receiving SETTINGS frame", "Endpoint closing")
 GUESSES = {  # keyed by whether the address uses TLS
     False: "is `jjq serve` running there? If it uses TLS, connect with jjq+tls://",
     True: "is `jjq serve` running there? It may require a client certificate",
@@ -50,12 +50,15 @@ class Address:
         """Parses `jjq://a:4750,b:4750`. The scheme may be repeated."""
         if not isinstance(url, str) or "," not in url:
             return [cls.parse(url)]
-        first, *others = (each.strip() for each in url.split(","))
-        scheme = first.partition("://")[0]
-        found = [cls.parse(first), *(cls.parse(each if "://" in each else f"{scheme}://{each}") for each in others)]
-        if len({each.tls for each in found}) > 1:
+        first_url, *other_urls = (text.strip() for text in url.split(","))
+        scheme = first_url.partition("://")[0]
+        addresses = [
+            cls.parse(first_url),
+            *(cls.parse(text if "://" in text else f"{scheme}://{text}") for text in other_urls),
+        ]
+        if len({address.tls for address in addresses}) > 1:
             raise InvalidArgument(f"{short_repr(url)} mixes jjq:// and jjq+tls://; use one scheme for all brokers")
-        return list(dict.fromkeys(found))
+        return list(dict.fromkeys(addresses))
 
     @property
     def is_loopback(self) -> bool:
@@ -81,16 +84,16 @@ def known_error(error: Exception) -> JjqError | None:
 def failure_reason(error: Exception) -> str:
     """Extracts the cause from a long gRPC message."""
     text = " ".join(str(error).split())
-    if any(each in text for each in _SILENT):
+    if any(phrase in text for phrase in _NO_RESPONSE_PHRASES):
         return "the server does not respond"
-    found = re.search(
+    match = re.search(
         r"(Connection refused|Connection reset by peer|Deadline Exceeded|Socket closed|Name or service not known|"
         r"Domain name not found|DNS resolution failed|stopping|Connection timed out|wrong version number|"
         r"Failed parsing HTTP/2|"
         r"certificate verify failed.*|Peer name .* is not in peer certificate|handshake failed)",
         text,
     )
-    return found.group(1) if found else text[:200]
+    return match.group(1) if match else text[:200]
 
 
 def is_unsent(error: Exception) -> bool:
@@ -112,7 +115,7 @@ def setting_hint(error: Exception, address: Address) -> str:
     if "wrong version number" in text:
         return f"it does not use TLS; connect to jjq://{address.host}:{address.port}"
     if "missing selected ALPN property" in text or "Expected SETTINGS frame" in text:
-        return _NO_FLIGHT
+        return _NO_FLIGHT_ADVICE
     return ""
 
 
@@ -120,19 +123,22 @@ def probe_tls(error: Exception, address: Address) -> str:
     """Advice if the server expects TLS. Only a handshake can tell, because it closes plain connections silently."""
     if address.tls or "refused" in str(error):
         return ""
-    asking = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    # no data is sent
-    asking.check_hostname = False
-    asking.verify_mode = ssl.CERT_NONE
-    asking.set_alpn_protocols(["h2"])
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # The probe sends no data, so it need not trust the server.
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.set_alpn_protocols(["h2"])
     try:
-        where = address.host.strip("[]"), address.port
-        with socket.create_connection(where, _ASK_S) as plain, asking.wrap_socket(plain) as answered:
-            serves_flight = answered.selected_alpn_protocol() == "h2"
+        endpoint = address.host.strip("[]"), address.port
+        with (
+            socket.create_connection(endpoint, _TLS_PROBE_S) as tcp_socket,
+            context.wrap_socket(tcp_socket) as tls_socket,
+        ):
+            serves_flight = tls_socket.selected_alpn_protocol() == "h2"
     except (OSError, ValueError):  # includes TLS errors and invalid host names
         return ""
     if not serves_flight:
-        return _NO_FLIGHT
+        return _NO_FLIGHT_ADVICE
     return f"it uses TLS; connect to jjq+tls://{address.host}:{address.port}"
 
 
@@ -165,7 +171,7 @@ def client_options(
                 options[name] = Path(path).read_bytes()
             except OSError as error:
                 raise InvalidArgument(f"{os.fspath(path)!r} cannot be read: {error.strerror}") from error
-            what = "PRIVATE KEY" if name == "private_key" else "CERTIFICATE"
-            if f"{what}-----".encode() not in options[name]:
-                raise InvalidArgument(f"{os.fspath(path)!r} contains no {what.lower()} in PEM format")
+            pem_label = "PRIVATE KEY" if name == "private_key" else "CERTIFICATE"
+            if f"{pem_label}-----".encode() not in options[name]:
+                raise InvalidArgument(f"{os.fspath(path)!r} contains no {pem_label.lower()} in PEM format")
     return options

@@ -88,11 +88,11 @@ class Client(Backend):
         return self._topic(self.connection.ask("topic_by_id", topic_id=topic_id))
 
     def topics(self) -> list[Topic]:
-        return [self._topic(each) for each in self.connection.ask("topics")]
+        return [self._topic(row) for row in self.connection.ask("topics")]
 
     def offsets(self, names: list[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
         return {
-            name: TopicOffsets(topic_id, name, tuple(PartitionOffsets(*each) for each in partitions))
+            name: TopicOffsets(topic_id, name, tuple(PartitionOffsets(*offsets) for offsets in partitions))
             for topic_id, name, partitions in self.connection.ask("all_offsets", names=names)
             if matching is None or matching(name)
         }
@@ -105,7 +105,7 @@ class Client(Backend):
         settings: dict[str, Any],
         changed: pa.Schema | None,
     ) -> Topic:
-        more: dict[str, Any] = {} if changed is None else {"change_columns": wire.pack_schema(changed)}
+        optional_args: dict[str, Any] = {} if changed is None else {"change_columns": wire.pack_schema(changed)}
         return self._topic(
             self.connection.act(
                 "alter_topic",
@@ -113,7 +113,7 @@ class Client(Backend):
                 partitions=partitions,
                 add_columns=wire.pack_schema(added),
                 settings=settings,
-                **more,
+                **optional_args,
             )
         )
 
@@ -123,23 +123,23 @@ class Client(Backend):
     def draft_topic(
         self, name: str, mode: str, partitions: int | None, schema: pa.Schema | None, settings: dict[str, Any]
     ) -> Topic:
-        given = {"partitions": partitions, "schema": wire.pack_schema(schema), "settings": settings}
-        return self._topic(self._name_action("draft_topic", name=name, mode=mode, **given))
+        args = {"partitions": partitions, "schema": wire.pack_schema(schema), "settings": settings}
+        return self._topic(self._name_action("draft_topic", name=name, mode=mode, **args))
 
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
-        given: dict[str, Any] = dict(zip(("writer_id", "batch_id", "query_id"), batch.writer or (), strict=False))
+        args: dict[str, Any] = dict(zip(("writer_id", "batch_id", "query_id"), batch.writer or (), strict=False))
         if batch.writer is not None:
-            given["writer_id"] = self._session.writer_name(batch.writer[0])
+            args["writer_id"] = self._session.writer_name(batch.writer[0])
         if expected is not None:
-            offsets = [[each.partition, each.start, each.end, each.lineage] for each in expected.partitions]
-            given |= {"expected_id": expected.id, "expected": offsets}
+            offsets = [[bounds.partition, bounds.start, bounds.end, bounds.lineage] for bounds in expected.partitions]
+            args |= {"expected_id": expected.id, "expected": offsets}
         if batch.staged:
             require(self.features().loads, "add staged files in a swap")
-            given |= {"staged": [file.to_json() for file in batch.staged], "answer_s": _COPY_S}
+            args |= {"staged": [file.to_json() for file in batch.staged], "answer_s": _COPY_S}
         if batch.change and self._session.features.versions:
-            given["change"] = list(batch.change)
+            args["change"] = list(batch.change)
         return self._topic(
-            self._name_action("swap_topic", name=name, run_id=self._session.run_id(batch.run_id), **given)
+            self._name_action("swap_topic", name=name, run_id=self._session.run_id(batch.run_id), **args)
         )
 
     def fill_draft(
@@ -153,8 +153,8 @@ class Client(Backend):
             [part.partition, part.start, part.end, part.lineage] if isinstance(part, Slice) else part.to_json()
             for part in parts
         ]
-        given = {} if origins is None else {"origins": origins}
-        self._name_action("fill_draft", topic_id=draft_id, source_id=source_id, parts=packed, answer_s=_COPY_S, **given)
+        args = {} if origins is None else {"origins": origins}
+        self._name_action("fill_draft", topic_id=draft_id, source_id=source_id, parts=packed, answer_s=_COPY_S, **args)
 
     def revert_topic(self, store: Any, name: str, force: bool) -> Topic:
         return self._topic(self._name_action("revert_topic", name=name, force=force, answer_s=_COPY_S))
@@ -173,10 +173,10 @@ class Client(Backend):
         require(self.features().redacts, "redact")
         handle = next(self._session.handle_numbers)
         step = RedactionStep()
-        given: dict[str, Any] = {"name": name, "where": where, "columns": columns, "only_count": only_count}
+        args: dict[str, Any] = {"name": name, "where": where, "columns": columns, "only_count": only_count}
         try:
             while step.copies is None:
-                reply = self.connection.act("redact", answer_s=_LONG_S, handle=handle, **given)
+                reply = self.connection.act("redact", answer_s=_LONG_S, handle=handle, **args)
                 yield (step := RedactionStep(*(reply[field] for field in RedactionStep._fields)))
         finally:
             self.connection.tell("close_handle", handle=handle)
@@ -212,9 +212,9 @@ class Client(Backend):
         return self._session.direct.read_all(fetch, slices, schema, metadata, target_bytes)
 
     def see_files(self, directory: Path) -> None:
-        local = LocalFiles(directory, self.state.id)
-        local.available()
-        self._session.direct.files = local
+        local_files = LocalFiles(directory, self.state.id)
+        local_files.available()
+        self._session.direct.files = local_files
 
     def await_records(self, ends: Sequence[tuple[str, int, int]], seconds: float) -> bool:
         return any(
@@ -226,8 +226,8 @@ class Client(Backend):
         self, topic: Topic, places: Mapping[int, Place], columns: Sequence[str] | None, new_partitions: bool
     ) -> Iterator[list[Record]]:
         handle = next(self._session.handle_numbers)
-        now = [[partition, *place] for partition, place in places.items()]
-        chosen = None if columns is None else list(columns)
+        positions = [[partition, *position] for partition, position in places.items()]
+        column_names = None if columns is None else list(columns)
         try:
             while True:
                 wait = self.connection.wait_s(None)
@@ -236,12 +236,12 @@ class Client(Backend):
                     wait_s=wait,
                     handle=handle,
                     topic_id=topic.id,
-                    places=now,
-                    columns=chosen,
+                    places=positions,
+                    columns=column_names,
                     new_partitions=new_partitions,
                     timeout=wait,
                 )
-                now = reply["places"]
+                positions = reply["places"]
                 if reply["records"]:
                     yield wire.unpack_records(reply["records"])
         finally:
@@ -254,16 +254,16 @@ class Client(Backend):
         return staging.commit(self._session, request)
 
     def discard(self, staged: list[StagedFile]) -> None:
-        self.connection.act("discard", staged=[each.to_json() for each in staged])
+        self.connection.act("discard", staged=[file.to_json() for file in staged])
 
     def brokers(self) -> list[BrokerInfo]:
         if not self.connection.brokers.clustered:
             return []
         try:
-            found = self.connection.ask("brokers", other_urls=True)
+            reply = self.connection.ask("brokers", other_urls=True)
         except InvalidArgument:  # a broker of 0.2.0
-            found = self.connection.ask("brokers")
-        return [BrokerInfo(**each) for each in found]
+            reply = self.connection.ask("brokers")
+        return [BrokerInfo(**fields) for fields in reply]
 
     def writers(self) -> list[WriterInfo]:
         if not self.features().queries:
@@ -294,12 +294,12 @@ class Client(Backend):
         return objects.fetch(self._session, digest)
 
     def list_objects(self) -> list[ObjectInfo]:
-        return [ObjectInfo(*each) for each in self.connection.ask("list_objects")]
+        return [ObjectInfo(*fields) for fields in self.connection.ask("list_objects")]
 
     def create_subscriber(
         self, topic: str, name: str | None, start: Any, on_data_loss: str | None, exist_ok: bool
     ) -> Subscriber:
-        return self._subscriber(
+        return self._subscriber_handle(
             self.connection.act(
                 "create_subscriber",
                 once=not exist_ok,
@@ -312,11 +312,12 @@ class Client(Backend):
         )
 
     def subscriber(self, name: str) -> Subscriber:
-        return self._subscriber(self.connection.ask("subscriber", name=name))
+        return self._subscriber_handle(self.connection.ask("subscriber", name=name))
 
     def subscribers(self, topic: str | None) -> list[Subscriber]:
         return [
-            RemoteSubscriber(self._session, of, SubscriberRow(**each)) for of, each in self._list("subscribers", topic)
+            RemoteSubscriber(self._session, handle, SubscriberRow(**row))
+            for handle, row in self._list_consumers("subscribers", topic)
         ]
 
     def delete_subscriber(self, name: str) -> None:
@@ -340,8 +341,8 @@ class Client(Backend):
 
     def channels(self, topic: str | None) -> list[Channel]:
         return [
-            RemoteChannel(self._session, of, wire.unpack_channel(each), MAX_IN_FLIGHT)
-            for of, each in self._list("channels", topic)
+            RemoteChannel(self._session, handle, wire.unpack_channel(row), MAX_IN_FLIGHT)
+            for handle, row in self._list_consumers("channels", topic)
         ]
 
     def delete_channel(self, topic: str, name: str) -> None:
@@ -382,13 +383,13 @@ class Client(Backend):
         return now_us() + self._session.clock_offset_us
 
     def stats(self, topic: str | None) -> dict[str, Any]:
-        found: dict[str, Any] = self.connection.ask("stats", topic=topic)
-        found["store"]["path"] = self.state.location
-        return found
+        stats: dict[str, Any] = self.connection.ask("stats", topic=topic)
+        stats["store"]["path"] = self.state.location
+        return stats
 
     def maintain(self, progress: Progress | None, grace_us: int | None) -> MaintenanceReport:
-        more = self._session.cold_fields | ({"tables": True} if self.features().tables else {})
-        return MaintenanceReport(**self.connection.ask("maintain", answer_s=_LONG_S, grace_us=grace_us, **more))
+        args = self._session.cold_fields | ({"tables": True} if self.features().tables else {})
+        return MaintenanceReport(**self.connection.ask("maintain", answer_s=_LONG_S, grace_us=grace_us, **args))
 
     def set_cold_store(self, url: object, adopt: bool) -> None:
         raise embedded_only("setting the cold store")
@@ -403,21 +404,21 @@ class Client(Backend):
         """The broker runs maintenance."""
 
     def verify(self, progress: Progress | None, sample: float | None) -> VerifyReport:
-        found = self.connection.ask("verify", answer_s=_LONG_S, sample=sample)
-        del found["ok"]
+        report = self.connection.ask("verify", answer_s=_LONG_S, sample=sample)
+        del report["ok"]
         return VerifyReport(
-            **{**found, "path": self.state.location, "problems": [Problem(**each) for each in found["problems"]]}
+            **{**report, "path": self.state.location, "problems": [Problem(**fields) for fields in report["problems"]]}
         )
 
     def _topic(self, packed: dict[str, Any]) -> Topic:
         row = unpack_topic(packed)
         return Topic(RemoteTopicLog(self._session, row), row)
 
-    def _subscriber(self, packed: dict[str, Any]) -> Subscriber:
+    def _subscriber_handle(self, packed: dict[str, Any]) -> Subscriber:
         return RemoteSubscriber(self._session, self.topic_by_id(packed["topic_id"]), SubscriberRow(**packed))
 
-    def _list(self, action: str, topic: str | None) -> list[tuple[Topic, dict[str, Any]]]:
+    def _list_consumers(self, action: str, topic: str | None) -> list[tuple[Topic, dict[str, Any]]]:
         """Consumers with their topics, omitting those of topics created between the two requests."""
-        topics = {each.id: each for each in (self.topics() if topic is None else [self.topic(topic)])}
-        found = self.connection.ask(action, topic=topic)
-        return [(topics[each["topic_id"]], each) for each in found if each["topic_id"] in topics]
+        topics = {handle.id: handle for handle in (self.topics() if topic is None else [self.topic(topic)])}
+        rows = self.connection.ask(action, topic=topic)
+        return [(topics[row["topic_id"]], row) for row in rows if row["topic_id"] in topics]

@@ -37,7 +37,7 @@ class Link(flight.FlightClient):  # type: ignore[misc] # pyarrow has no types
         self.push_calls: weakref.WeakSet[object] = weakref.WeakSet()
         self._spares: list[Link] = []
         self._no_spare_until = 0.0
-        self._choosing = threading.Lock()
+        self._carrier_lock = threading.Lock()
 
     def action(self, name: str, body: dict[str, Any], options: flight.FlightCallOptions) -> Any:
         request = flight.Action(name, wire.encode(body))
@@ -61,9 +61,9 @@ class Link(flight.FlightClient):  # type: ignore[misc] # pyarrow has no types
 
         The call counts until it is collected, or removed from that link's `consumer_calls`. `options` are for `hello`.
         """
-        with self._choosing:
-            free = (link for link in (self, *self._spares) if len(link.consumer_calls) < _CONSUMER_CALLS)
-            link = next(free, None) or self._add_spare(options)
+        with self._carrier_lock:
+            free_links = (link for link in (self, *self._spares) if len(link.consumer_calls) < _CONSUMER_CALLS)
+            link = next(free_links, None) or self._add_spare(options)
             link.consumer_calls.add(call)
             return link
 
@@ -80,11 +80,11 @@ class Link(flight.FlightClient):  # type: ignore[misc] # pyarrow has no types
         return self
 
 
-def leak(what: object) -> None:
+def leak(grpc_object: object) -> None:
     """Leaks a gRPC object. In a forked child, its destructor would wait for threads that do not exist."""
     import ctypes
 
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(what))
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(grpc_object))
 
 
 class Brokers:
@@ -93,7 +93,7 @@ class Brokers:
     def __init__(self, seeds: list[Address], options: dict[str, Any]) -> None:
         self._seeds = seeds
         self._options = options
-        self._current = seeds[0] if len(seeds) == 1 else None
+        self._current_address = seeds[0] if len(seeds) == 1 else None
         self._store: str | None = None
         self._announced: dict[str, Address] = {}  # by advertised URL
         self._peers: dict[str, Link] = {}
@@ -101,27 +101,27 @@ class Brokers:
         self.clustered = False  # only brokers of a shared store recognise each other's requests
 
     def __str__(self) -> str:
-        return ",".join([str(self._seeds[0]), *(f"{each.host}:{each.port}" for each in self._seeds[1:])])
+        return ",".join([str(self._seeds[0]), *(f"{seed.host}:{seed.port}" for seed in self._seeds[1:])])
 
     def link(self, address: Address) -> Link:
         return Link(address, self._options)
 
     def settle(self, address: Address, hello: dict[str, Any]) -> None:
         """Records the first broker that replied. All later ones must serve the same store."""
-        self._current, self._store, self.clustered = address, hello["store"], "cluster" in hello
+        self._current_address, self._store, self.clustered = address, hello["store"], "cluster" in hello
         self.learn(address, hello)
 
     def learn(self, source: Address, reply: dict[str, Any]) -> bool:
         """Takes the broker list from a reply. Returns False if it is empty, as its sender has lost the database."""
-        found = {}
+        addresses = {}
         for url in reply.get("cluster", ()):
             with contextlib.suppress(InvalidArgument):
                 address = replace(Address.parse(url), tls=source.tls)  # never downgrade the connection
                 if source.is_loopback or not address.is_loopback:  # another machine's loopback is not ours
-                    found[url] = address
-        if found:
-            self._announced = found
-            for url in set(self._peers) - set(found):
+                    addresses[url] = address
+        if addresses:
+            self._announced = addresses
+            for url in set(self._peers) - set(addresses):
                 self._peers.pop(url, None)
         return reply.get("cluster") != []
 
@@ -130,12 +130,12 @@ class Brokers:
 
         The current broker comes first, because it may still have the session. The others share the load at random.
         """
-        if self._current is not None and not self.clustered:
-            return self.link(self._current), None
-        others = list({*self._announced.values(), *self._seeds} - {self._current})
-        random.SystemRandom().shuffle(others)
+        if self._current_address is not None and not self.clustered:
+            return self.link(self._current_address), None
+        other_addresses = list({*self._announced.values(), *self._seeds} - {self._current_address})
+        random.SystemRandom().shuffle(other_addresses)
         failure: Exception = flight.FlightUnavailableError("no broker serves this store and reaches its database")
-        for address in filter(None, [self._current, *others]):
+        for address in filter(None, [self._current_address, *other_addresses]):
             link = self.link(address)
             try:
                 hello = link.action("hello", {"args": {}}, options)
@@ -145,7 +145,7 @@ class Brokers:
             if self._store is None and self.learn(address, hello):
                 return link, None
             if hello["store"] == self._store and "cluster" in hello and self.learn(address, hello):
-                self._current = address
+                self._current_address = address
                 return link, hello["broker"]
         raise failure
 

@@ -41,10 +41,10 @@ _collections: weakref.WeakValueDictionary[tuple[str, int], _Collections] = weakr
 class RemoteChannel(RemoteHandle, Channel):
     def __init__(self, session: Session, *args: Any) -> None:
         super().__init__(session, *args)
-        self._busy: set[int] = set()  # the threads that may hold deliveries which no caller has seen
+        self._busy_threads: set[int] = set()  # the threads that may hold deliveries which no caller has seen
         self._closing = False
         self._collections = _collections.setdefault((session.identity, self.id), _Collections())
-        self._reclaiming = threading.Lock()  # held while uncollected records are released
+        self._reclaim_lock = threading.Lock()  # held while uncollected records are released
         self._reclaims = 0
         self._requests: set[threading.Event] = set()  # an event for each running request, set if it was cancelled
 
@@ -59,8 +59,8 @@ class RemoteChannel(RemoteHandle, Channel):
     def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
         for wait in self._session.connection.waits(seconds):
             self._fetch(most, wait, most_bytes)
-            if found := self._take_ahead(most, most_bytes):
-                return found
+            if deliveries := self._take_ahead(most, most_bytes):
+                return deliveries
         return []
 
     async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
@@ -71,9 +71,9 @@ class RemoteChannel(RemoteHandle, Channel):
         while wait is not None:
             reclaims = self._reclaims
             collections = self._collections.count
-            if found := await self._await_fetch(most, wait, most_bytes, keeps=misses >= _MOST_MISSES):
+            if deliveries := await self._await_fetch(most, wait, most_bytes, keeps=misses >= _MOST_MISSES):
                 self._collections.count += 1
-                return found
+                return deliveries
             is_reclaimed = self._reclaims != reclaims
             misses = misses + 1 if is_reclaimed and self._collections.count == collections else 0
             wait = next(waits, 0.0 if is_reclaimed else None)
@@ -90,7 +90,7 @@ class RemoteChannel(RemoteHandle, Channel):
         def request() -> None:
             self._requests.add(collected)
             try:
-                with self._reclaiming:  # or this request could miss the released records
+                with self._reclaim_lock:  # or this request could miss the released records
                     pass
                 fetch(wait)
             finally:
@@ -110,7 +110,7 @@ class RemoteChannel(RemoteHandle, Channel):
 
     def _reclaim_unless(self, collected: threading.Event) -> None:
         if not collected.wait(self._collect_s):
-            with self._reclaiming:
+            with self._reclaim_lock:
                 self._reclaims += 1
                 self._return_ahead()
 
@@ -120,27 +120,27 @@ class RemoteChannel(RemoteHandle, Channel):
             return self._take_many_ahead(most, most_bytes) if self._ahead and not self._closing else []
 
     @contextlib.contextmanager
-    def _holding(self) -> Iterator[None]:
+    def _marking_thread_busy(self) -> Iterator[None]:
         try:
-            self._busy.add(threading.get_ident())
+            self._busy_threads.add(threading.get_ident())
             yield
         finally:
-            self._busy.discard(threading.get_ident())
+            self._busy_threads.discard(threading.get_ident())
 
     def _fetch(self, most: int, wait: float, most_bytes: int) -> None:
         """Fills an empty buffer, first with the replies that earlier calls missed."""
         limit = {} if most_bytes == TAKE_BYTES else {"max_bytes": most_bytes}  # older brokers reject the argument
-        with self._holding():
+        with self._marking_thread_busy():
             if self._closing:
                 raise self._closed_error()
             while self._lost and not self._ahead:
-                self._take("receive", 0.0, self._keep, max_records=most, **limit)
+                self._take("receive", 0.0, self._buffer_reply, max_records=most, **limit)
             if self._ahead:
                 return
-            beside = self._suspect_beside
-            isolation = {"suspect_beside": beside} if beside is not None and self._releases else {}
+            suspect_beside = self._suspect_beside
+            isolation = {"suspect_beside": suspect_beside} if suspect_beside is not None and self._releases else {}
             try:
-                self._take("receive", wait, self._keep, max_records=most, **limit, **isolation)
+                self._take("receive", wait, self._buffer_reply, max_records=most, **limit, **isolation)
             except InvalidArgument:
                 if not isolation or self._session.current_features().releases:  # else an older broker has taken over
                     raise
@@ -152,11 +152,11 @@ class RemoteChannel(RemoteHandle, Channel):
     def _return_ahead(self) -> None:
         """An older broker cannot release them, so they stay for the next caller."""
         if self._releases:
-            with self._holding():
+            with self._marking_thread_busy():
                 with self._mutex:
-                    unseen = list(self._ahead)
+                    unseen_deliveries = list(self._ahead)
                     self._ahead.clear()
-                self._give_back(unseen)
+                self._give_back(unseen_deliveries)
 
     def close(self) -> None:
         try:
@@ -172,38 +172,44 @@ class RemoteChannel(RemoteHandle, Channel):
         deadline = time.monotonic() + _CLOSING_S
         pause = 0.002
         self._session.check_open()
-        while self._busy - {threading.get_ident()} and time.monotonic() < deadline:
+        while self._busy_threads - {threading.get_ident()} and time.monotonic() < deadline:
             self._interrupt()  # again, since it can overtake the receive
             time.sleep(pause := min(0.1, 2 * pause))
         while self._lost:
-            self._take("receive", 0.0, self._keep, max_records=1)
+            self._take("receive", 0.0, self._buffer_reply, max_records=1)
         self._return_ahead()
 
-    def _keep(self, reply: dict[str, Any]) -> None:
+    def _buffer_reply(self, reply: dict[str, Any]) -> None:
         self._consumer_id = str(self._handle)
         records = wire.unpack_records(reply["records"])
         if (timeout_us := reply.get("ack_timeout_us")) not in (None, self.row.ack_timeout_us):
             self.row = replace(self.row, ack_timeout_us=timeout_us)  # a new session uses the channel's current setting
         suspects = reply.get("suspects", ())
-        found = [
+        deliveries = [
             Delivery(self, record, key, attempts, key in suspects)
             for record, (key, attempts) in zip(records, reply["deliveries"], strict=True)
         ]
         with self._mutex:
-            self._ahead.extend(found)
+            self._ahead.extend(deliveries)
 
     def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
         if how in ("released", "rejected"):
             require(self._session.current_features().releases, "release or reject a delivery")
-        if how == "released" and all(each._is_started for each in deliveries):
+        if how == "released" and all(delivery._is_started for delivery in deliveries):
             options["is_started"] = True
         owners: dict[Any, list[Delivery]] = {}  # the broker knows a delivery only under the handle that received it
-        for each in deliveries:
-            owners.setdefault(each._channel, []).append(each)
-        for owner, held in owners.items():
-            late = set(owner._act("settle", deliveries=[each._lease for each in held], how=how, **options))
-            for each in held:
-                each._settled = "expired" if each._lease in late else None if how == "touched" else how
+        for delivery in deliveries:
+            owners.setdefault(delivery._channel, []).append(delivery)
+        for owner, received_deliveries in owners.items():
+            expired_leases = set(
+                owner._act(
+                    "settle", deliveries=[delivery._lease for delivery in received_deliveries], how=how, **options
+                )
+            )
+            for delivery in received_deliveries:
+                delivery._settled = (
+                    "expired" if delivery._lease in expired_leases else None if how == "touched" else how
+                )
 
     @property
     def paused(self) -> bool:
@@ -225,4 +231,4 @@ class RemoteChannel(RemoteHandle, Channel):
         return ChannelCounts(**self._act("channel_counts"))
 
     def consumers(self) -> list[ConsumerInfo]:
-        return [ConsumerInfo(**each) for each in self._act("channel_consumers")]
+        return [ConsumerInfo(**fields) for fields in self._act("channel_consumers")]

@@ -54,21 +54,21 @@ _NO_FORKS = (
     "gRPC does not survive a fork: start processes that connect with multiprocessing's spawn or forkserver, or connect in the "
     "children only"
 )
-_connected_in: int | None = None  # the process that connected first
+_connected_pid: int | None = None  # the process that connected first
 _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
 log = logging.getLogger("jjq.client")
 
 
 def _check_not_forked() -> None:
     """Raises InvalidArgument in a forked child of a connected process, where every gRPC call would hang."""
-    global _connected_in
-    if _connected_in is None:
-        _connected_in = os.getpid()
-    elif _connected_in != os.getpid():
+    global _connected_pid
+    if _connected_pid is None:
+        _connected_pid = os.getpid()
+    elif _connected_pid != os.getpid():
         raise InvalidArgument(f"this process was forked from one that was connected to a broker, and {_NO_FORKS}")
 
 
-class _Number:
+class _RequestNumber:
     """Numbers a request for the duration of a `with` block. All requests below `done` have been answered."""
 
     __slots__ = ("__weakref__", "_connection", "_first", "done", "id")
@@ -89,7 +89,7 @@ class _Number:
                 return fields | {"lost": list(self._connection._lost)}
         return fields
 
-    def __enter__(self) -> _Number:
+    def __enter__(self) -> _RequestNumber:
         connection = self._connection
         with connection._mutex:
             self.id = next(connection._numbers)
@@ -113,10 +113,10 @@ def _check_token(token: object) -> str:
     """Strips and checks a token without ever showing it. gRPC would report a bad one as a connection failure."""
     if not isinstance(token, str):
         raise InvalidArgument(f"token must be a str, not {type(token).__name__}")
-    found = token.strip()
-    if not re.fullmatch("[!-~]*", found):
+    stripped_token = token.strip()
+    if not re.fullmatch("[!-~]*", stripped_token):
         raise InvalidArgument("token contains invalid characters; pass exactly what `jjq token create` printed")
-    return found
+    return stripped_token
 
 
 class Connection:
@@ -146,7 +146,7 @@ class Connection:
         self._streams = ConsumerStreams(self._headers, self.hello_options)
         self.failed_over_at = float("-inf")
         self._old_sessions: list[str] = []
-        self._connecting = threading.Lock()
+        self._connect_lock = threading.Lock()
         self.session = uuid.uuid4().hex
         self.broker = ""  # the ID of the broker instance that last replied; it changes on restart
         self._pid = os.getpid()
@@ -223,9 +223,9 @@ class Connection:
             with self._mutex:
                 self._lost.pop(request.number, None)
 
-    def _send(self, name: str, body: dict[str, Any], number: _Number, request: int, answer_s: float) -> Any:
-        if len(waiting := list(self._outstanding)) <= _MOST_WAITING:
-            body["waiting"] = waiting  # lets the broker drop other saved replies during a long wait
+    def _send(self, name: str, body: dict[str, Any], number: _RequestNumber, request: int, answer_s: float) -> Any:
+        if len(waiting_numbers := list(self._outstanding)) <= _MOST_WAITING:
+            body["waiting"] = waiting_numbers  # lets the broker drop other saved replies during a long wait
 
         def send(client: Link, repeated: bool) -> Any:
             message = body | number.fields(client, repeated) | {"id": request}
@@ -258,14 +258,14 @@ class Connection:
         with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):
             client.action(name, {"args": args, "session": client.session}, self.options(_PING_ANSWER_S))
 
-    def numbered(self) -> _Number:
+    def numbered(self) -> _RequestNumber:
         """Allocates the next request number."""
-        return _Number(self)
+        return _RequestNumber(self)
 
     def wait_s(self, left: float | None, *, in_thread: bool = False) -> float:
         """The wait of the next request, given the seconds left. With `in_thread`, another thread sends it."""
-        most = _WAIT_S if in_thread or threading.current_thread() is not threading.main_thread() else _WAIT_MAIN_S
-        return most if left is None else min(most, left)
+        max_s = _WAIT_S if in_thread or threading.current_thread() is not threading.main_thread() else _WAIT_MAIN_S
+        return max_s if left is None else min(max_s, left)
 
     def waits(self, seconds: float | None, *, in_thread: bool = False) -> Iterator[float]:
         """Splits a timeout into the waits of successive requests, which may end early. Yields at least once."""
@@ -292,30 +292,34 @@ class Connection:
             self._check_open_after(sent=repeated and not safe)
             client = None
             try:
-                client = self._get()
+                client = self._get_link()
                 answer = act(client, repeated)
                 self._set_state("connected")
                 return answer
             except (flight.FlightError, pa.ArrowException, OSError) as error:
-                known = known_error(error)
-                retired = isinstance(known, StoreClosed) and client is not None and client.session != self.session
-                if known is not None and not retired:
+                broker_error = known_error(error)
+                is_retired = (
+                    isinstance(broker_error, StoreClosed) and client is not None and client.session != self.session
+                )
+                if broker_error is not None and not is_retired:
                     self._set_state("connected")
-                    if repeatable and self.is_outage(known):
+                    if repeatable and self.is_outage(broker_error):
                         deadline = deadline or time.monotonic() + self.retry_s
                         if time.monotonic() + (pause := backoff.next()) < min(deadline, retry_limit.deadline()):
-                            repeated = repeated or known.outcome is not None
+                            repeated = repeated or broker_error.outcome is not None
                             self._closed.wait(pause)
                             self.ping()  # leaves the broker if it has dropped out of the cluster
                             continue
-                    if safe or known._settled or not (repeated or isinstance(error, flight.FlightInternalError)):
-                        raise known from None
+                    if safe or broker_error._settled or not (repeated or isinstance(error, flight.FlightInternalError)):
+                        raise broker_error from None
                     # This error says nothing about an attempt whose reply was lost. Only a resend under the same
                     # request number is safe, so the caller must not retry.
-                    if isinstance(known, TooManyRequests) and time.monotonic() + known.retry_after < (deadline or 0):
-                        self._closed.wait(known.retry_after)
+                    if isinstance(broker_error, TooManyRequests) and time.monotonic() + broker_error.retry_after < (
+                        deadline or 0
+                    ):
+                        self._closed.wait(broker_error.retry_after)
                         continue
-                    raise outcomes.unknown(known) from None
+                    raise outcomes.unknown(broker_error) from None
                 failure = error
             self.lose(client)
             repeated = repeated or not (client is None or is_unsent(failure))
@@ -332,9 +336,9 @@ class Connection:
             may_have_run = repeated and not safe
             is_misconfigured = hint and not self.broker  # retrying cannot fix a wrong setting
             if now + pause > min(deadline, retry_limit.deadline()) or is_misconfigured:
-                unknown = "; the request may have been executed" if may_have_run else ""
+                caveat = "; the request may have been executed" if may_have_run else ""
                 raise BrokerUnavailable(
-                    f"the broker at {self.brokers} cannot be reached ({failure_reason(failure)}){unknown}; "
+                    f"the broker at {self.brokers} cannot be reached ({failure_reason(failure)}){caveat}; "
                     f"{hint or GUESSES[self.address.tls]}",
                     outcome="unknown" if may_have_run else "not done",
                 ) from failure
@@ -357,22 +361,22 @@ class Connection:
 
     def is_outage(self, error: JjqError) -> bool:
         """Whether a broker of a cluster reports a temporary failure of its database or bucket."""
-        temporary = error.retryable or error.outcome == "unknown"
-        return self.brokers.clustered and isinstance(error, StoreError) and temporary
+        is_temporary = error.retryable or error.outcome == "unknown"
+        return self.brokers.clustered and isinstance(error, StoreError) and is_temporary
 
-    def _get(self) -> Link:
+    def _get_link(self) -> Link:
         self.check_open()
         if (client := self._flight) is not None:
             return client
-        if not self._connecting.acquire(blocking=False):
-            with self._connecting:  # share another thread's attempt, so that timeouts do not add up
+        if not self._connect_lock.acquire(blocking=False):
+            with self._connect_lock:  # share another thread's attempt, so that timeouts do not add up
                 if (client := self._flight) is None and self.brokers.clustered:
                     raise flight.FlightUnavailableError("no broker responds")
-            return client or self._get()
+            return client or self._get_link()
         try:
-            return self._flight or self._use(*self.brokers.connect(self.options(_PING_ANSWER_S)))
+            return self._flight or self._switch_to(*self.brokers.connect(self.options(_PING_ANSWER_S)))
         finally:
-            self._connecting.release()
+            self._connect_lock.release()
 
     def greet(self) -> dict[str, Any]:
         """Makes the first request, and returns the broker's description of itself."""
@@ -381,13 +385,13 @@ class Connection:
             reply: dict[str, Any] = client.action("hello", {"args": {}}, self.options(ANSWER_S))
             if reply["protocol"] == wire.PROTOCOL:
                 self.brokers.settle(client.address, reply)
-                self._use(client, reply["broker"])
+                self._switch_to(client, reply["broker"])
                 self._streams.is_offered = "streams" in reply
             return reply
 
         return self.persist(hello)
 
-    def _use(self, client: Link, broker: str | None) -> Link:
+    def _switch_to(self, client: Link, broker: str | None) -> Link:
         """Switches to a client. Each change of broker starts a session, because an earlier one has stale positions."""
         if self.brokers.clustered and broker is not None and not self.session.startswith(broker):
             if ":" in self.session:
@@ -429,8 +433,8 @@ class Connection:
         client = self._flight
         self._flight = None
         leak((client, self.brokers))
-        for each in self.forked:
-            each()
+        for callback in self.forked:
+            callback()
 
     def start(self) -> None:
         """Starts the heartbeat that keeps the session alive and detects a lost broker."""
@@ -439,11 +443,11 @@ class Connection:
         ).start()
 
     def ping(self) -> None:
-        for each in self.idle:
-            each()
+        for callback in self.idle:
+            callback()
         client = None
         try:
-            client = self._get()
+            client = self._get_link()
             reply = client.action("ping", {"args": {}, "session": client.session}, self.options(_PING_ANSWER_S))
             self._streams.is_offered = "streams" in reply
             if not self.brokers.clustered:
@@ -519,8 +523,8 @@ def put_stream(
         # Open and store the stream in one C call, so that an interrupt cannot lose it.
         call(streams.extend, map(client.do_put, (descriptor,), (schema,), (options,)))
         writer, reader = streams[0]
-        for piece in pieces:
-            call(writer.write_metadata if isinstance(piece, pa.Buffer) else writer.write_batch, piece)
+        for message in pieces:
+            call(writer.write_metadata if isinstance(message, pa.Buffer) else writer.write_batch, message)
         call(writer.done_writing)
         reply = call(reader.read)
     except BaseException:
@@ -536,24 +540,24 @@ def put_stream(
 
 
 def _after_fork_in_child() -> None:
-    for each in list(_connections):
-        each._after_fork()
+    for connection in list(_connections):
+        connection._after_fork()
 
 
 register_at_fork(after_in_child=_after_fork_in_child)
 
 
-def _keep_alive(connection: weakref.ref[Connection], closed: threading.Event) -> None:
-    due = time.monotonic() + _PING_S
+def _keep_alive(reference: weakref.ref[Connection], closed: threading.Event) -> None:
+    due_at = time.monotonic() + _PING_S
     while not closed.wait(0.5):
-        found = connection()
-        if found is None:
+        connection = reference()
+        if connection is None:
             return
-        if time.monotonic() >= due or found.ping_now:
-            found.ping_now = False
-            found.ping()
-            due = time.monotonic() + _PING_S
+        if time.monotonic() >= due_at or connection.ping_now:
+            connection.ping_now = False
+            connection.ping()
+            due_at = time.monotonic() + _PING_S
         else:
-            for each in found.idle:
-                each()
-        del found
+            for callback in connection.idle:
+                callback()
+        del connection

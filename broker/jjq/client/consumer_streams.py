@@ -43,8 +43,8 @@ class _Stream:
             _watchdog.add(self)
             options = flight.FlightCallOptions(timeout=_LIFE_S, headers=headers)
             # Open and store the stream in one C call, so that an interrupt cannot lose it.
-            opening = map(self._carrier.do_exchange, (flight.FlightDescriptor.for_command(b""),), (options,))
-            blocking(self._call.extend, opening, cleanup=self.close)
+            lazy_call = map(self._carrier.do_exchange, (flight.FlightDescriptor.for_command(b""),), (options,))
+            blocking(self._call.extend, lazy_call, cleanup=self.close)
         writer, reader = self._call[0]
 
         def ask() -> bytes:
@@ -98,7 +98,7 @@ class ConsumerStreams:
             return None
         message = b"%b\n%b" % (name.encode(), wire.encode(body))
         reply = _REFUSED
-        stream = self._take(link, time.monotonic() + answer_s)
+        stream = self._take_stream(link, time.monotonic() + answer_s)
         try:
             reply = stream.exchange(message, self._headers)
         except _FAILURES as error:
@@ -118,7 +118,7 @@ class ConsumerStreams:
         self.is_offered &= reply != _REFUSED
         return None
 
-    def _take(self, link: Link, due_at: float) -> _Stream:
+    def _take_stream(self, link: Link, due_at: float) -> _Stream:
         try:
             while (stream := self._idle.pop()).link is not link or stream.ends_at < due_at:
                 stream.close()

@@ -13,7 +13,7 @@ from jjq.format.sealed import BATCH_BYTES
 from jjq.model import Slice, TopicRow
 
 
-class _Fixed:
+class _FixedTopicSource:
     """Implements `TopicSource`."""
 
     def __init__(self, row: TopicRow) -> None:
@@ -33,7 +33,7 @@ class DetachedTopic(TopicState):
     """A topic as its planner saw it. `fallback`, like `Store.read_slices`, reads what is not in a readable object."""
 
     def __init__(self, row: TopicRow, fallback: Callable[..., Iterator[pa.RecordBatch]]) -> None:
-        super().__init__(_Fixed(row), row)
+        super().__init__(_FixedTopicSource(row), row)
         self._fallback = fallback
         self.reader = DirectReader()
         self.reader.use_bucket = True
@@ -48,9 +48,9 @@ class DetachedTopic(TopicState):
         *,
         schema: pa.Schema | None = None,
     ) -> Iterator[pa.RecordBatch]:
-        def fetch(rest: Sequence[Slice], schema: pa.Schema, *_: object) -> Iterator[pa.RecordBatch]:
+        def fetch(remote_slices: Sequence[Slice], schema: pa.Schema, *_: object) -> Iterator[pa.RecordBatch]:
             self.has_fallen_back = True
-            return self._fallback(rest, metadata=metadata, schema=schema, target_bytes=target_bytes)
+            return self._fallback(remote_slices, metadata=metadata, schema=schema, target_bytes=target_bytes)
 
-        user = self.select(columns) if schema is None else schema
-        return self.reader.read_all(fetch, slices, user, metadata, target_bytes)
+        user_schema = self.select(columns) if schema is None else schema
+        return self.reader.read_all(fetch, slices, user_schema, metadata, target_bytes)

@@ -35,8 +35,8 @@ _READ_ERRORS = (OSError, pa.ArrowException, StoreError, DamagedSegment, InvalidA
 _RETRY_S = 300.0  # how long the broker is used after the bucket has failed
 log = logging.getLogger("jjq.client")
 
-_DECODED = DecodedCache(HOT_BYTES // 4)  # for all clients of this process, which have no hot store
-register_at_fork(after_in_child=_DECODED.reset)
+_DECODED_CACHE = DecodedCache(HOT_BYTES // 4)  # for all clients of this process, which have no hot store
+register_at_fork(after_in_child=_DECODED_CACHE.reset)
 
 
 class LocalFiles:
@@ -51,21 +51,21 @@ class LocalFiles:
         """Whether the store is visible. Raises InvalidArgument if the directory holds another store."""
         if not self._available:
             try:
-                found = json.loads((self.directory / "jjq.json").read_bytes())["id"]
+                store_id = json.loads((self.directory / "jjq.json").read_bytes())["id"]
             except (OSError, ValueError, LookupError, TypeError, RecursionError):  # no readable store
                 return False
-            if found != self._store_id:
+            if store_id != self._store_id:
                 raise InvalidArgument(
-                    f"{self.directory} holds another store (id {found}), not the broker's ({self._store_id}); give the "
+                    f"{self.directory} holds another store (id {store_id}), not the broker's ({self._store_id}); give the "
                     "broker's directory, or omit it"
                 )
             self._available = True
         return self._available
 
-    def open(self, piece: Slice, segment: Segment) -> SealedReader:
-        if not is_id(piece.topic_id) or not is_id(segment.uuid):
+    def open(self, log_slice: Slice, segment: Segment) -> SealedReader:
+        if not is_id(log_slice.topic_id) or not is_id(segment.uuid):
             raise FileNotFoundError
-        directory = self.directory / "topics" / piece.topic_id / str(piece.partition)
+        directory = self.directory / "topics" / log_slice.topic_id / str(log_slice.partition)
         path = sealed_path(directory, segment.uuid)
         with files.reading(path), pa.ipc.open_file(mapped(path)) as file:
             physical = file.schema  # covered by the checksum that SealedReader verifies
@@ -79,7 +79,7 @@ class DirectReader:
         self.files: LocalFiles | None = None
         self.use_bucket = False
         self._retry_at = 0.0
-        self._probed: dict[Segment, SealedReader] = {}  # open files, for the read that follows `matching`
+        self._probed_files: dict[Segment, SealedReader] = {}  # open files, for the read that follows `matching`
 
     def _bucket_is_usable(self) -> bool:
         return self.use_bucket and time.monotonic() >= self._retry_at
@@ -87,28 +87,32 @@ class DirectReader:
     def applies_to(self, slices: Sequence[Slice]) -> bool:
         if self.files is not None and self.files.available():
             return True
-        return self._bucket_is_usable() and any(each.cold_url for each in slices)
+        return self._bucket_is_usable() and any(log_slice.cold_url for log_slice in slices)
 
-    def _open(self, piece: Slice, segment: Segment) -> SealedReader:
-        if (file := self._probed.pop(segment, None)) is not None:
+    def _open(self, log_slice: Slice, segment: Segment) -> SealedReader:
+        if (file := self._probed_files.pop(segment, None)) is not None:
             return file
-        url = piece.cold_url if segment.key and self._bucket_is_usable() else None
+        url = log_slice.cold_url if segment.key and self._bucket_is_usable() else None
         if self.files is not None:
             with contextlib.suppress(*_READ_ERRORS if url else ()):
-                return self.files.open(piece, segment)
+                return self.files.open(log_slice, segment)
         if url is None:
             raise FileNotFoundError("it is not accessible from here")
         return ColdReader(ObjectStore(check_url(url)), segment)
 
     def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
         """Drops the batches without a match, in the files that are readable from here."""
-        kept = list(slices)
-        opened = dict[Segment, SealedReader]()
+        matches = list(slices)
+        open_files = dict[Segment, SealedReader]()
         if self.applies_to(slices):
             with self._falling_back():
-                kept = matching(slices, probe, lambda piece, file: opened.setdefault(file, self._open(piece, file)))
-            self._probed = {each.segment: opened[each.segment] for each in kept if each.segment in opened}
-        return kept
+                matches = matching(
+                    slices, probe, lambda log_slice, file: open_files.setdefault(file, self._open(log_slice, file))
+                )
+            self._probed_files = {
+                match.segment: open_files[match.segment] for match in matches if match.segment in open_files
+            }
+        return matches
 
     def read_all(
         self,
@@ -119,19 +123,19 @@ class DirectReader:
         target_bytes: int,
     ) -> Iterator[pa.RecordBatch]:
         """Reads slices in order, using `fetch` for the rows that are not in a readable sealed file."""
-        remote: list[Slice] = []
-        for each, file in read_ahead(slices, self._open, lambda file: columns_of(file.schema, schema, metadata)):
-            at = each.start
-            for batch in rebatch(self._read(each, file, schema, metadata), target_bytes):
-                if remote:
-                    yield from fetch(remote, schema, metadata, target_bytes)
-                    remote = []
-                at += batch.num_rows
+        remote_slices: list[Slice] = []
+        for log_slice, file in read_ahead(slices, self._open, lambda file: columns_of(file.schema, schema, metadata)):
+            offset = log_slice.start
+            for batch in rebatch(self._read(log_slice, file, schema, metadata), target_bytes):
+                if remote_slices:
+                    yield from fetch(remote_slices, schema, metadata, target_bytes)
+                    remote_slices = []
+                offset += batch.num_rows
                 yield batch
-            if at < each.end:
-                remote.append(each if at == each.start else each.part(at, each.end))
-        if remote:
-            yield from fetch(remote, schema, metadata, target_bytes)
+            if offset < log_slice.end:
+                remote_slices.append(log_slice if offset == log_slice.start else log_slice.part(offset, log_slice.end))
+        if remote_slices:
+            yield from fetch(remote_slices, schema, metadata, target_bytes)
 
     @contextlib.contextmanager
     def _falling_back(self) -> Iterator[None]:
@@ -146,23 +150,23 @@ class DirectReader:
 
     def _read(
         self,
-        piece: Slice,
+        log_slice: Slice,
         file: Callable[[], SealedReader],
         user: pa.Schema,
         metadata: Sequence[str],
     ) -> Iterator[pa.RecordBatch]:
         """Reads a slice from its sealed file. It may stop after any batch; the caller fetches the rest."""
-        if piece.segment is None:
+        if log_slice.segment is None:
             return
         with self._falling_back():
-            sealed = file()
+            reader = file()
             output = output_schema(user, metadata)
-            at = piece.start
-            columns = columns_of(sealed.schema, user, metadata)
-            reading = Reading((piece.topic_id, piece.partition))
-            for base, batch in _DECODED.scan(sealed, piece.start, piece.end, columns, reading):
-                first, last = max(base, at), min(base + batch.num_rows, piece.end)
-                if first == at and first < last:
-                    cut = batch.slice(first - base, last - first)
-                    yield project(cut, sealed.schema, first, piece, user, metadata, output)
-                    at = last
+            next_offset = log_slice.start
+            columns = columns_of(reader.schema, user, metadata)
+            reading = Reading((log_slice.topic_id, log_slice.partition))
+            for base, batch in _DECODED_CACHE.scan(reader, log_slice.start, log_slice.end, columns, reading):
+                start, end = max(base, next_offset), min(base + batch.num_rows, log_slice.end)
+                if start == next_offset and start < end:
+                    rows = batch.slice(start - base, end - start)
+                    yield project(rows, reader.schema, start, log_slice, user, metadata, output)
+                    next_offset = end

@@ -40,11 +40,11 @@ def blocking(call: Callable[..., Result], *arguments: Any, cleanup: Callable[[],
             return None, error
 
     result: Result
-    running = hub.jjq_threads.spawn(attempt)
+    pending_call = hub.jjq_threads.spawn(attempt)
     try:
-        result, failure = running.get()
+        result, failure = pending_call.get()
     except BaseException:  # a timeout, or the greenlet was killed
-        running.rawlink(lambda _: hub.jjq_threads.spawn(cleanup))
+        pending_call.rawlink(lambda _: hub.jjq_threads.spawn(cleanup))
         raise
     if failure is not None:
         raise failure

@@ -27,7 +27,7 @@ class RemoteHandle(Handle):
         self._handle = next(session.handle_numbers)
         self._asked = False
         self._lost: list[LostReply] = []
-        self._left: list[Future[object]] = []  # requests whose coroutines were cancelled
+        self._cancelled_requests: list[Future[object]] = []  # requests whose coroutines were cancelled
 
     def __del__(self) -> None:
         if getattr(self, "_asked", False) and not self._closed:
@@ -41,8 +41,8 @@ class RemoteHandle(Handle):
         self._check_open()
         self._asked = True
         try:
-            given = {"handle": self._handle, **self._about(), **args}
-            return self._session.connection.act(name, wait_s=wait_s, **given)
+            request_args = {"handle": self._handle, **self._about(), **args}
+            return self._session.connection.act(name, wait_s=wait_s, **request_args)
         except StoreClosed:
             self._check_open()  # prefer the local error if this process closed it
             raise
@@ -52,8 +52,8 @@ class RemoteHandle(Handle):
         self._check_open()
         self._asked = True
         try:
-            given = {"handle": self._handle, **self._about(), "timeout": wait_s, **args}
-            self._session.connection.take(name, given, wait_s, keep, self._lost)
+            request_args = {"handle": self._handle, **self._about(), "timeout": wait_s, **args}
+            self._session.connection.take(name, request_args, wait_s, keep, self._lost)
         except StoreClosed:
             self._check_open()
             raise
@@ -64,21 +64,21 @@ class RemoteHandle(Handle):
         The request of a cancelled coroutine is reused, because it may take the record that a new one would wait for.
         The result is then False, and an empty buffer does not show that there are no records.
         """
-        reused = self._cancelled_request()
-        future = reused or self._session.executor.submit(ask_ahead, wait)
+        reused_request = self._cancelled_request()
+        future = reused_request or self._session.executor.submit(ask_ahead, wait)
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait if reused else None):
+                async with asyncio.timeout(wait if reused_request else None):
                     await asyncio.wrap_future(future)
         finally:
             if not future.done() and not future.cancel():
-                self._left.append(future)
-        return reused is None
+                self._cancelled_requests.append(future)
+        return reused_request is None
 
     def _cancelled_request(self) -> Future[object] | None:
         while True:
             try:
-                future = self._left.pop()
+                future = self._cancelled_requests.pop()
             except IndexError:
                 return None
             if not future.done():

@@ -42,16 +42,16 @@ class _Stream:
     def _open(self, *arguments: Any) -> None:
         self._writer, self._reader = self._carrier.do_put(*arguments)
 
-    def send(self, batch: pa.RecordBatch | None, about: bytes) -> dict[str, Any]:
+    def send(self, batch: pa.RecordBatch | None, metadata: bytes) -> dict[str, Any]:
         """Sends one append and returns the reply. Any exception ends the stream, even an interrupt; see `put_stream`."""
-        return wire.unpack_answer(blocking(self._exchange, batch, about, cleanup=self.close).to_pybytes())
+        return wire.unpack_answer(blocking(self._exchange, batch, metadata, cleanup=self.close).to_pybytes())
 
-    def _exchange(self, batch: pa.RecordBatch | None, about: bytes) -> pa.Buffer:
+    def _exchange(self, batch: pa.RecordBatch | None, metadata: bytes) -> pa.Buffer:
         try:
             if batch is None:
-                self._writer.write_metadata(about)
+                self._writer.write_metadata(metadata)
             else:
-                self._writer.write_with_metadata(batch, about)
+                self._writer.write_with_metadata(batch, metadata)
             reply = self._reader.read()
         except (flight.FlightError, pa.ArrowException, OSError):
             self._writer.close()  # raises the broker's error, if there is one
@@ -81,7 +81,7 @@ class Streams:
         self._connection = connection
         self._mutex = threading.Lock()
         self._idle: list[_Stream] = []
-        self._ends: dict[tuple[str, int], int] = {}  # a lower bound of each partition's end
+        self._min_end_offsets: dict[tuple[str, int], int] = {}  # a lower bound of each partition's end
         # The producer ID, by which a restarted or different broker recognises resent appends.
         self._producer = bytes(random.SystemRandom().randint(1, 255) for _ in range(6))
         connection.idle.append(self.sweep)
@@ -106,23 +106,30 @@ class Streams:
         With `since`, the broker can search each partition for its part of a resent batch. `retry` has the retry fields
         of requests that were first sent as rows.
         """
-        first = requests[0][1]
-        about: dict[str, Any] = {"parts": [[number, each.rows] for number, each in requests], "among": partition_count}
-        if first.stamps is not None:
-            about["stamps"] = [stamp for _, each in requests for stamp in each.stamps or ()]
+        first_request = requests[0][1]
+        metadata: dict[str, Any] = {
+            "parts": [[number, request.rows] for number, request in requests],
+            "among": partition_count,
+        }
+        if first_request.stamps is not None:
+            metadata["stamps"] = [stamp for _, request in requests for stamp in request.stamps or ()]
         if since:
-            about["since"] = [self.end(topic_id, partition) for partition, _ in requests]
-        about |= retry or {}
-        batch, *others = (as_batch(request) for _, request in requests)
-        if others:
-            about["partial"] = True  # a correction can come between two parts
+            metadata["since"] = [self.end(topic_id, partition) for partition, _ in requests]
+        metadata |= retry or {}
+        batch, *other_batches = (as_batch(request) for _, request in requests)
+        if other_batches:
+            metadata["partial"] = True  # a correction can come between two parts
             schema = batch.schema
             batch = pa.concat_batches(
-                [batch, *(each if each.schema == schema else each.cast(schema) for each in others)]
+                [batch, *(rows if rows.schema == schema else rows.cast(schema) for rows in other_batches)]
             )
         else:
-            batch, about["partition"], about["since"] = tight(batch), about.pop("parts")[0][0], about["since"][0]
-        reply = self._exchange((topic_id, first.version, name), batch, about)
+            batch, metadata["partition"], metadata["since"] = (
+                tight(batch),
+                metadata.pop("parts")[0][0],
+                metadata["since"][0],
+            )
+        reply = self._exchange((topic_id, first_request.version, name), batch, metadata)
         if (error := self.settle(topic_id, requests, reply)) is not None:
             raise error
 
@@ -136,17 +143,17 @@ class Streams:
         results = reply.get("parts") or [(reply["start"], reply["timestamp"])]
         for (partition, request), (offset, timestamp) in zip(requests, results, strict=True):
             request.offset, request.timestamp = offset, timestamp if request.stamps is None else request.stamps[0]
-            if offset > self._ends.get((topic_id, partition), -1):
-                self._ends[topic_id, partition] = offset
+            if offset > self._min_end_offsets.get((topic_id, partition), -1):
+                self._min_end_offsets[topic_id, partition] = offset
             if partition in reply.get("failed", ()):
                 request.error = failure
         return failure
 
-    def _exchange(self, key: Key, batch: pa.RecordBatch | None, about: dict[str, Any]) -> dict[str, Any]:
+    def _exchange(self, key: Key, batch: pa.RecordBatch | None, metadata: dict[str, Any]) -> dict[str, Any]:
         with self._connection.numbered() as number:
 
             def act(client: Link, repeated: bool) -> dict[str, Any]:
-                return self._send(client, key, batch, wire.encode(number.fields(client, repeated) | about))
+                return self._send(client, key, batch, wire.encode(number.fields(client, repeated) | metadata))
 
             return self._connection.persist(act, safe=False)
 
@@ -159,24 +166,26 @@ class Streams:
             def act(client: Link, repeated: bool) -> dict[str, Any]:
                 fields = number.fields(client, repeated)
                 if not repeated and "lost" not in fields:  # the compact encoding has no room for it
-                    one = wire.OneValue(partition, among, number.id, number.done, request.values[0], *keys_of(request))
-                    return self._send(client, key, None, one.pack())
-                about = {"partition": partition, "among": among, "since": since, **fields}
-                return self._send(client, key, as_batch(request), wire.encode(about))
+                    message = wire.OneValue(
+                        partition, among, number.id, number.done, request.values[0], *keys_of(request)
+                    )
+                    return self._send(client, key, None, message.pack())
+                metadata = {"partition": partition, "among": among, "since": since, **fields}
+                return self._send(client, key, as_batch(request), wire.encode(metadata))
 
             if error := self.settle(key[0], [(partition, request)], self._connection.persist(act, safe=False)):
                 raise error
 
-    def _send(self, client: Link, key: Key, batch: pa.RecordBatch | None, about: bytes) -> dict[str, Any]:
-        stream = self._take(client, key)
+    def _send(self, client: Link, key: Key, batch: pa.RecordBatch | None, metadata: bytes) -> dict[str, Any]:
+        stream = self._take_stream(client, key)
         if stream is None:
             command: dict[str, Any] = {"rows": True} if key is _ROWS else {"append": key[0]}
             command |= {"session": client.session, "producer": self._producer}
             command |= {} if key[2] is None else {"name": key[2]}
             schema = PLAIN if batch is None else batch.schema
             stream = _Stream(self._connection, client, key, schema, wire.encode(command))
-        reply = stream.send(batch, about)
-        self._give(stream)
+        reply = stream.send(batch, metadata)
+        self._return_stream(stream)
         error = reply.get("error")
         if error is not None and error["code"] != wire.MORE_PARTITIONS:
             # Raised like any other error of the broker, because `persist` knows whether an earlier reply was lost.
@@ -185,33 +194,33 @@ class Streams:
 
     def end(self, topic_id: str, partition: int) -> int:
         """A lower bound of the next append's offset, where the broker starts searching for a duplicate."""
-        found = self._ends.get((topic_id, partition))
-        if found is None:
-            for each in self._connection.ask("offsets", topic_id=topic_id):
-                self._ends.setdefault((topic_id, each[0]), each[2])
-            found = self._ends.setdefault((topic_id, partition), 0)
-        return found
+        end_offset = self._min_end_offsets.get((topic_id, partition))
+        if end_offset is None:
+            for offsets in self._connection.ask("offsets", topic_id=topic_id):
+                self._min_end_offsets.setdefault((topic_id, offsets[0]), offsets[2])
+            end_offset = self._min_end_offsets.setdefault((topic_id, partition), 0)
+        return end_offset
 
-    def _take(self, client: Link, key: Key) -> _Stream | None:
+    def _take_stream(self, client: Link, key: Key) -> _Stream | None:
         with self._mutex:
             for i in range(len(self._idle) - 1, -1, -1):
                 if self._idle[i].client is client and self._idle[i].key == key:
                     return self._idle.pop(i)
         return None
 
-    def _give(self, stream: _Stream) -> None:
+    def _return_stream(self, stream: _Stream) -> None:
         stream.used_at = time.monotonic()
         with self._mutex:
             self._idle.append(stream)
 
     def sweep(self, idle_s: float = _IDLE_S) -> None:
         """Closes the streams that have been idle for `idle_s`."""
-        before = time.monotonic() - idle_s
+        cutoff = time.monotonic() - idle_s
         with self._mutex:
-            old = [each for each in self._idle if each.used_at <= before]
-            self._idle = [each for each in self._idle if each.used_at > before]
-        for each in old:
-            blocking(each.close)
+            expired_streams = [stream for stream in self._idle if stream.used_at <= cutoff]
+            self._idle = [stream for stream in self._idle if stream.used_at > cutoff]
+        for stream in expired_streams:
+            blocking(stream.close)
 
     def close(self) -> None:
         self.sweep(idle_s=-1.0)

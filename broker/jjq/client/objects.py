@@ -23,18 +23,18 @@ from jjq.model import Position
 _IN_MEMORY_BYTES = 8 << 20  # larger downloads go to a temporary file
 
 
-def push(session: Session, source: objects.Source, about: dict[str, Any]) -> Position:
+def push(session: Session, source: objects.Source, metadata: dict[str, Any]) -> Position:
     """Uploads an object. The broker then pushes its record."""
-    return Position(*upload(session, source, about))
+    return Position(*upload(session, source, metadata))
 
 
-def upload(session: Session, source: objects.Source, about: dict[str, Any]) -> Any:
+def upload(session: Session, source: objects.Source, metadata: dict[str, Any]) -> Any:
     """Sends an object, and returns the broker's reply."""
     connection = session.connection
-    piece_bytes = max(1, min(objects.CHUNK_BYTES, session.append_bytes - 1))
+    chunk_bytes = max(1, min(objects.CHUNK_BYTES, session.append_bytes - 1))
     with objects.opened(source) as stream, connection.numbered() as number:
         seekable = stream.seekable()
-        begin = stream.tell() if seekable else 0
+        start_position = stream.tell() if seekable else 0
 
         def act(client: Link, repeated: bool) -> Any:
             if repeated:
@@ -44,40 +44,42 @@ def upload(session: Session, source: objects.Source, about: dict[str, Any]) -> A
                         "been written",
                         outcome="unknown",
                     )
-                stream.seek(begin)
-            command = wire.encode({"object": about | number.fields(client, repeated)})
+                stream.seek(start_position)
+            command = wire.encode({"object": metadata | number.fields(client, repeated)})
             descriptor = flight.FlightDescriptor.for_command(command)
-            return wire.decode(put_stream(client, descriptor, RAW, connection.options(), _pieces(stream, piece_bytes)))
+            return wire.decode(
+                put_stream(client, descriptor, RAW, connection.options(), _upload_messages(stream, chunk_bytes))
+            )
 
         return connection.persist(act, safe=False, repeatable=False)
 
 
-def _pieces(stream: IO[bytes], most: int) -> Iterator[pa.Buffer]:
-    check = hashlib.sha256()
+def _upload_messages(stream: IO[bytes], max_bytes: int) -> Iterator[pa.Buffer]:
+    digest = hashlib.sha256()
     size = 0
-    while piece := objects.read_source(stream, most):
-        check.update(piece)
-        size += len(piece)
-        yield pa.py_buffer(b"\0" + piece)
-    yield pa.py_buffer(wire.encode({"sha256": check.hexdigest(), "bytes": size}))
+    while chunk := objects.read_source(stream, max_bytes):
+        digest.update(chunk)
+        size += len(chunk)
+        yield pa.py_buffer(b"\0" + chunk)
+    yield pa.py_buffer(wire.encode({"sha256": digest.hexdigest(), "bytes": size}))
 
 
 def fetch(session: Session, digest: str) -> IO[bytes]:
     """Downloads and verifies an object, and returns it as an open file."""
     ticket = flight.Ticket(wire.encode({"object": digest}))
     # The caller closes the file.
-    found = tempfile.SpooledTemporaryFile(max_size=_IN_MEMORY_BYTES)  # noqa: SIM115
+    download = tempfile.SpooledTemporaryFile(max_size=_IN_MEMORY_BYTES)  # noqa: SIM115
 
     def act(client: Link, _: bool) -> str:
-        found.seek(0)
-        found.truncate()
-        check = hashlib.sha256()
+        download.seek(0)
+        download.truncate()
+        checksum = hashlib.sha256()
         stream = client.do_get(ticket, session.connection.options())
         while (batch := next_batch(stream)) is not None:
             for value in batch.column(0):
-                check.update(value.as_buffer())
-                found.write(value.as_buffer())
-        return check.hexdigest()
+                checksum.update(value.as_buffer())
+                download.write(value.as_buffer())
+        return checksum.hexdigest()
 
     try:
         if session.connection.persist(act) != digest:
@@ -85,7 +87,7 @@ def fetch(session: Session, digest: str) -> IO[bytes]:
                 f"the download of object {digest} does not match its hash", path=digest, position=0, lost=None
             )
     except BaseException:
-        found.close()
+        download.close()
         raise
-    found.seek(0)
-    return found
+    download.seek(0)
+    return download

@@ -20,12 +20,12 @@ class RemotePipes:
         self._connection = connection
 
     def create(self, settings: PipeSettings, name: str | None, start: Any, exist_ok: bool) -> PipeInfo:
-        given = {key: value for key, value in asdict(settings).items() if value is not None}
+        explicit_settings = {key: value for key, value in asdict(settings).items() if value is not None}
         return PipeInfo.from_dict(
             self._connection.act(
                 "create_pipe",
                 once=not exist_ok,
-                settings=given,
+                settings=explicit_settings,
                 name=name,
                 start=wire.pack_start(start),
                 exist_ok=exist_ok,
@@ -33,7 +33,7 @@ class RemotePipes:
         )
 
     def all(self) -> list[PipeInfo]:
-        return [PipeInfo.from_dict(each) for each in self._connection.ask("pipes")]
+        return [PipeInfo.from_dict(fields) for fields in self._connection.ask("pipes")]
 
     def set_paused(self, name: str, paused: bool, skip: bool) -> None:
         self._connection.act("pause_pipe", once=skip, name=name, paused=paused, skip=skip)
@@ -53,14 +53,14 @@ class RemotePipes:
     def run(self, names: list[str] | None, follow: bool) -> None:
         if follow:
             raise InvalidArgument("a broker runs its pipes continuously, so there is nothing to follow")
-        waiting = {each.name: each.source for each in self.all() if names is None or each.name in names}
-        offsets = self._connection.ask("all_offsets", names=sorted(set(waiting.values())))
-        ends = {name: {each[0]: each[2] for each in partitions} for _, name, partitions in offsets}
+        sources_by_pipe = {pipe.name: pipe.source for pipe in self.all() if names is None or pipe.name in names}
+        offsets = self._connection.ask("all_offsets", names=sorted(set(sources_by_pipe.values())))
+        end_offsets = {name: {bounds[0]: bounds[2] for bounds in partitions} for _, name, partitions in offsets}
 
         def is_busy(pipe: PipeInfo) -> bool:
-            is_behind = any(pipe.positions.get(p, end) < end for p, end in ends.get(pipe.source, {}).items())
+            is_behind = any(pipe.positions.get(p, end) < end for p, end in end_offsets.get(pipe.source, {}).items())
             return (pipe.state == "running" and is_behind) or (pipe.rebuild or {}).get("state") == "running"
 
         backoff = Backoff(0.01, 0.5)
-        while any(each.name in waiting and is_busy(each) for each in self.all()):
+        while any(pipe.name in sources_by_pipe and is_busy(pipe) for pipe in self.all()):
             time.sleep(backoff.next())

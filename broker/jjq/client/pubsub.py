@@ -18,7 +18,7 @@ class RemotePubSub(RemoteHandle, PubSub):
     def __init__(self, session: Session, **settings: Any) -> None:
         super().__init__(session, **settings)
         self._id: str | None = None
-        self._fetches: set[int] = set()  # the threads that are waiting for the broker
+        self._fetching_threads: set[int] = set()  # the threads that are waiting for the broker
 
     @property
     def id(self) -> str | None:
@@ -29,7 +29,7 @@ class RemotePubSub(RemoteHandle, PubSub):
 
     def _change(self, kind: str, name: str) -> None:
         self._id, names, patterns = self._act("change_subscription", kind=kind, names=[name])
-        self._names, self._patterns = set(names), {each: glob(each) for each in patterns}
+        self._names, self._patterns = set(names), {pattern: glob(pattern) for pattern in patterns}
 
     def _get_message(self, seconds: float | None) -> Message | None:
         for wait in self._session.connection.waits(seconds):
@@ -46,28 +46,28 @@ class RemotePubSub(RemoteHandle, PubSub):
         self._check_open()
         try:
             with self._mutex:
-                self._fetches.add(threading.get_ident())
+                self._fetching_threads.add(threading.get_ident())
             if not self._waiting:
                 self._request(wait)
         finally:
-            self._fetches.discard(threading.get_ident())
+            self._fetching_threads.discard(threading.get_ident())
 
     def _buffer_next(self) -> Message | None:
-        return None if self._fetches else self._request(0.0)  # a second request could overtake the first
+        return None if self._fetching_threads else self._request(0.0)  # a second request could overtake the first
 
     def _request(self, wait: float) -> Message | None:
         message: Message | None = None
 
-        def keep(reply: dict[str, Any]) -> None:
+        def buffer_reply(reply: dict[str, Any]) -> None:
             nonlocal message
             self.dropped = max(self.dropped, reply["dropped"])
             if message := reply["message"]:
                 self._waiting.append(message)
 
         while self._lost and not message:
-            self._take("get_message", 0.0, keep)
+            self._take("get_message", 0.0, buffer_reply)
         if not message:
-            self._take("get_message", wait, keep)
+            self._take("get_message", wait, buffer_reply)
         return message
 
     def close(self) -> None:

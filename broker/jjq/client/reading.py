@@ -25,29 +25,29 @@ def read_ticket(connection: Connection, ticket: Ticket, schema: pa.Schema) -> It
         yield from _read_resuming(connection, ticket, schema)
         return
     for owner, ranges in connection.ask("locate", ticket=ticket.pack()):
-        part = replace(ticket, ranges=tuple(Range(*each) for each in ranges))
+        owner_ticket = replace(ticket, ranges=tuple(Range(*fields) for fields in ranges))
         rows = 0
         connection.check_open()
         if (peer := connection.brokers.peer(owner)) is not None:
             try:
-                stream = peer.do_get(flight.Ticket(part.pack()), connection.options())
+                stream = peer.do_get(flight.Ticket(owner_ticket.pack()), connection.options())
                 while (batch := next_batch(stream)) is not None:
                     yield batch if batch.schema == schema else batch.cast(schema)
                     rows += batch.num_rows
             except (flight.FlightError, pa.ArrowException, OSError):
                 connection.brokers.avoid(owner)
-        yield from _read_resuming(connection, part.after(rows), schema)
+        yield from _read_resuming(connection, owner_ticket.after(rows), schema)
 
 
 def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) -> Iterator[pa.RecordBatch]:
     """Yields a ticket's batches, resuming after a lost connection."""
     rows = 0
-    total = sum(each.end - each.start for each in ticket.ranges)
-    while rows < total:
-        left = ticket.after(rows)
+    total_rows = sum(offsets.end - offsets.start for offsets in ticket.ranges)
+    while rows < total_rows:
+        remainder = ticket.after(rows)
 
-        def begin(client: Link, _: bool, left: Ticket = left) -> tuple[Any, Link, Any]:
-            stream = client.do_get(flight.Ticket(left.pack()), connection.options())
+        def begin(client: Link, _: bool, remainder: Ticket = remainder) -> tuple[Any, Link, Any]:
+            stream = client.do_get(flight.Ticket(remainder.pack()), connection.options())
             return stream, client, next_batch(stream)  # errors surface only with the first batch
 
         stream, client, batch = connection.persist(begin)
@@ -58,14 +58,14 @@ def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) ->
             try:
                 batch = next_batch(stream)
             except (flight.FlightError, pa.ArrowException, OSError) as error:
-                known = known_error(error)
-                if known is not None and not connection.is_outage(known):
-                    raise known from None
+                broker_error = known_error(error)
+                if broker_error is not None and not connection.is_outage(broker_error):
+                    raise broker_error from None
                 connection.lose(client)
                 break
         else:
-            if rows < total:
-                raise StoreError(f"the broker ended the stream after {rows:,} of {counted(total, 'row')}")
+            if rows < total_rows:
+                raise StoreError(f"the broker ended the stream after {rows:,} of {counted(total_rows, 'row')}")
 
 
 def next_batch(stream: flight.FlightStreamReader) -> pa.RecordBatch | None:

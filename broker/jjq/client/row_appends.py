@@ -17,7 +17,7 @@ from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError
 from jjq.format.requests import Append, TopicAppend
 from jjq.format.row_codec import python_converter
 
-_GROWTH = 8  # JSON's escapes and punctuation can multiply the size of the data by this much
+_JSON_GROWTH = 8  # JSON's escapes and punctuation can multiply the size of the data by this much
 
 Convert = Callable[[Any], Any]
 Resend = Callable[[TopicAppend, dict[str, Any]], None]
@@ -30,14 +30,17 @@ def send_rows(session: Session, writes: Iterable[TopicAppend], resend: Resend) -
     """
     if not session.features.appends_rows:
         return []
-    room = min(session.append_bytes, wire.MAX_ROWS_BYTES) // _GROWTH
+    free_bytes = min(session.append_bytes, wire.MAX_ROWS_BYTES) // _JSON_GROWTH
     entries = dict[TopicAppend, dict[str, Any]]()
     with contextlib.ExitStack() as numbers:
         for write in writes:
-            if _is_small(write) and (room := room - sum(_size(request) for _, request in write.requests)) >= 0:
+            if (
+                _is_small(write)
+                and (free_bytes := free_bytes - sum(_request_size(request) for _, request in write.requests)) >= 0
+            ):
                 with contextlib.suppress(OverflowError):  # only Arrow can hold a time outside the years 1 to 9999
-                    entry = _entry(write)
-                    if (room := room - _nested_size(write, entry)) >= 0:
+                    entry = _build_entry(write)
+                    if (free_bytes := free_bytes - _nested_size(write, entry)) >= 0:
                         entries[write] = entry
         for write, entry in entries.items():
             with write.keeping_error():
@@ -45,8 +48,8 @@ def send_rows(session: Session, writes: Iterable[TopicAppend], resend: Resend) -
                 entry["id"] = numbers.enter_context(session.connection.numbered()).id
             if isinstance(write.error, BrokerUnavailable):  # each further topic would wait for the broker again
                 return [write]
-        sent = {write: entry for write, entry in entries.items() if write.error is None}
-        return list(entries) if not sent or _exchange(session, sent, resend) else []
+        ready_entries = {write: entry for write, entry in entries.items() if write.error is None}
+        return list(entries) if not ready_entries or _exchange(session, ready_entries, resend) else []
 
 
 def _exchange(session: Session, entries: dict[TopicAppend, dict[str, Any]], resend: Resend) -> bool:
@@ -77,7 +80,7 @@ def _is_small(write: TopicAppend) -> bool:
     return len(requests) == len(write.requests) and len(kinds) == 1 and kinds.pop()[0]
 
 
-def _size(request: Append) -> int:
+def _request_size(request: Append) -> int:
     """Empty headers take space too."""
     return request.size + 4 * sum(map(len, filter(None, request.headers or ())))
 
@@ -85,7 +88,7 @@ def _size(request: Append) -> int:
 def _nested_size(write: TopicAppend, entry: dict[str, Any]) -> int:
     """The further room for nested values. No factor bounds their growth, because each struct repeats its names."""
     row_format = write.requests[0][1].row_format
-    return len(wire.encode(entry)) // _GROWTH if row_format is not None and _is_nested(row_format) else 0
+    return len(wire.encode(entry)) // _JSON_GROWTH if row_format is not None and _is_nested(row_format) else 0
 
 
 @functools.lru_cache(1024)
@@ -93,15 +96,15 @@ def _is_nested(row_format: RowFormat) -> bool:
     return any(map(pa.types.is_nested, row_format.schema.types))
 
 
-def _entry(write: TopicAppend) -> dict[str, Any]:
+def _build_entry(write: TopicAppend) -> dict[str, Any]:
     parts = []
     for partition, request in write.requests:
         values = request.values
         if request.row_format is not None and any(converters := _converters(request.row_format)):
-            values = [list(map(_converted, converters, row)) for row in values]
+            values = [list(map(_convert_value, converters, row)) for row in values]
         parts.append([partition, values, request.keys or None, request.headers, request.stamps])
-    about = {"topic_id": write.topic_id, "name": write.name, "version": write.requests[0][1].version}
-    return about | {"among": write.partition_count, "parts": parts}
+    topic_fields = {"topic_id": write.topic_id, "name": write.name, "version": write.requests[0][1].version}
+    return topic_fields | {"among": write.partition_count, "parts": parts}
 
 
 @functools.lru_cache(1024)
@@ -109,7 +112,7 @@ def _converters(row_format: RowFormat) -> list[Convert | None]:
     return list(map(_converter, row_format.schema.types))
 
 
-def _converted(convert: Convert | None, value: Any) -> Any:
+def _convert_value(convert: Convert | None, value: Any) -> Any:
     return value if convert is None or value is None else convert(value)
 
 
@@ -118,17 +121,17 @@ def _converter(kind: pa.DataType) -> Convert | None:
     if pa.types.is_struct(kind):
         names = kind.names
         field_converters = [_converter(field.type) for field in kind]
-        return lambda row: {"$m": list(zip(names, map(_converted, field_converters, row), strict=True))}
+        return lambda row: {"$m": list(zip(names, map(_convert_value, field_converters, row), strict=True))}
     if pa.types.is_map(kind):
         entry_converters = (_converter(kind.key_type), _converter(kind.item_type))
         has_plain_keys = not kind.key_type.num_fields
 
         def convert_map(entries: list[Any]) -> Any:
-            pairs = [list(map(_converted, entry_converters, entry)) for entry in entries]
+            pairs = [list(map(_convert_value, entry_converters, entry)) for entry in entries]
             is_dict = has_plain_keys and len(dict(entries)) == len(entries) and not pa.types.is_floating(kind.key_type)
             return {"$m": pairs} if is_dict else [{"$u": pair} for pair in pairs]
 
         return convert_map
     if pa.types.is_list(kind) and (item_converter := _converter(kind.value_type)):
-        return lambda values: [_converted(item_converter, value) for value in values]
+        return lambda values: [_convert_value(item_converter, value) for value in values]
     return python_converter(kind) if pa.types.is_temporal(kind) else None

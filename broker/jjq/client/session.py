@@ -24,10 +24,11 @@ class Session:
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.location = str(connection.brokers)
-        before = now_us()
+        sent_at = now_us()
         hello = connection.greet()
-        broker_us = hello.get("now_us", before)  # older brokers do not say
-        self.clock_offset_us: int = broker_us - min(max(broker_us, before), now_us())  # zero if the clocks may be equal
+        broker_us = hello.get("now_us", sent_at)  # older brokers do not say
+        # The offset is zero if the clocks may be equal.
+        self.clock_offset_us: int = broker_us - min(max(broker_us, sent_at), now_us())
         if hello["protocol"] != wire.PROTOCOL:
             raise InvalidArgument(
                 f"the broker at {self.location} (jjq {hello['version']}) uses protocol {hello['protocol']}, not "

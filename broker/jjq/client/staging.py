@@ -44,12 +44,12 @@ class RemoteStage(Stage):
         self._session = session
         self._handle = next(session.handle_numbers)
         self._writes = 0
-        self._begun = self._may_be_partial = False
+        self._has_begun = self._may_be_partial = False
         self._journal = Journal() if session.connection.brokers.clustered else None
 
     def _find_topic(self, name: str) -> tuple[str, pa.Schema | None]:
-        found = self._session.connection.ask("topic", name=name)
-        return found["id"], wire.unpack_schema(found["schema"])
+        row = self._session.connection.ask("topic", name=name)
+        return row["id"], wire.unpack_schema(row["schema"])
 
     def _write(
         self,
@@ -64,7 +64,7 @@ class RemoteStage(Stage):
         for name, column in extra.items():
             table = table.append_column(_COLUMNS[name], column)
         table = _sendable(table)
-        about = {
+        metadata = {
             "rows": len(table),
             "topic_id": topic_id,
             "partition": partition,
@@ -76,35 +76,35 @@ class RemoteStage(Stage):
         }
         self._may_be_partial = False
         try:
-            self._recovering(lambda: self._send(about, table))
+            self._run_with_recovery(lambda: self._send(metadata, table))
             if self._journal is not None:
                 self._may_be_partial = True
-                self._journal.add(about, table)
+                self._journal.add(metadata, table)
         except BaseException as error:
             # Part of the write may have arrived and cannot be undone. The stage survives only if the broker rejected a
             # single piece on the first attempt.
-            refused = isinstance(error, JjqError) and not isinstance(error, BrokerUnavailable)
-            if self._may_be_partial or not refused:
+            is_refused = isinstance(error, JjqError) and not isinstance(error, BrokerUnavailable)
+            if self._may_be_partial or not is_refused:
                 self._broken = True
                 self.abandon()
             raise
 
-    def _send(self, about: dict[str, Any], table: pa.Table) -> None:
+    def _send(self, metadata: dict[str, Any], table: pa.Table) -> None:
         connection = self._session.connection
-        most = min(_MESSAGE_BYTES, self._session.append_bytes)
-        pieces = [piece for batch in table.to_batches() for piece in _pieces(batch, most)]
-        self._begun = True
+        max_bytes = min(_MESSAGE_BYTES, self._session.append_bytes)
+        messages = [rows for batch in table.to_batches() for rows in _split_batch(batch, max_bytes)]
+        self._has_begun = True
 
         def act(client: Link, repeated: bool) -> None:
-            self._may_be_partial |= repeated or len(pieces) > 1
-            write = about | {"session": client.session, "handle": self._handle, "number": self._writes}
+            self._may_be_partial |= repeated or len(messages) > 1
+            write = metadata | {"session": client.session, "handle": self._handle, "number": self._writes}
             descriptor = flight.FlightDescriptor.for_command(wire.encode({"stage": write}))
-            put_stream(client, descriptor, table.schema, connection.options(), map(tight, pieces))
+            put_stream(client, descriptor, table.schema, connection.options(), map(tight, messages))
 
         connection.persist(act, safe=False, repeatable=False)
         self._writes += 1
 
-    def _recovering(self, step: Callable[[], Any]) -> Any:
+    def _run_with_recovery(self, step: Callable[[], Any]) -> Any:
         """Runs a step. If the broker's copy of the stage is lost or in doubt, builds a new one from the journal."""
         connection = self._session.connection
         deadline = 0.0
@@ -115,10 +115,10 @@ class RemoteStage(Stage):
                     self._replay()
                 return step()
             except JjqError as error:
-                unreachable = isinstance(error, BrokerUnavailable) and not error._settled  # and already retried
-                lost = connection.is_outage(error) or (error.outcome == "unknown" and not unreachable)
+                is_unreachable = isinstance(error, BrokerUnavailable) and not error._settled  # and already retried
+                is_lost = connection.is_outage(error) or (error.outcome == "unknown" and not is_unreachable)
                 deadline = deadline or time.monotonic() + connection.retry_s
-                if self._journal is None or not lost or time.monotonic() >= deadline:
+                if self._journal is None or not is_lost or time.monotonic() >= deadline:
                     raise
             time.sleep(backoff.next())
             connection.ping()
@@ -128,27 +128,29 @@ class RemoteStage(Stage):
         self._session.connection.tell("close_handle", handle=self._handle)
         self._handle = next(self._session.handle_numbers)
         self._writes = 0
-        for about, table in self._journal or ():
-            self._send(about, table)
+        for metadata, table in self._journal or ():
+            self._send(metadata, table)
         self._broken = False
 
     def _finish(self) -> list[StagedFile]:
         if not self._writes:
             return []
         act = self._session.connection.act
-        files = self._recovering(lambda: act("stage_finish", once=True, handle=self._handle, writes=self._writes))
+        files = self._run_with_recovery(
+            lambda: act("stage_finish", once=True, handle=self._handle, writes=self._writes)
+        )
         self._journal = None
-        return [StagedFile.from_json(each) for each in files]
+        return [StagedFile.from_json(text) for text in files]
 
     def _abandon(self) -> None:
         self._journal = None
-        if self._begun:
+        if self._has_begun:
             self._session.connection.tell("close_handle", handle=self._handle)
 
 
 def commit(session: Session, request: CommitRequest) -> Commit:
     writer_id, batch_id, query_id = request.writer or (None, None, None)
-    condition: dict[str, Any] = {"read_at": [each.to_json() for each in request.read_at]} if request.read_at else {}
+    condition: dict[str, Any] = {"read_at": [point.to_json() for point in request.read_at]} if request.read_at else {}
     if request.read_at:
         require(session.current_features().conditional_commits, "make the conditional commit that this write needs")
     if request.change and session.features.versions:
@@ -156,7 +158,7 @@ def commit(session: Session, request: CommitRequest) -> Commit:
     reply = session.connection.act(
         "commit",
         once=writer_id is None and not session.connection.brokers.clustered,  # a cluster keeps receipts
-        staged=[each.to_json() for each in request.staged],
+        staged=[file.to_json() for file in request.staged],
         writer_id=writer_id and session.writer_name(writer_id),
         batch_id=batch_id,
         query_id=query_id,
@@ -164,7 +166,7 @@ def commit(session: Session, request: CommitRequest) -> Commit:
         rows_may_differ=request.rows_may_differ,
         **condition,
     )
-    positions = {name: {p: (start, end) for p, start, end in spans} for name, spans in reply["positions"]}
+    positions = {name: {p: (start, end) for p, start, end in ranges} for name, ranges in reply["positions"]}
     return Commit(positions, reply["duplicate"], reply["transaction"])
 
 
@@ -179,16 +181,16 @@ def _sendable(table: pa.Table) -> pa.Table:
     return table
 
 
-def _pieces(batch: pa.RecordBatch, most: int) -> Iterator[pa.RecordBatch]:
-    """Splits a batch into pieces of at most `most` bytes, unless a large row or dictionary makes that pointless."""
+def _split_batch(batch: pa.RecordBatch, max_bytes: int) -> Iterator[pa.RecordBatch]:
+    """Splits a batch into pieces of at most `max_bytes` bytes, unless a large row or dictionary makes that pointless."""
     half = batch.num_rows // 2
     halves = batch.slice(0, half), batch.slice(half)
     if (
-        buffer_bytes(batch) <= most
+        buffer_bytes(batch) <= max_bytes
         or not half
-        or sum(buffer_bytes(each) for each in halves) > 1.5 * buffer_bytes(batch)
+        or sum(buffer_bytes(rows) for rows in halves) > 1.5 * buffer_bytes(batch)
     ):
         yield batch
     else:
-        for each in halves:
-            yield from _pieces(each, most)
+        for rows in halves:
+            yield from _split_batch(rows, max_bytes)

@@ -19,7 +19,7 @@ from jjq.columns.records import fitting
 from jjq.errors import JjqError, StoreClosed, SubscriberBusy
 from jjq.model import TAKE_BYTES, PartitionLag, Record, SubscriberRow
 
-_AHEAD = 500  # records that an iterator fetches at once
+_PREFETCH_RECORDS = 500  # records that an iterator fetches at once
 _TAKEOVER_S = 45.0  # longer than a broker keeps a silent session
 
 
@@ -29,26 +29,32 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         self._skipped_before = 0  # counted by earlier broker handles
         self._fetching = threading.Lock()
         self._ahead: deque[Record] = deque()  # fetched but not yet returned
-        self._fetched: dict[int, tuple[int, int]] = {}  # the position after `_ahead`
-        self._taken: dict[int, tuple[int, int]] = {}  # the position before `_ahead`
+        self._fetched_positions: dict[int, tuple[int, int]] = {}  # the position after `_ahead`
+        self._returned_positions: dict[int, tuple[int, int]] = {}  # the position before `_ahead`
         self._seeking = threading.Lock()  # orders fetches against seeks
-        self._popped: dict[int, int] = {}  # a running poll must drop records below these offsets
-        self._seeks: int | None = None  # the subscriber's count of seeks at `_fetched`, if the broker reports it
-        self._in_doubt = False  # a poll failed, and may have left the broker's handle beyond `_fetched`
+        self._popped_ends: dict[int, int] = {}  # a running poll must drop records below these offsets
+        # The subscriber's count of seeks at `_fetched_positions`, if the broker reports it.
+        self._seeks: int | None = None
+        self._in_doubt = False  # a poll failed, and may have left the broker's handle beyond `_fetched_positions`
         self._fenced = False  # the cursor may have been moved, so the next poll starts there
-        self._retired: int | None = None  # a replaced broker handle that may still hold the consumer lock
+        self._retired_handle: int | None = None  # a replaced broker handle that may still hold the consumer lock
         self._live: int | None = None  # the broker's epoch, while it offers live delivery
-        self._is_ahead = False  # live delivery has moved `_fetched` beyond the position of the broker's handle
+        # Live delivery has moved `_fetched_positions` beyond the position of the broker's handle.
+        self._is_ahead = False
 
     def _about(self) -> dict[str, Any]:
         envelope = {"seeks": self._seeks, "is_ahead": self._is_ahead}  # before the places, which must not be older
-        places = [[partition, *place] for partition, place in self._fetched.items()]
-        return {"subscriber": [self.row.name, self.row.id, self.row.topic_id], "places": places, "envelope": envelope}
+        positions = [[partition, *position] for partition, position in self._fetched_positions.items()]
+        return {
+            "subscriber": [self.row.name, self.row.id, self.row.topic_id],
+            "places": positions,
+            "envelope": envelope,
+        }
 
     def _act(self, name: str, wait_s: float = 0.0, **args: Any) -> Any:
         """After a failover, waits until the previous broker's lock on the subscriber is released or expires."""
         connection = self._session.connection
-        started = time.monotonic()
+        started_at = time.monotonic()
         self._check_open()
         self._close_retired()
         while True:
@@ -58,28 +64,28 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 if error.details.get("fenced"):
                     self._fenced = True
                     raise
-                was_ours = self._polls or connection.failed_over_at >= started
+                was_ours = self._polls or connection.failed_over_at >= started_at
                 if not was_ours or time.monotonic() - connection.failed_over_at > _TAKEOVER_S:
                     raise
             time.sleep(0.25)
 
     def _pop(self, seconds: float | None) -> Record | None:
-        record = self._single("pop", seconds)
+        record = self._request_one_record("pop", seconds)
         if record is not None:
             with self._mutex:  # this handle must not also poll the record
-                self._popped[record.partition] = record.offset + 1
-                self._ahead = deque(each for each in self._ahead if self._is_left_locked(each))
-                if (place := self._fetched.get(record.partition)) is not None:  # for a new broker handle
-                    self._fetched[record.partition] = (max(place[0], record.offset + 1), place[1])
+                self._popped_ends[record.partition] = record.offset + 1
+                self._ahead = deque(candidate for candidate in self._ahead if self._is_unpopped_locked(candidate))
+                if (position := self._fetched_positions.get(record.partition)) is not None:  # for a new broker handle
+                    self._fetched_positions[record.partition] = (max(position[0], record.offset + 1), position[1])
         return record
 
-    def _is_left_locked(self, record: Record) -> bool:
-        return record.offset >= self._popped.get(record.partition, 0)
+    def _is_unpopped_locked(self, record: Record) -> bool:
+        return record.offset >= self._popped_ends.get(record.partition, 0)
 
     def _peek(self, seconds: float | None) -> Record | None:
-        return self._single("peek", seconds)
+        return self._request_one_record("peek", seconds)
 
-    def _single(self, name: str, seconds: float | None) -> Record | None:
+    def _request_one_record(self, name: str, seconds: float | None) -> Record | None:
         for wait in self._session.connection.waits(seconds):
             reply = self._wait(self._handle, name, wait)
             while reply is None:
@@ -98,49 +104,50 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 raise
             return None
 
-    def _learn_skipped(self, there: int) -> None:
-        if there < self.skipped - self._skipped_before:  # the broker's handle is new
+    def _learn_skipped(self, broker_count: int) -> None:
+        if broker_count < self.skipped - self._skipped_before:  # the broker's handle is new
             self._skipped_before = self.skipped
-        self.skipped = self._skipped_before + there
+        self.skipped = self._skipped_before + broker_count
 
     def _poll(self, most: int, seconds: float | None, most_bytes: int) -> list[Record]:
         if not self._ahead:
             self._fetch(most, seconds, most_bytes)
         with self._mutex:  # the buffer may have been filled under other limits
-            found = list(itertools.islice(self._ahead, fitting(self._ahead, most, most_bytes)))
-            taken = dict(self._taken)
-            left = len(self._ahead) - len(found)
+            records = list(itertools.islice(self._ahead, fitting(self._ahead, most, most_bytes)))
+            saved_positions = dict(self._returned_positions)
+            remaining_count = len(self._ahead) - len(records)
             try:
-                for _ in found:
+                for _ in records:
                     self._take_locked()
             except BaseException:  # after an interrupt the caller gets nothing, so rewind
-                self._ahead.extendleft(reversed(found[: len(found) + left - len(self._ahead)]))
-                self._taken = taken
+                self._ahead.extendleft(reversed(records[: len(records) + remaining_count - len(self._ahead)]))
+                self._returned_positions = saved_positions
                 raise
-            return found
+            return records
 
     def _take_lock(self) -> None:
         with self._mutex:
             self._check_open()
             if self._fenced:
                 self._ahead = deque()
-                self._fetched = {}
-                self._taken = {}
+                self._fetched_positions = {}
+                self._returned_positions = {}
                 self._seeks = None
                 self._replace_handle_locked()
                 self._fenced = False
 
     def _replace_handle_locked(self) -> None:
-        """Switches to a new broker handle, which starts at `_fetched`."""
-        self._retired = self._retired or self._handle  # a handle is not used until the previous one is closed
+        """Switches to a new broker handle, which starts at `_fetched_positions`."""
+        # A handle is not used until the previous one is closed.
+        self._retired_handle = self._retired_handle or self._handle
         self._handle = next(self._session.handle_numbers)
         self._in_doubt = False
         self._live = None
 
     def _close_retired(self) -> None:
-        if (retired := self._retired) is not None:
-            self._session.connection.act("close_handle", handle=retired)
-            self._retired = None
+        if (retired_handle := self._retired_handle) is not None:
+            self._session.connection.act("close_handle", handle=retired_handle)
+            self._retired_handle = None
 
     def _fetch(self, most: int, seconds: float | None, most_bytes: int = TAKE_BYTES) -> None:
         """Fills the buffer, waiting up to `seconds`."""
@@ -150,7 +157,7 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
 
     def _is_at_end(self) -> bool:
         """Asks whether all records have been fetched. The broker answers this while a poll is waiting."""
-        return all(each.end == self._fetched.get(each.partition, (each.position,))[0] for each in self.lag())
+        return all(lag.end == self._fetched_positions.get(lag.partition, (lag.position,))[0] for lag in self.lag())
 
     def _fetch_once(self, most: int, wait: float, most_bytes: int = TAKE_BYTES) -> bool:
         if self._fetching.locked():  # by a cancelled fetch, which ends as soon as there is a record
@@ -166,13 +173,13 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                     with self._mutex:
                         self._replace_handle_locked()
                 handle = self._handle
-            if self._live is not None and wait and not self._ahead and not self._popped:
+            if self._live is not None and wait and not self._ahead and not self._popped_ends:
                 deadline = time.monotonic() + wait
                 if self._fetch_live(handle, most, wait, most_bytes):
                     return bool(self._ahead)
                 self._live, wait = None, max(0.0, deadline - time.monotonic())
             if not self._ahead:
-                self._popped = {}  # the broker knows of earlier pops, and the cursor may have moved back
+                self._popped_ends = {}  # the broker knows of earlier pops, and the cursor may have moved back
                 self._in_doubt = True  # until the reply is in the buffer
                 try:
                     reply = self._wait(handle, "poll", wait, max_records=most, max_bytes=most_bytes)
@@ -187,50 +194,55 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                         return False  # the records may predate a seek, so fetch again
                     self._polls = True
                     self._learn_skipped(reply["skipped"])
-                    fetched = {partition: (offset, lineage) for partition, offset, lineage in reply["places"]}
-                    found = deque(filter(self._is_left_locked, wire.unpack_records(reply["records"])))
+                    positions = {partition: (offset, lineage) for partition, offset, lineage in reply["places"]}
+                    records = deque(filter(self._is_unpopped_locked, wire.unpack_records(reply["records"])))
                     seeks = reply.get("seeks")
-                    live = reply.get("live")
-                    taken = dict(fetched) if not found else self._taken if seeks == self._seeks else {}
+                    live_epoch = reply.get("live")
+                    returned_positions = (
+                        dict(positions) if not records else self._returned_positions if seeks == self._seeks else {}
+                    )
                     # No call separates these steps, so an interrupt cannot come between them.
-                    self._ahead = found
-                    self._fetched = fetched
-                    self._taken = taken
+                    self._ahead = records
+                    self._fetched_positions = positions
+                    self._returned_positions = returned_positions
                     self._seeks = seeks
                     self._in_doubt = False
                     self._is_ahead = False
-                    self._live = live
+                    self._live = live_epoch
             return bool(self._ahead)
 
     def _fetch_live(self, handle: int, most: int, wait: float, most_bytes: int) -> bool:
         """Returns False if live delivery has ended. The broker keeps no position for it, so a failure loses nothing."""
-        places = [place for _, place in sorted(self._fetched.items())]
-        reply = self._session.connection.grant([handle, self._live, most, most_bytes, wait, places], wait)
+        positions = [position for _, position in sorted(self._fetched_positions.items())]
+        reply = self._session.connection.grant([handle, self._live, most, most_bytes, wait, positions], wait)
         with self._seeking, self._mutex:
             if handle != self._handle:
                 return True  # the records may predate a seek, so fetch again
-            if reply is None or self._popped:
+            if reply is None or self._popped_ends:
                 return False
-            found = deque(wire.unpack_live(reply))
-            fetched = dict(self._fetched)
-            for record in found:
-                fetched[record.partition] = record.offset + 1, places[record.partition][1]
-            self._ahead = found
-            self._fetched = fetched
+            records = deque(wire.unpack_live(reply))
+            new_positions = dict(self._fetched_positions)
+            for record in records:
+                new_positions[record.partition] = record.offset + 1, positions[record.partition][1]
+            self._ahead = records
+            self._fetched_positions = new_positions
             self._is_ahead = True
             return True
 
     def _take_locked(self) -> Record:
         record = self._ahead.popleft()
         if self._ahead:
-            self._taken[record.partition] = (record.offset + 1, self._fetched[record.partition][1])
+            self._returned_positions[record.partition] = (
+                record.offset + 1,
+                self._fetched_positions[record.partition][1],
+            )
         else:
-            self._taken = dict(self._fetched)
+            self._returned_positions = dict(self._fetched_positions)
         return record
 
     def _next_record(self) -> Record:
         if not self._ahead:
-            self._fetch(_AHEAD, None)
+            self._fetch(_PREFETCH_RECORDS, None)
         with self._mutex:
             return self._take_locked()
 
@@ -239,24 +251,27 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             self._check_open()
             return self._poll(most, 0.0, most_bytes) if self._ahead else []
 
-        fetch = functools.partial(self._fetch_once, _AHEAD if iterating else most, most_bytes=most_bytes)
+        fetch = functools.partial(self._fetch_once, _PREFETCH_RECORDS if iterating else most, most_bytes=most_bytes)
         is_current = True
         for wait in self._session.connection.waits(seconds, in_thread=True):
             is_current = bool(self._ahead) or await self._wait_once(fetch, wait)
-            if found := await with_lock(self._mutex, take):
-                return found
+            if records := await with_lock(self._mutex, take):
+                return records
         if not is_current:
             await in_thread(functools.partial(fetch, 0.0))
         return await with_lock(self._mutex, take)
 
     def _commit(self) -> bool:
-        if self._taken:
-            self._act("commit_polled", taken=[[partition, *place] for partition, place in self._taken.items()])
-        return self._polls or bool(self._popped)
+        if self._returned_positions:
+            self._act(
+                "commit_polled",
+                taken=[[partition, *position] for partition, position in self._returned_positions.items()],
+            )
+        return self._polls or bool(self._popped_ends)
 
     def seek(self, start: Any) -> None:
         with self._seeking:
-            concurrent = self._fetching.locked()
+            is_fetching = self._fetching.locked()
             packed = wire.pack_start(start)
             try:
                 reply = self._act("seek", start=packed)
@@ -268,14 +283,14 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
                 self._is_ahead = False
                 if self._seeks is not None:
                     self._seeks += 1  # too low after another handle's seek, which the broker then notices
-                moved = {partition: (offset, lineage) for partition, offset, lineage in reply}
-                if concurrent:
+                new_positions = {partition: (offset, lineage) for partition, offset, lineage in reply}
+                if is_fetching:
                     # A concurrent poll leaves the broker's handle at an unknown position, so switch to a new one.
                     self._replace_handle_locked()
-                self._ahead = deque(each for each in self._ahead if each.partition not in moved)
-                if self._fetched:
-                    self._fetched.update(moved)
-                    self._taken.update(moved)
+                self._ahead = deque(record for record in self._ahead if record.partition not in new_positions)
+                if self._fetched_positions:
+                    self._fetched_positions.update(new_positions)
+                    self._returned_positions.update(new_positions)
             self._close_retired()
 
     def positions(self) -> dict[int, int]:
@@ -291,6 +306,6 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         self._act("wakeup")
 
     def close(self) -> None:
-        if (retired := self._retired) is not None:
-            self._session.connection.tell("close_handle", handle=retired)
+        if (retired_handle := self._retired_handle) is not None:
+            self._session.connection.tell("close_handle", handle=retired_handle)
         super().close()

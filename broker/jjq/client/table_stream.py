@@ -23,31 +23,34 @@ KEYS_BYTES = 1 << 20  # of the keys in one ticket, which must fit the broker's l
 
 def read_table(connection: Connection, topic_id: str, request: TableRead) -> Iterator[pa.RecordBatch]:
     """See `TopicLog.read_table`. After a lost connection, it continues from the last row."""
-    if any(each.keys is not None for each in request.parts):
-        reads = (_Read(connection, topic_id, request._replace(parts=each)) for each in _with_few_keys(request.parts))
-        return (batch for each in reads for batch in each.batches())
-    return _Read(connection, topic_id, request).batches()
+    if any(part.keys is not None for part in request.parts):
+        reads = (
+            _TicketRead(connection, topic_id, request._replace(parts=parts))
+            for parts in _split_by_key_bytes(request.parts)
+        )
+        return (batch for read in reads for batch in read.batches())
+    return _TicketRead(connection, topic_id, request).batches()
 
 
-def _with_few_keys(parts: Sequence[TablePart]) -> Iterator[list[TablePart]]:
+def _split_by_key_bytes(parts: Sequence[TablePart]) -> Iterator[list[TablePart]]:
     group = list[TablePart]()
-    room = KEYS_BYTES
+    free_bytes = KEYS_BYTES
     for part in parts:
         keys: list[bytes] = []
         for key in part.keys or ():
             keys.append(key)
-            if (room := room - len(key) - 24) <= 0:  # with its reference in the ticket
+            if (free_bytes := free_bytes - len(key) - 24) <= 0:  # with its reference in the ticket
                 yield [*group, part._replace(keys=tuple(keys))]
                 group = []
                 keys = []
-                room = KEYS_BYTES
+                free_bytes = KEYS_BYTES
         if keys or part.keys is None:
             group.append(part._replace(keys=part.keys and tuple(keys)))
     if group:
         yield group
 
 
-class _Read:
+class _TicketRead:
     """One ticket. The broker plans it at once, and sends an empty batch first."""
 
     def __init__(self, connection: Connection, topic_id: str, request: TableRead) -> None:
@@ -74,26 +77,26 @@ class _Read:
         schema_of = feed_schema if self._request.changes else output_schema
         schema = schema_of(self._request.user, self._request.metadata)
         parts = self._request.parts
-        is_lookup = any(each.keys is not None for each in parts)
-        held: list[pa.RecordBatch] = []  # a lookup starts again, since the table may have changed
+        is_lookup = any(part.keys is not None for part in parts)
+        buffered_batches: list[pa.RecordBatch] = []  # a lookup starts again, since the table may have changed
         while True:
             try:
                 batch = next_batch(self._stream)
             except (flight.FlightError, pa.ArrowException, OSError) as error:
-                if (known := known_error(error)) is not None and not self._connection.is_outage(known):
-                    raise known from None
+                if (broker_error := known_error(error)) is not None and not self._connection.is_outage(broker_error):
+                    raise broker_error from None
                 self._connection.lose(self._client)
                 self._open(parts)
-                held.clear()
+                buffered_batches.clear()
                 continue
             if batch is None:
-                yield from held
+                yield from buffered_batches
                 return
             rows = batch.select(schema.names)
             rows = rows if rows.schema == schema else rows.cast(schema)  # nullability may differ
             if is_lookup:
-                held.append(rows)
+                buffered_batches.append(rows)
             elif len(batch):
-                at = [each.partition for each in parts].index(batch["_partition"][-1].as_py())
-                parts = [parts[at].after(batch["_offset"][-1].as_py()), *parts[at + 1 :]]
+                index = [part.partition for part in parts].index(batch["_partition"][-1].as_py())
+                parts = [parts[index].after(batch["_offset"][-1].as_py()), *parts[index + 1 :]]
                 yield rows

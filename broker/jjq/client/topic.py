@@ -58,7 +58,7 @@ from jjq.wire import Ticket
 _ROW_BYTES = 24  # the offsets and timestamp that each row adds to a message
 _PLANNED_AT_ONCE = 100  # partitions per request; each may have thousands of slices
 _PRUNED_AT_ONCE = 2048  # slices per request; the broker may have to open the file of each
-_Spans = dict[int, list[tuple[int, int]]]  # ordered offset ranges, by partition
+_OffsetRanges = dict[int, list[tuple[int, int]]]  # ordered offset ranges, by partition
 
 _TRIM_S = 600.0  # the broker may copy a segment of every partition
 
@@ -69,20 +69,20 @@ def unpack_topic(packed: dict[str, Any]) -> TopicRow:
     )
 
 
-def _messages(requests: Sequence[tuple[int, Append]], max_bytes: int) -> Iterator[list[tuple[int, Append]]]:
+def _group_into_messages(requests: Sequence[tuple[int, Append]], max_bytes: int) -> Iterator[list[tuple[int, Append]]]:
     """Groups consecutive requests that can travel as one batch."""
     group: dict[int, Append] = {}
     size = 0
     kind = None
     for partition, request in requests:
-        own_kind = request.version, request.stamps is None
+        request_kind = request.version, request.stamps is None
         size += request.size + request.rows * _ROW_BYTES
-        if group and (partition in group or own_kind != kind or size > max_bytes):
+        if group and (partition in group or request_kind != kind or size > max_bytes):
             yield list(group.items())
             group = {}
             size = request.size + request.rows * _ROW_BYTES
         group[partition] = request
-        kind = own_kind
+        kind = request_kind
     yield list(group.items())
 
 
@@ -99,7 +99,7 @@ class RemoteTopicLog(TopicLog):
     def _ask(self, name: str, **args: Any) -> Any:
         return self._session.connection.ask(name, topic_id=self._id, **args)
 
-    def _pinned(self, topic: TopicState) -> dict[str, bool]:
+    def _pinning_args(self, topic: TopicState) -> dict[str, bool]:
         return {"pinned": True} if topic._is_pinned and self.has_versions() else {}
 
     def row(self) -> TopicRow:
@@ -123,8 +123,8 @@ class RemoteTopicLog(TopicLog):
             self._append_batch([(partition, request)], request.partition_count)
 
     def append_topics(self, writes: Mapping[TopicLog, TopicAppend]) -> None:
-        sent = self._send_rows(writes)
-        for log in (log for log, write in writes.items() if write not in sent):
+        sent_writes = self._send_rows(writes)
+        for log in (log for log, write in writes.items() if write not in sent_writes):
             if any(isinstance(write.error, BrokerUnavailable) for write in writes.values()):
                 return  # the rest are not attempted, because each would wait for the broker again
             super().append_topics({log: writes[log]})
@@ -158,7 +158,7 @@ class RemoteTopicLog(TopicLog):
         if self._append_rows(requests, partition_count):
             return
         self._undo_rounding([request for _, request in requests])
-        for group in _messages(requests, self.append_bytes // 2):  # encoding adds to the estimated sizes
+        for group in _group_into_messages(requests, self.append_bytes // 2):  # encoding adds to the estimated sizes
             try:
                 if len(group) > 1:
                     self._append_parts(group, partition_count)
@@ -185,9 +185,11 @@ class RemoteTopicLog(TopicLog):
 
     def _undo_rounding(self, requests: Sequence[Append]) -> None:
         """Converts rows to a newer schema whose floats may be wider, since the broker could not undo their rounding."""
-        rounded = [each for each in requests if each.row_format is not None and each.row_format.rounds]
-        row = self.row() if rounded else None
-        for request in rounded:
+        rounded_requests = [
+            request for request in requests if request.row_format is not None and request.row_format.rounds
+        ]
+        row = self.row() if rounded_requests else None
+        for request in rounded_requests:
             if row is not None and row.schema_version > request.version:
                 request.batch = batch_for(request, physical(row.schema), row.schema_version)
                 request.version = row.schema_version
@@ -201,11 +203,11 @@ class RemoteTopicLog(TopicLog):
 
     def push_file(self, source: Source, record: ObjectRecord, push: Callable[..., Position]) -> Position:
         self._session.check_open(write=True)
-        about = {"topic_id": self._id, "name": self._name, **record._asdict(), "value": wire.outgoing(record.value)}
-        return objects.push(self._session, source, about)
+        metadata = {"topic_id": self._id, "name": self._name, **record._asdict(), "value": wire.outgoing(record.value)}
+        return objects.push(self._session, source, metadata)
 
     def offsets(self, topic: TopicState) -> list[PartitionOffsets]:
-        offsets = [PartitionOffsets(*bounds) for bounds in self._ask("offsets", **self._pinned(topic))]
+        offsets = [PartitionOffsets(*bounds) for bounds in self._ask("offsets", **self._pinning_args(topic))]
         if len(offsets) > topic.partitions:  # the caller may pass them back to this handle
             topic.refresh()
         return offsets
@@ -216,10 +218,10 @@ class RemoteTopicLog(TopicLog):
     def resolve(
         self, topic: TopicState, position: Any, end: bool, partitions: Sequence[int] | None, closed: bool
     ) -> dict[int, int]:
-        chosen = None if partitions is None else list(partitions)
-        more = {"closed": True} if closed else {}  # older brokers reject the argument
-        more |= self._pinned(topic)
-        return dict(self._ask("resolve", position=wire.pack_start(position), end=end, partitions=chosen, **more))
+        numbers = None if partitions is None else list(partitions)
+        args = {"closed": True} if closed else {}  # older brokers reject the argument
+        args |= self._pinning_args(topic)
+        return dict(self._ask("resolve", position=wire.pack_start(position), end=end, partitions=numbers, **args))
 
     def past_state(self, topic: TopicState, ts_us: int) -> PastState:
         if not self._session.current_features().past_states:
@@ -227,16 +229,16 @@ class RemoteTopicLog(TopicLog):
                 f"this broker is too old to read the records of topic {self._name!r} as of a time; upgrade it, or filter "
                 "on the records' timestamps, which can select part of a commit"
             )
-        found = self._ask("past_state", ts_us=ts_us, **self._pinned(topic))
-        return PastState(*(found[name] for name in PastState._fields))
+        reply = self._ask("past_state", ts_us=ts_us, **self._pinning_args(topic))
+        return PastState(*(reply[name] for name in PastState._fields))
 
     def has_versions(self) -> bool:
         return self._session.features.versions
 
     def versions(self, count: int | None = None, newest: int | None = None) -> list[Version]:
         require(self.has_versions(), "list or read versions")
-        found = self._ask("versions", count=count, newest=newest)
-        entries = (entry | {"places": tuple(map(tuple, entry["places"]))} for entry in found)
+        reply = self._ask("versions", count=count, newest=newest)
+        entries = (entry | {"places": tuple(map(tuple, entry["places"]))} for entry in reply)
         return [Version(*(entry[field.name] for field in fields(Version))) for entry in entries]
 
     def has_feed_versions(self) -> bool:
@@ -285,13 +287,13 @@ class RemoteTopicLog(TopicLog):
         self._session.connection.act("set_following", topic_id=self._id, subscriber=subscriber, follows=follows)
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader]:
-        given = {"topic_id": self._id, "start": wire.pack_start(start), "end": wire.pack_start(end), **selection}
+        command = {"topic_id": self._id, "start": wire.pack_start(start), "end": wire.pack_start(end), **selection}
         connection = self._session.connection
-        descriptor = flight.FlightDescriptor.for_command(wire.encode(given))
+        descriptor = flight.FlightDescriptor.for_command(wire.encode(command))
         info = connection.persist(lambda client, _: client.get_flight_info(descriptor, connection.options(60.0)))
         schema = info.schema
         ticket = Ticket.unpack(info.endpoints[0].ticket.ticket)
-        starts = {each.partition: each.start for each in reversed(ticket.ranges)}
+        starts = {offsets.partition: offsets.start for offsets in reversed(ticket.ranges)}
         return starts, pa.RecordBatchReader.from_batches(schema, read_ticket(connection, ticket, schema))
 
     def reads_tables(self, *, skip: bool) -> bool:
@@ -307,12 +309,12 @@ class RemoteTopicLog(TopicLog):
         return [snapshot for snapshot, _ in self.sized_snapshots()]
 
     def sized_snapshots(self) -> list[tuple[TableSnapshot, int]]:
-        known = [column.name for column in fields(TableSnapshot)]
-        found = []
+        field_names = [column.name for column in fields(TableSnapshot)]
+        snapshots = []
         for row in self._ask("table_snapshots"):
-            snapshot = TableSnapshot(*map(row.get, known))
-            found.append((snapshot, row.get("counted_bytes", snapshot.length)))  # an older broker does not send it
-        return found
+            snapshot = TableSnapshot(*map(row.get, field_names))
+            snapshots.append((snapshot, row.get("counted_bytes", snapshot.length)))  # an older broker does not send it
+        return snapshots
 
     def read_table(self, topic: Any, request: TableRead) -> Iterator[pa.RecordBatch]:
         return table_stream.read_table(self._session.connection, self._id, request)
@@ -322,16 +324,16 @@ class RemoteTopicLog(TopicLog):
 
     def outlines(self, topic: Any, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
         return {
-            uuid: [(at, rows, list(map(_bounds, columns, bounds))) for at, rows, bounds in batches]
+            uuid: [(offset, rows, list(map(_unpack_bounds, columns, bounds))) for offset, rows, bounds in batches]
             for uuid, batches in self._ask("snapshot_outlines", snapshots=list(snapshots), columns=list(columns))
         }
 
     def segments(self, topic: TopicState, partition: int | None) -> list[SegmentInfo]:
-        more = self._session.cold_fields | self._pinned(topic)
-        return [SegmentInfo(**each) for each in self._ask("segments", partition=partition, **more)]
+        args = self._session.cold_fields | self._pinning_args(topic)
+        return [SegmentInfo(**row) for row in self._ask("segments", partition=partition, **args)]
 
     def describe(self, topic: TopicState) -> dict[str, Any]:
-        return dict(self._ask("describe", **self._pinned(topic)))
+        return dict(self._ask("describe", **self._pinning_args(topic)))
 
     def directory(self, partition: int) -> Path:
         raise embedded_only(f"the directory of topic {self._name!r}")
@@ -359,12 +361,12 @@ class RemoteReader:
         self._topic_id = topic_id
         self._name = visible_name(name)
         self._direct = session.direct
-        self._files = session.direct.files is not None  # direct reads need segment details in the plan
+        self._wants_files = session.direct.files is not None  # direct reads need segment details in the plan
 
     def plan(
         self, partition: int, start: int, end: int, *, lineage: int | None = None, skip_lost: bool = False
     ) -> list[Slice]:
-        return self._slices(
+        return self._unpack_slices(
             self._ask(
                 "plan",
                 partition=partition,
@@ -372,7 +374,7 @@ class RemoteReader:
                 end=end,
                 lineage=lineage,
                 skip_lost=skip_lost,
-                files=self._files,
+                files=self._wants_files,
             )
         )
 
@@ -380,20 +382,20 @@ class RemoteReader:
         return PartitionOffsets(*self._ask("offsets")[partition])
 
     def plan_all(self, ranges: Sequence[Sequence[int]]) -> list[list[Slice] | None]:
-        found: list[list[Slice] | None] = []
-        for at in range(0, len(ranges), _PLANNED_AT_ONCE):
-            some = list(ranges[at : at + _PLANNED_AT_ONCE])
-            reply = self._ask("plan_all", ranges=some, files=self._files)
-            found += [None if each is None else self._slices(each) for each in reply]
-        return found
+        plans: list[list[Slice] | None] = []
+        for start in range(0, len(ranges), _PLANNED_AT_ONCE):
+            range_chunk = list(ranges[start : start + _PLANNED_AT_ONCE])
+            reply = self._ask("plan_all", ranges=range_chunk, files=self._wants_files)
+            plans += [None if plan is None else self._unpack_slices(plan) for plan in reply]
+        return plans
 
     def _ask(self, name: str, **args: Any) -> Any:
         return self._connection.ask(name, topic_id=self._topic_id, **args)
 
-    def _slices(self, packed: Sequence[Sequence[Any]]) -> list[Slice]:
-        return [self._slice(*each) for each in packed]
+    def _unpack_slices(self, packed: Sequence[Sequence[Any]]) -> list[Slice]:
+        return [self._unpack_slice(*row) for row in packed]
 
-    def _slice(self, partition: int, start: int, end: int, lineage: int, size: int, file: Any = None) -> Slice:
+    def _unpack_slice(self, partition: int, start: int, end: int, lineage: int, size: int, file: Any = None) -> Slice:
         segment, url = (segment_from_json(file), file.get("cold_url") or file.get("pack_url")) if file else (None, None)
         return Slice(self._topic_id, self._name, partition, start, end, lineage, size, segment, cold_url=url)
 
@@ -404,78 +406,86 @@ class RemoteReader:
         return read_ticket(self._connection, ticket, output_schema(user, metadata))
 
     def seek_time(self, partition: int, ts: int) -> int | None:
-        ((_, found),) = self._ask("offset_for_timestamp", ts_us=ts, partition=partition)
-        offset: int | None = found
+        ((_, reply),) = self._ask("offset_for_timestamp", ts_us=ts, partition=partition)
+        offset: int | None = reply
         return offset
 
     def check_lineage(self, partition: int, offset: int, lineage: int) -> int | None:
-        found: int | None = self._ask("check_lineage", partition=partition, offset=offset, lineage=lineage)
-        return found
+        first_reused: int | None = self._ask("check_lineage", partition=partition, offset=offset, lineage=lineage)
+        return first_reused
 
     def within(self, slices: Sequence[Slice], since: int, until: int) -> list[Slice]:
         if not slices:
             return []
-        first, last = (max(-MAX_INT, min(each, MAX_INT)) for each in (since, until))
-        return self._slices(self._ask("within", ranges=_ranges(slices), since=first, until=last, files=self._files))
+        first, last = (max(-MAX_INT, min(time_us, MAX_INT)) for time_us in (since, until))
+        return self._unpack_slices(
+            self._ask("within", ranges=_pack_ranges(slices), since=first, until=last, files=self._wants_files)
+        )
 
     def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
-        columns = sorted({each.column for each in tests})
+        columns = sorted({test.column for test in tests})
         if not slices or not columns:
             return list(slices)
         # File statistics keep or drop most slices. Only the others need the statistics of their batches.
-        ruled_out, undecided = self._decide(slices, tests, columns, batches=False)
-        if opened := [part for each in slices for part in _inside(each, undecided.get(each.partition, ()))]:
-            for partition, spans in self._decide(opened, tests, columns, batches=True)[0].items():
+        ruled_out, undecided = self._classify_ranges(slices, tests, columns, batches=False)
+        if undecided_slices := [
+            part for log_slice in slices for part in _slices_inside(log_slice, undecided.get(log_slice.partition, ()))
+        ]:
+            for partition, spans in self._classify_ranges(undecided_slices, tests, columns, batches=True)[0].items():
                 ruled_out[partition] = sorted([*ruled_out.get(partition, ()), *spans])
-        return [left for each in slices for left in _left_of(each, ruled_out.get(each.partition, ()))]
+        return [
+            remainder
+            for log_slice in slices
+            for remainder in _slices_outside(log_slice, ruled_out.get(log_slice.partition, ()))
+        ]
 
     def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
         return self._direct.matching(slices, probe)
 
-    def _decide(
+    def _classify_ranges(
         self, slices: Sequence[Slice], tests: Sequence[Test], columns: Sequence[str], *, batches: bool
-    ) -> tuple[_Spans, _Spans]:
+    ) -> tuple[_OffsetRanges, _OffsetRanges]:
         """The ranges in which no row passes the tests, and those in which only some rows may."""
-        found: dict[bool | None, _Spans] = {False: {}, None: {}, True: {}}
-        for at in range(0, len(slices), _PRUNED_AT_ONCE):
+        ranges_by_verdict: dict[bool | None, _OffsetRanges] = {False: {}, None: {}, True: {}}
+        for index in range(0, len(slices), _PRUNED_AT_ONCE):
             for partition, start, end, bounds in self.bounds(
-                slices[at : at + _PRUNED_AT_ONCE], columns, batches=batches
+                slices[index : index + _PRUNED_AT_ONCE], columns, batches=batches
             ):
                 passes = decide(tests, dict(zip(columns, bounds, strict=True)))
-                found[passes].setdefault(partition, []).append((start, end))
-        return found[False], found[None]
+                ranges_by_verdict[passes].setdefault(partition, []).append((start, end))
+        return ranges_by_verdict[False], ranges_by_verdict[None]
 
     def bounds(
         self, slices: Sequence[Slice], names: Sequence[str], *, batches: bool
     ) -> Iterator[tuple[int, int, int, tuple[Bounds | None, ...]]]:
-        reply = self._ask("bounds", ranges=_ranges(slices), columns=list(names), batches=batches)
+        reply = self._ask("bounds", ranges=_pack_ranges(slices), columns=list(names), batches=batches)
         for partition, start, end, bounds in reply:
-            yield partition, start, end, tuple(map(_bounds, names, bounds))
+            yield partition, start, end, tuple(map(_unpack_bounds, names, bounds))
 
     def close(self) -> None:
         """Nothing is open."""
 
 
-def _bounds(name: str, packed: Sequence[Any] | None) -> Bounds | None:
-    found = None if packed is None else Bounds(*packed)
+def _unpack_bounds(name: str, packed: Sequence[Any] | None) -> Bounds | None:
+    bounds = None if packed is None else Bounds(*packed)
     # A broker before 0.7 takes a nested field for a column that its files lack, and answers that it is all null.
-    return None if found and found.nulls == found.rows and len(path_of(name)) > 1 else found
+    return None if bounds and bounds.nulls == bounds.rows and len(path_of(name)) > 1 else bounds
 
 
-def _ranges(slices: Sequence[Slice]) -> list[list[int]]:
-    return [[each.partition, each.start, each.end, each.lineage] for each in wire.ranges_of(slices)]
+def _pack_ranges(slices: Sequence[Slice]) -> list[list[int]]:
+    return [[offsets.partition, offsets.start, offsets.end, offsets.lineage] for offsets in wire.ranges_of(slices)]
 
 
-def _inside(whole_slice: Slice, spans: Sequence[tuple[int, int]]) -> list[Slice]:
+def _slices_inside(whole_slice: Slice, spans: Sequence[tuple[int, int]]) -> list[Slice]:
     """The parts of a slice inside ordered ranges."""
     first = bisect.bisect_right(spans, whole_slice.start, key=lambda span: span[1])
     return intersect([whole_slice], spans[first : bisect.bisect_left(spans, (whole_slice.end,))])
 
 
-def _left_of(whole_slice: Slice, without: Sequence[tuple[int, int]]) -> Iterator[Slice]:
-    """The parts of a slice outside the ordered ranges `without`."""
-    at = whole_slice.start
-    for first, last in [*spans_of(_inside(whole_slice, without)), (whole_slice.end, whole_slice.end)]:
-        if at < min(first, whole_slice.end):
-            yield whole_slice.part(at, min(first, whole_slice.end))
-        at = max(at, last)
+def _slices_outside(whole_slice: Slice, holes: Sequence[tuple[int, int]]) -> Iterator[Slice]:
+    """The parts of a slice outside the ordered ranges `holes`."""
+    offset = whole_slice.start
+    for hole_start, hole_end in [*spans_of(_slices_inside(whole_slice, holes)), (whole_slice.end, whole_slice.end)]:
+        if offset < min(hole_start, whole_slice.end):
+            yield whole_slice.part(offset, min(hole_start, whole_slice.end))
+        offset = max(offset, hole_end)

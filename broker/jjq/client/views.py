@@ -20,8 +20,8 @@ class RemoteViews:
         return list(self._connection.ask("views")) if self._is_supported else []
 
     def get(self, name: str) -> dict[str, Any] | None:
-        found: dict[str, Any] | None = self._connection.ask("view", name=name) if self._is_supported else None
-        return found
+        definition: dict[str, Any] | None = self._connection.ask("view", name=name) if self._is_supported else None
+        return definition
 
     def put(self, name: str, definition: dict[str, Any], mode: ViewMode) -> bool:
         return self._change("put_view", name=name, definition=definition, mode=mode)

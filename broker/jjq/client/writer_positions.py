@@ -33,7 +33,7 @@ class RemotePositions:
         if not self._session.current_features().writer_positions:
             return []
         owners = []
-        for writer, owned, sources in self._session.connection.ask("subscriber_owners", subscribers=list(subscribers)):
+        for writer, names, sources in self._session.connection.ask("subscriber_owners", subscribers=list(subscribers)):
             topics = [ReadTopic(name, topic_id, dict(offsets)) for name, topic_id, offsets in sources]
-            owners.append(SubscriberOwner(writer, owned, topics))
+            owners.append(SubscriberOwner(writer, names, topics))
         return owners

@@ -21,7 +21,7 @@ from jjq.format.statistics import hold
 from jjq.format.stream import damaged
 from jjq.model import Segment
 
-_PIECE = 8 << 20
+_CHUNK_BYTES = 8 << 20
 
 Tick = Callable[[int], None]  # receives the number of newly checked bytes
 
@@ -34,44 +34,44 @@ def check_sealed(directory: Path, segment: Segment, schema: pa.Schema, tick: Tic
     """Check a sealed file's length, checksums, encoding, row counts, timestamps and statistics."""
     reader = SealedReader(directory, segment, schema)
 
-    def wrong(why: str) -> DamagedSegment:
-        return damaged(reader.path, 0, (segment.base, segment.end), why)
+    def damage_error(reason: str) -> DamagedSegment:
+        return damaged(reader.path, 0, (segment.base, segment.end), reason)
 
     if prefix_crc(reader.path, segment.length, tick) != segment.crc:
         # Check each batch to locate the damage.
-        found = [error for number in range(len(reader)) if (error := _wrong_batch(reader, number)) is not None]
-        if found:
-            more = f"; {len(found)} of its {len(reader)} batches are damaged" if len(found) > 1 else ""
+        errors = [error for number in range(len(reader)) if (error := _find_batch_damage(reader, number)) is not None]
+        if errors:
+            summary = f"; {len(errors)} of its {len(reader)} batches are damaged" if len(errors) > 1 else ""
             raise DamagedSegment(
-                f"{found[0].message}{more}",
+                f"{errors[0].message}{summary}",
                 path=str(reader.path),
-                position=found[0].position,
-                lost=(found[0].details["lost"][0], found[-1].details["lost"][1]),
+                position=errors[0].position,
+                lost=(errors[0].details["lost"][0], errors[-1].details["lost"][1]),
             )
-        raise wrong("the file does not match the checksum in the catalog")
-    at = segment.base
-    low = 1 << 62
-    high = NO_TS
-    declared = {name: reader.bounds(name) for name in leaves(list(schema)[SYSTEM_COLUMNS:])}
+        raise damage_error("the file does not match the checksum in the catalog")
+    next_offset = segment.base
+    min_ts = 1 << 62
+    max_ts = NO_TS
+    declared_bounds = {name: reader.bounds(name) for name in leaves(list(schema)[SYSTEM_COLUMNS:])}
     for number, (base, batch) in enumerate(reader.scan(segment.base, segment.end)):
-        if why := find_damage(batch):
-            raise reader.damaged(why, number)
+        if reason := find_damage(batch):
+            raise reader.damaged(reason, number)
         bounds = time_range(batch.column(0).cast(pa.int64()))
         field = reader.field(number)
-        if base != at or (field.min_ts, field.max_ts) != bounds or not reader.matches_footer(number):
-            raise wrong(f"batch {number} has metadata that does not match its rows")
-        for name, known in declared.items():
-            one = known[number]
-            if one is not None and not hold(one, values_at(batch, path_of(name))):
+        if base != next_offset or (field.min_ts, field.max_ts) != bounds or not reader.matches_footer(number):
+            raise damage_error(f"batch {number} has metadata that does not match its rows")
+        for name, column_bounds in declared_bounds.items():
+            batch_bounds = column_bounds[number]
+            if batch_bounds is not None and not hold(batch_bounds, values_at(batch, path_of(name))):
                 column = ".".join(path_of(name))
-                raise wrong(f"the min/max bounds of column {column!r} in batch {number} do not match its rows")
-        at += batch.num_rows
-        low = min(low, bounds[0])
-        high = max(high, bounds[1])
-    check_row(segment, at, low, high, wrong)
+                raise damage_error(f"the min/max bounds of column {column!r} in batch {number} do not match its rows")
+        next_offset += batch.num_rows
+        min_ts = min(min_ts, bounds[0])
+        max_ts = max(max_ts, bounds[1])
+    check_row(segment, next_offset, min_ts, max_ts, damage_error)
 
 
-def _wrong_batch(reader: SealedReader, number: int) -> DamagedSegment | None:
+def _find_batch_damage(reader: SealedReader, number: int) -> DamagedSegment | None:
     try:
         reader.batch(number, None)
     except DamagedSegment as error:
@@ -79,25 +79,27 @@ def _wrong_batch(reader: SealedReader, number: int) -> DamagedSegment | None:
     return None
 
 
-def check_row(segment: Segment, end: int, low: int, high: int, wrong: Callable[[str], DamagedSegment]) -> None:
+def check_row(
+    segment: Segment, end: int, min_ts: int, max_ts: int, damage_error: Callable[[str], DamagedSegment]
+) -> None:
     if end != segment.end:
-        raise wrong(f"{counted(end - segment.base, 'row')}, but the catalog says {segment.rows:,}")
+        raise damage_error(f"{counted(end - segment.base, 'row')}, but the catalog says {segment.rows:,}")
     # Discarded records may have lowered the catalog's minimum, which is harmless.
-    if high != segment.max_ts or low < segment.min_ts:
-        raise wrong("the timestamps do not match the catalog")
+    if max_ts != segment.max_ts or min_ts < segment.min_ts:
+        raise damage_error("the timestamps do not match the catalog")
 
 
 def time_range(stamps: pa.Array) -> tuple[int, int]:
-    found = pc.min_max(stamps)
-    return found["min"].as_py(), found["max"].as_py()
+    extremes = pc.min_max(stamps)
+    return extremes["min"].as_py(), extremes["max"].as_py()
 
 
 def prefix_crc(path: Path, length: int, tick: Tick) -> int:
     """CRC32C of the first `length` bytes."""
     data = mapped(path)
     crc = int(fmt.crc32c(b""))
-    for position in range(0, min(length, len(data)), _PIECE):
-        piece = data.slice(position, min(_PIECE, length - position))
-        crc = fmt.crc32c(piece, crc)
-        tick(len(piece))
+    for position in range(0, min(length, len(data)), _CHUNK_BYTES):
+        chunk = data.slice(position, min(_CHUNK_BYTES, length - position))
+        crc = fmt.crc32c(chunk, crc)
+        tick(len(chunk))
     return crc

@@ -13,10 +13,10 @@ def clipped(batch: pa.RecordBatch) -> pa.RecordBatch:
     """The same rows, in buffers that end with the last of them. Only nested columns are copied."""
     if not batch.num_rows or batch.get_total_buffer_size() == batch.nbytes:
         return batch
-    return pa.RecordBatch.from_arrays(list(map(_clipped, batch.columns)), schema=batch.schema)
+    return pa.RecordBatch.from_arrays(list(map(_clip_column, batch.columns)), schema=batch.schema)
 
 
-def _clipped(column: pa.Array) -> pa.Array:
+def _clip_column(column: pa.Array) -> pa.Array:
     kind = column.type
     end = column.offset + len(column)
     buffers = column.buffers()

@@ -117,24 +117,24 @@ def encode(
     if options is not _UNCOMPRESSED:
         # Random data grows a little. Each buffer also gains up to 40 bytes, and a field has up to three buffers.
         size += size // 128 + 5 * start
-    room = pa.allocate_buffer(start + size + 4096 + 2 * len(placeholder))
-    sink = pa.FixedSizeBufferWriter(room)
+    buffer = pa.allocate_buffer(start + size + 4096 + 2 * len(placeholder))
+    sink = pa.FixedSizeBufferWriter(buffer)
     writer = pa.ipc.new_stream(sink, schema, options=options)
     writer.write_batch(batch, custom_metadata={FIELD_KEY: placeholder})
-    whole = room.slice(0, sink.tell())
-    head_end = start + flatbuffers.PREFIX + flatbuffers.metadata_length(whole[start : start + flatbuffers.PREFIX])
-    head = bytearray(whole[start:head_end])
+    stream = buffer.slice(0, sink.tell())
+    head_end = start + flatbuffers.PREFIX + flatbuffers.metadata_length(stream[start : start + flatbuffers.PREFIX])
+    head = bytearray(stream[start:head_end])
     # The first column has no nulls and eight bytes a row, so its data are the first bytes of the body.
     stamps_end = head_end + (8 * batch.num_rows if options is _UNCOMPRESSED else 0)
-    body = (whole[head_end:stamps_end], whole[stamps_end:])
+    body = (stream[head_end:stamps_end], stream[stamps_end:])
     return Encoded(head, body, batch.num_rows, min_ts, max_ts, head.find(placeholder), 0)
 
 
 def fill_field(message: Encoded, field: ActiveField) -> bytes:
     """Write the field and checksum into the message's head, and return the head."""
     head = message.head
-    at = message.field_at
-    end = at + ACTIVE_CHARS
+    field_start = message.field_at
+    end = field_start + ACTIVE_CHARS
     topic, partition, base, rows, synced_to, appended_at, _, _ = field
     packed = ACTIVE.pack(
         MAGIC_ACTIVE,
@@ -149,27 +149,27 @@ def fill_field(message: Encoded, field: ActiveField) -> bytes:
         message.producer,
         message.sequence,
     )
-    head[at:end] = b2a_base64(packed, newline=False) + NO_CRC
+    head[field_start:end] = b2a_base64(packed, newline=False) + NO_CRC
     crc = crc32c(bytes(head))
-    for part in message.body:
-        crc = crc32c(part, crc)
+    for buffer in message.body:
+        crc = crc32c(buffer, crc)
     head[end - CRC_CHARS : end] = b2a_base64(ACTIVE_CRC.pack(crc), newline=False)
     return bytes(head)
 
 
 def _field_position(head: Any, magic: bytes) -> int:
-    at = bytes(head).find(b2a_base64(magic, newline=False))
-    if at < 0:
+    position = bytes(head).find(b2a_base64(magic, newline=False))
+    if position < 0:
         raise flatbuffers.NotAMessage("the message carries no field")
-    return at
+    return position
 
 
 def check_active(head: bytes, body: pa.Buffer) -> ActiveField:
     """Verify a message and return its field. Raises NotAMessage."""
-    at = _field_position(head, MAGIC_ACTIVE)
-    end = at + ACTIVE_CHARS
+    field_start = _field_position(head, MAGIC_ACTIVE)
+    end = field_start + ACTIVE_CHARS
     try:
-        raw = a2b_base64(head[at:end], strict_mode=True)
+        raw = a2b_base64(head[field_start:end], strict_mode=True)
         _, version, partition, _, topic, base, rows, synced_to, appended_at, producer, sequence = ACTIVE.unpack_from(
             raw
         )
@@ -265,13 +265,13 @@ def unpack_entries(data: bytes) -> list[Entry]:
 
 def valid_prefix(data: bytes) -> list[Entry]:
     """The entries before the first damaged or partial one."""
-    whole = data[: len(data) - len(data) % ENTRY_SIZE]
-    if entries_valid(whole):
-        return unpack_entries(whole)
-    good = 0
-    while good < len(whole) and entries_valid(whole[good : good + ENTRY_SIZE]):
-        good += ENTRY_SIZE
-    return unpack_entries(whole[:good])
+    entry_bytes = data[: len(data) - len(data) % ENTRY_SIZE]
+    if entries_valid(entry_bytes):
+        return unpack_entries(entry_bytes)
+    valid_end = 0
+    while valid_end < len(entry_bytes) and entries_valid(entry_bytes[valid_end : valid_end + ENTRY_SIZE]):
+        valid_end += ENTRY_SIZE
+    return unpack_entries(entry_bytes[:valid_end])
 
 
 def reuse(message: pa.Buffer, field: ActiveField, entry: Entry) -> Encoded:
@@ -336,7 +336,7 @@ def column_ranges(head: Any, body_length: int, first_buffers: Sequence[int]) -> 
     starts = (*flatbuffers.buffer_starts(head, flatbuffers.batch_layout(head)), body_length)
     if first_buffers[-1] >= len(starts):
         raise flatbuffers.NotAMessage("fewer buffers than the schema has")
-    return [(starts[first], starts[following]) for first, following in pairwise(first_buffers)]
+    return [(starts[first], starts[next_first]) for first, next_first in pairwise(first_buffers)]
 
 
 def fill_sealed_field(message: Encoded, first_row: int, first_buffers: Sequence[int]) -> None:
@@ -344,18 +344,18 @@ def fill_sealed_field(message: Encoded, first_row: int, first_buffers: Sequence[
     body = message.body[-1]
     crcs = tuple(crc32c(body[start:end]) for start, end in column_ranges(message.head, len(body), first_buffers))
     field = SealedField(message.rows, first_row, message.min_ts, message.max_ts, crcs)
-    at = message.field_at
-    end = at + _sealed_chars(len(crcs))
-    message.head[at:end] = _pack_sealed(0, field)
-    message.head[at:end] = _pack_sealed(crc32c(bytes(message.head)), field)
+    field_start = message.field_at
+    end = field_start + _sealed_chars(len(crcs))
+    message.head[field_start:end] = _pack_sealed(0, field)
+    message.head[field_start:end] = _pack_sealed(crc32c(bytes(message.head)), field)
 
 
 def check_sealed(head: bytes, columns: int) -> SealedField:
     """Verify a sealed batch's metadata, but not its columns, and return its field. Raises NotAMessage."""
-    at = _field_position(head, _MAGIC_SEALED)
-    end = at + _sealed_chars(columns)
+    field_start = _field_position(head, _MAGIC_SEALED)
+    end = field_start + _sealed_chars(columns)
     try:
-        raw = a2b_base64(head[at:end], strict_mode=True)
+        raw = a2b_base64(head[field_start:end], strict_mode=True)
         _magic, version, crc, count, rows, first_row, min_ts, max_ts = _SEALED.unpack_from(raw)
         crcs = struct.unpack_from(f"<{columns}I", raw, _SEALED.size)
     except (ValueError, struct.error) as error:
@@ -363,7 +363,7 @@ def check_sealed(head: bytes, columns: int) -> SealedField:
     if count != columns or version != FORMAT_VERSION:
         raise flatbuffers.NotAMessage(f"a batch of {counted(count, 'column')}, format version {version}")
     # The checksum was computed with its own bytes set to zero.
-    blank = b2a_base64(raw[:_SEALED_CRC_AT] + bytes(4) + raw[_SEALED_CRC_AT + 4 :], newline=False)
-    if crc32c(head[end:], crc32c(blank, crc32c(head[:at]))) != crc:
+    zeroed_field = b2a_base64(raw[:_SEALED_CRC_AT] + bytes(4) + raw[_SEALED_CRC_AT + 4 :], newline=False)
+    if crc32c(head[end:], crc32c(zeroed_field, crc32c(head[:field_start]))) != crc:
         raise flatbuffers.NotAMessage("the batch's metadata does not match its checksum")
     return SealedField(rows, first_row, min_ts, max_ts, crcs)

@@ -54,18 +54,20 @@ def narrowed(schema: Iterable[pa.Field], paths: Iterable[FieldPath], tested: Ite
     A filter can only test a struct for null, so a struct in `tested` keeps just one field. So does a struct that has
     none of the requested fields.
     """
-    below: dict[str, tuple[list[FieldPath], list[FieldPath]]] = {}
-    for kind, own in enumerate((paths, tested)):
-        for path in filter(None, own):
-            below.setdefault(path[0].lower(), ([], []))[kind].append(path[1:])
+    subpaths: dict[str, tuple[list[FieldPath], list[FieldPath]]] = {}
+    for kind, path_group in enumerate((paths, tested)):
+        for path in filter(None, path_group):
+            subpaths.setdefault(path[0].lower(), ([], []))[kind].append(path[1:])
 
     def narrow(field: pa.Field, paths: list[FieldPath], tested: list[FieldPath]) -> pa.Field:
         if not pa.types.is_struct(field.type) or () in paths:
             return field
-        kept = narrowed(field.type, paths, tested) or narrowed(field.type, (), [(field.type[0].name,)])
-        return field.with_type(pa.struct(list(kept)))
+        children = narrowed(field.type, paths, tested) or narrowed(field.type, (), [(field.type[0].name,)])
+        return field.with_type(pa.struct(list(children)))
 
-    return pa.schema([narrow(field, *below[field.name.lower()]) for field in schema if field.name.lower() in below])
+    return pa.schema(
+        [narrow(field, *subpaths[field.name.lower()]) for field in schema if field.name.lower() in subpaths]
+    )
 
 
 def leaf_paths(schema: Iterable[pa.Field]) -> list[FieldPath]:

@@ -19,7 +19,7 @@ PREFIX = 8  # an encapsulated message begins with 0xFFFFFFFF and its metadata's 
 CONTINUATION = b"\xff\xff\xff\xff"
 END_OF_STREAM = CONTINUATION + b"\0\0\0\0"
 BLOCK_SIZE = 24  # Block: offset int64, metaDataLength int32, padding, bodyLength int64
-# MessageHeader
+# These are values of the union MessageHeader.
 DICTIONARY_BATCH = 2
 RECORD_BATCH = 3
 
@@ -48,7 +48,7 @@ def _slot(data: Any, table: int, index: int) -> int:
     return table + offset if offset else 0
 
 
-def _follow(data: Any, position: int) -> int:
+def _deref(data: Any, position: int) -> int:
     return position + int(_U32.unpack_from(data, position)[0])
 
 
@@ -65,15 +65,15 @@ def metadata_length(prefix: Any) -> int:
 def batch_layout(head: Any) -> BatchLayout:
     """The layout of a record batch message's `head` (prefix and metadata); raises NotAMessage."""
     try:
-        message = _follow(head, PREFIX)
+        message = _deref(head, PREFIX)
         kind = _slot(head, message, 1)
         if not kind or head[kind] != RECORD_BATCH:
             raise NotAMessage("not a record batch")
-        batch = _follow(head, _slot(head, message, 2))
+        batch = _deref(head, _slot(head, message, 2))
         body_length = _slot(head, message, 3)
         rows = _slot(head, batch, 0)
-        nodes = _follow(head, _slot(head, batch, 1))
-        buffers = _follow(head, _slot(head, batch, 2))
+        nodes = _deref(head, _slot(head, batch, 1))
+        buffers = _deref(head, _slot(head, batch, 2))
         return BatchLayout(
             body_length,
             rows,
@@ -89,7 +89,7 @@ def batch_layout(head: Any) -> BatchLayout:
 def body_length(head: Any) -> int:
     """Bytes of body after the metadata of any message; raises NotAMessage."""
     try:
-        slot = _slot(head, _follow(head, PREFIX), 3)
+        slot = _slot(head, _deref(head, PREFIX), 3)
         length = int(_I64.unpack_from(head, slot)[0]) if slot else 0
     except (struct.error, IndexError) as error:
         raise NotAMessage(str(error)) from error
@@ -100,7 +100,7 @@ def body_length(head: Any) -> int:
 
 def is_compressed(head: Any) -> bool:
     """Whether a record batch's buffers are compressed."""
-    return _slot(head, _follow(head, _slot(head, _follow(head, PREFIX), 2)), 3) != 0
+    return _slot(head, _deref(head, _slot(head, _deref(head, PREFIX), 2)), 3) != 0
 
 
 def unpacked_bytes(metadata: Any, body: Any) -> int:
@@ -109,22 +109,22 @@ def unpacked_bytes(metadata: Any, body: Any) -> int:
     `metadata` excludes the prefix, as in pyarrow.ipc.Message.
     """
     try:
-        message = _follow(metadata, 0)
+        message = _deref(metadata, 0)
         kind = metadata[_slot(metadata, message, 1)]
-        batch = _follow(metadata, _slot(metadata, message, 2))
+        batch = _deref(metadata, _slot(metadata, message, 2))
         if kind == DICTIONARY_BATCH:
-            batch = _follow(metadata, _slot(metadata, batch, 1))
+            batch = _deref(metadata, _slot(metadata, batch, 1))
         elif kind != RECORD_BATCH:
             return 0
         if not _slot(metadata, batch, 3):
             return len(body)
-        buffers = _follow(metadata, _slot(metadata, batch, 2))
+        buffers = _deref(metadata, _slot(metadata, batch, 2))
         count = int(_U32.unpack_from(metadata, buffers)[0])
-        spans = struct.unpack_from(f"<{2 * count}q", metadata, buffers + 4)
+        buffer_table = struct.unpack_from(f"<{2 * count}q", metadata, buffers + 4)
         # Each buffer starts with its uncompressed length, or -1 if it is stored uncompressed.
         return sum(
             max(length, _I64.unpack_from(body, offset)[0])
-            for offset, length in zip(spans[::2], spans[1::2], strict=True)
+            for offset, length in zip(buffer_table[::2], buffer_table[1::2], strict=True)
             if length
         )
     except (struct.error, IndexError) as error:
@@ -145,25 +145,25 @@ def selected(head: bytes, nodes: Sequence[int], groups: Sequence[range], lengths
     The copy describes a body in which the groups are contiguous and have the given `lengths`.
     """
     layout = batch_layout(head)
-    found = bytearray(head)
-    spans = struct.unpack_from(f"<{2 * layout.buffer_count}q", head, layout.buffers)
-    moved: list[int] = []
+    new_head = bytearray(head)
+    old_table = struct.unpack_from(f"<{2 * layout.buffer_count}q", head, layout.buffers)
+    new_table: list[int] = []
     position = 0
     for group, length in zip(groups, lengths, strict=True):
         for buffer in group:
-            moved += position + spans[2 * buffer] - spans[2 * group.start], spans[2 * buffer + 1]
+            new_table += position + old_table[2 * buffer] - old_table[2 * group.start], old_table[2 * buffer + 1]
         position += length
-    struct.pack_into(f"<I{len(moved)}q", found, layout.buffers - 4, len(moved) // 2, *moved)
-    kept = b"".join(struct.unpack_from("16s", head, layout.nodes + 16 * node)[0] for node in nodes)
-    struct.pack_into(f"<I{len(kept)}s", found, layout.nodes - 4, len(nodes), kept)
-    _I64.pack_into(found, layout.body_length, position)
-    return found
+    struct.pack_into(f"<I{len(new_table)}q", new_head, layout.buffers - 4, len(new_table) // 2, *new_table)
+    node_bytes = b"".join(struct.unpack_from("16s", head, layout.nodes + 16 * node)[0] for node in nodes)
+    struct.pack_into(f"<I{len(node_bytes)}s", new_head, layout.nodes - 4, len(nodes), node_bytes)
+    _I64.pack_into(new_head, layout.body_length, position)
+    return new_head
 
 
 def footer_blocks(footer: Any) -> tuple[int, int]:
     """(position, count) of the record batch blocks in a file's footer."""
     try:
-        vector = _follow(footer, _slot(footer, _follow(footer, 0), 3))
+        vector = _deref(footer, _slot(footer, _deref(footer, 0), 3))
         return vector + 4, int(_U32.unpack_from(footer, vector)[0])
     except (struct.error, IndexError) as error:
         raise NotAMessage(str(error)) from error
@@ -171,7 +171,7 @@ def footer_blocks(footer: Any) -> tuple[int, int]:
 
 def with_footer_metadata(footer: bytes | bytearray, metadata: dict[bytes, bytes]) -> bytes:
     """Add custom metadata to a footer. Offsets only point forwards, so a new root table goes before the old bytes."""
-    root = _follow(footer, 0)
+    root = _deref(footer, 0)
     version, *slots = (_slot(footer, root, index) for index in range(4))
     # The root offset, a vtable of five fields, and the table at 20: version, three offsets, and the metadata's offset.
     head = bytearray(struct.pack("<I7H2xi", 20, 14, 24, 4, 8, 12, 16, 20, 16))
@@ -180,36 +180,36 @@ def with_footer_metadata(footer: bytes | bytearray, metadata: dict[bytes, bytes]
     vtable = len(head)
     head += struct.pack("<4H", 8, 12, 4, 8)  # shared by the KeyValue tables
 
-    def point(position: int, target: int) -> None:
+    def set_pointer(position: int, target: int) -> None:
         _U32.pack_into(head, position, target - position)
 
     for number, pair in enumerate(metadata.items()):
         table = len(head)
-        point(48 + 4 * number, table)
+        set_pointer(48 + 4 * number, table)
         head += struct.pack("<i8x", table - vtable)
         for position, text in zip((table + 4, table + 8), pair, strict=True):
-            point(position, len(head))
+            set_pointer(position, len(head))
             head += _U32.pack(len(text)) + text + bytes(4 - len(text) % 4)  # at least one zero ends a string
     head += bytes(-len(head) % 8)
     for position, slot in zip((28, 32, 36), slots, strict=True):
         if not slot:
             raise NotAMessage("the footer lacks its schema or a list of blocks")
-        point(position, len(head) + _follow(footer, slot))
+        set_pointer(position, len(head) + _deref(footer, slot))
     return bytes(head + footer)
 
 
 def footer_metadata(footer: bytes) -> dict[bytes, bytes]:
     """The custom metadata of a verified footer."""
 
-    def text(table: int, index: int) -> bytes:
-        start = _follow(footer, _slot(footer, table, index))
+    def read_text(table: int, index: int) -> bytes:
+        start = _deref(footer, _slot(footer, table, index))
         return footer[start + 4 : start + 4 + _U32.unpack_from(footer, start)[0]]
 
-    if not (slot := _slot(footer, _follow(footer, 0), 4)):
+    if not (slot := _slot(footer, _deref(footer, 0), 4)):
         return {}
-    vector = _follow(footer, slot)
-    tables = (_follow(footer, vector + 4 + 4 * number) for number in range(_U32.unpack_from(footer, vector)[0]))
-    return {text(each, 0): text(each, 1) for each in tables}
+    vector = _deref(footer, slot)
+    tables = (_deref(footer, vector + 4 + 4 * number) for number in range(_U32.unpack_from(footer, vector)[0]))
+    return {read_text(table, 0): read_text(table, 1) for table in tables}
 
 
 def read_blocks(footer: Any) -> list[tuple[int, int, int]]:

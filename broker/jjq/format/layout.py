@@ -27,10 +27,14 @@ Range = tuple[int, int]
 
 def join_ranges(ranges: Iterable[Range], gap: int, most: int) -> list[Range]:
     """Cover ascending ranges with at most `most` ranges, which leave out the widest gaps of more than `gap` bytes."""
-    wanted = [(start, end) for start, end in ranges if start < end]
-    gaps = [(before[1], after[0]) for before, after in pairwise(wanted) if after[0] - before[1] > gap]
-    widest = sorted(sorted(gaps, key=lambda each: each[0] - each[1])[: most - 1])
-    edges = [wanted[0][0], *(edge for each in widest for edge in each), wanted[-1][1]] if wanted else []
+    nonempty_ranges = [(start, end) for start, end in ranges if start < end]
+    gaps = [(before[1], after[0]) for before, after in pairwise(nonempty_ranges) if after[0] - before[1] > gap]
+    widest_gaps = sorted(sorted(gaps, key=lambda hole: hole[0] - hole[1])[: most - 1])
+    edges = (
+        [nonempty_ranges[0][0], *(edge for hole in widest_gaps for edge in hole), nonempty_ranges[-1][1]]
+        if nonempty_ranges
+        else []
+    )
     return list(zip(edges[::2], edges[1::2], strict=True))
 
 
@@ -44,16 +48,16 @@ class Layout:
 
     def __init__(self, head: bytes) -> None:
         self._schema = pa.ipc.read_schema(pa.py_buffer(head))
-        walked = list(walk(self._schema))
-        self.paths = [path for path, _ in walked]
-        self.named = {name_of(path): field.with_name(name_of(path)) for path, field in walked}
+        fields = list(walk(self._schema))
+        self.paths = [path for path, _ in fields]
+        self.named = {name_of(path): field.with_name(name_of(path)) for path, field in fields}
         self.column_of = list(accumulate((len(path) == 1 for path in self.paths[1:]), initial=0))
-        own = [pa.struct([]) if pa.types.is_struct(field.type) else field.type for _, field in walked]
-        self._first_nodes = tuple(accumulate(map(_nodes_of, own), initial=0))
-        self._first_buffers = tuple(accumulate(map(codec.buffers_of, own), initial=0))
+        own_types = [pa.struct([]) if pa.types.is_struct(field.type) else field.type for _, field in fields]
+        self._first_nodes = tuple(accumulate(map(_count_nodes, own_types), initial=0))
+        self._first_buffers = tuple(accumulate(map(codec.buffers_of, own_types), initial=0))
         self.column_buffers = codec.first_buffers(self._schema)
-        self.has_structs = len(walked) > len(self._schema)
-        self._crcs = struct.Struct(f"<{len(walked) * self.has_structs}I")  # without structs, the head's CRCs suffice
+        self.has_structs = len(fields) > len(self._schema)
+        self._crcs = struct.Struct(f"<{len(fields) * self.has_structs}I")  # without structs, the head's CRCs suffice
         self._stream_head = functools.lru_cache(maxsize=8)(self._make_stream_head)
 
     def ranges(self, head: bytes, body_length: int) -> list[Range]:
@@ -81,23 +85,23 @@ class Layout:
         """Decode some fields from their bytes. pyarrow cannot select nested ones, so this builds a shorter message."""
         nodes = [node for i in columns for node in range(*self._first_nodes[i : i + 2])]
         buffers = [range(*self._first_buffers[i : i + 2]) for i in columns]
-        parts = [self._stream_head(columns), flatbuffers.selected(head, nodes, buffers, list(map(len, data))), *data]
-        stream = pa.allocate_buffer(sum(map(len, parts)))
-        pa.FixedSizeBufferWriter(stream).writelines(parts)
+        chunks = [self._stream_head(columns), flatbuffers.selected(head, nodes, buffers, list(map(len, data))), *data]
+        stream = pa.allocate_buffer(sum(map(len, chunks)))
+        pa.FixedSizeBufferWriter(stream).writelines(chunks)
         return pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_next_batch()
 
     def _make_stream_head(self, columns: Columns) -> bytes:
-        chosen = set(columns)
+        selected_numbers = set(columns)
         numbers = count()
 
-        def kept(fields: Iterable[pa.Field]) -> Iterator[pa.Field]:
+        def select_fields(fields: Iterable[pa.Field]) -> Iterator[pa.Field]:
             for field in fields:
                 number = next(numbers)
-                kind = pa.struct(list(kept(field.type))) if pa.types.is_struct(field.type) else field.type
-                if number in chosen:
+                kind = pa.struct(list(select_fields(field.type))) if pa.types.is_struct(field.type) else field.type
+                if number in selected_numbers:
                     yield field.with_type(kind)
 
-        return codec.stream_head(pa.schema(list(kept(self._schema))))
+        return codec.stream_head(pa.schema(list(select_fields(self._schema))))
 
 
 _layouts = functools.lru_cache(maxsize=256)(Layout)
@@ -107,5 +111,5 @@ def layout_of(schema: pa.Schema) -> Layout:
     return _layouts(codec.stream_head(schema))
 
 
-def _nodes_of(kind: pa.DataType) -> int:
-    return 1 + sum(_nodes_of(kind.field(i).type) for i in range(kind.num_fields))
+def _count_nodes(kind: pa.DataType) -> int:
+    return 1 + sum(_count_nodes(kind.field(i).type) for i in range(kind.num_fields))

@@ -18,12 +18,12 @@ from jjq.format.sealed import COMPRESSED_ROWS, MAGIC, SEALED_BATCH_BYTES, TAIL, 
 from jjq.model import Segment
 
 SAVED_BYTES = b"jjq-saved-bytes"  # a footer key of the files of compressed topics
-_PLAIN = pa.ipc.IpcWriteOptions()
-_WORTHWHILE = 0.8  # a compressed batch has at most this fraction of its plain size
+_UNCOMPRESSED = pa.ipc.IpcWriteOptions()
+_MAX_COMPRESSED_RATIO = 0.8  # a compressed batch has at most this fraction of its plain size
 _SMALLEST_BYTES = 4096  # a smaller batch could not save a block of the disk
 _SAMPLED_BYTES = 256 << 10  # a larger batch is sampled before all of it is compressed
 _SAMPLE_SHARE = 8  # a sample has one row in this many
-_SAMPLE_PIECES = 4
+_SAMPLE_SLICES = 4
 
 
 class LocalWriter(SealedWriter):
@@ -52,27 +52,27 @@ class LocalWriter(SealedWriter):
             self._write_message(batch, message)
             self._saved_bytes += _plain_bytes(message) - len(message.body[-1])
         elif len(batch) > COMPRESSED_ROWS:
-            for piece in rebatch([batch], SEALED_BATCH_BYTES):  # each read of a plain batch verifies all of it
-                self._write_message(piece, self._encode(piece, _PLAIN))
+            for small_batch in rebatch([batch], SEALED_BATCH_BYTES):  # each read of a plain batch verifies all of it
+                self._write_message(small_batch, self._encode(small_batch, _UNCOMPRESSED))
         else:
-            self._write_message(batch, self._encode(batch, _PLAIN))
+            self._write_message(batch, self._encode(batch, _UNCOMPRESSED))
 
     def _may_shrink(self, batch: pa.RecordBatch) -> bool:
         size = batch.nbytes
         if size < _SMALLEST_BYTES:
             return False
-        step = len(batch) // _SAMPLE_PIECES
+        step = len(batch) // _SAMPLE_SLICES
         if self._last_batch_shrank or size < _SAMPLED_BYTES or step < _SAMPLE_SHARE:
             return True
-        pieces = [batch.slice(number * step, step // _SAMPLE_SHARE) for number in range(_SAMPLE_PIECES)]
-        sample = pa.concat_batches(pieces)
+        slices = [batch.slice(number * step, step // _SAMPLE_SHARE) for number in range(_SAMPLE_SLICES)]
+        sample = pa.concat_batches(slices)
         misses_large_values = 2 * _SAMPLE_SHARE * sample.nbytes < size
         return misses_large_values or self._compress(sample) is not None
 
     def _compress(self, batch: pa.RecordBatch) -> codec.Encoded | None:
         """Return a batch as a compressed message, or None if that saves too little."""
         message = self._encode(batch, self._options)
-        if len(message.body[-1]) > _WORTHWHILE * _plain_bytes(message):
+        if len(message.body[-1]) > _MAX_COMPRESSED_RATIO * _plain_bytes(message):
             return None
         return message
 

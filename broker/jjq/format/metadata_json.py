@@ -12,8 +12,8 @@ _CHECKSUM = "crc32c"
 
 def to_json(body: dict[str, Any], indent: int | None = 1) -> bytes:
     """Encodes a metadata file with a checksum, since a flipped bit in a number would still be valid JSON."""
-    plain = json.loads(json.dumps(body))  # convert keys to strings, so that they sort as they do after reading
-    return json.dumps(plain | {_CHECKSUM: _checksum(plain)}, indent=indent, sort_keys=True).encode()
+    json_body = json.loads(json.dumps(body))  # convert keys to strings, so that they sort as they do after reading
+    return json.dumps(json_body | {_CHECKSUM: _checksum(json_body)}, indent=indent, sort_keys=True).encode()
 
 
 def _checksum(body: dict[str, Any]) -> str:

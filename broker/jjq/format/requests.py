@@ -68,9 +68,8 @@ class Append:
         self.rows = len(self.values) if self.batch is None else int(self.batch.num_rows)
 
     def refuse(self, refusal: OutOfSequence) -> None:
-        # a request with an offset is settled
         self.refusal = refusal
-        self.offset = 0
+        self.offset = 0  # a request with an offset is settled
 
     @property
     def is_small(self) -> bool:
@@ -90,8 +89,12 @@ class Append:
     @property
     def group_key(self) -> object:
         """Adjacent requests with equal keys share a message."""
-        alone = self.producer or self.sequenced or self.rows > TEMPLATE_ROWS
-        return self if alone else (self.batch is None and self.row_format is None, self.stamps is None, self.version)
+        needs_own_message = self.producer or self.sequenced or self.rows > TEMPLATE_ROWS
+        return (
+            self
+            if needs_own_message
+            else (self.batch is None and self.row_format is None, self.stamps is None, self.version)
+        )
 
 
 @dataclass(eq=False, slots=True)
@@ -169,38 +172,42 @@ def encode_all(
 
 
 def _encode(group: list[Request], metadata: TopicMetadataSource, version: int) -> fmt.Encoded:
-    ones = [each for each in group if isinstance(each, OneValue)]
-    if ones:
+    single_values = [request for request in group if isinstance(request, OneValue)]
+    if single_values:
         template = metadata.template(version)
         assert template is not None
-        return template.encode_values([each.key for each in ones], [each.value for each in ones])
-    requests = [each for each in group if isinstance(each, Append)]
-    first = requests[0]
+        return template.encode_values([push.key for push in single_values], [push.value for push in single_values])
+    requests = [request for request in group if isinstance(request, Append)]
+    first_request = requests[0]
     # If the request is newer than `version`, the caller finds that out under its lock and encodes again.
-    message = _encode_rows(requests, metadata, max(version, first.version))
-    producer, sequence = (first.producer, first.sequence) if first.sequenced is None else to_mark(first.sequenced)
+    message = _encode_rows(requests, metadata, max(version, first_request.version))
+    producer, sequence = (
+        (first_request.producer, first_request.sequence)
+        if first_request.sequenced is None
+        else to_mark(first_request.sequenced)
+    )
     return message._replace(producer=producer, sequence=sequence) if producer else message
 
 
 def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version: int) -> fmt.Encoded:
     """Encodes the rows of the requests as one message, using a template or the row codec where possible."""
-    first = requests[0]
+    first_request = requests[0]
     template = metadata.template(version)
-    if isinstance(first.values, pa.Array):
+    if isinstance(first_request.values, pa.Array):
         assert template is not None
-        return template.encode_columns(first.stamps, first.keys, first.values)
+        return template.encode_columns(first_request.stamps, first_request.keys, first_request.values)
     schema = metadata.physical(version)
     rows = sum(request.rows for request in requests)
     # Broker timestamps are filled in later, so one placeholder is enough.
-    broker_stamps = first.stamps is None
+    broker_stamps = first_request.stamps is None
     stamps = [0] if broker_stamps else [ts for request in requests for ts in (request.stamps or ())]
     if template is None and all(
         request.is_small and request.row_format and request.version == version for request in requests
     ):
-        if rows == len(requests) == 1 and (single := metadata.row_template(version)):
-            pairs = first.headers[0] if first.headers else None
-            key = first.keys[0] if first.keys else None
-            return single.encode(stamps[0], (pairs, first.values[0]), key)
+        if rows == len(requests) == 1 and (row_template := metadata.row_template(version)):
+            pairs = first_request.headers[0] if first_request.headers else None
+            key = first_request.keys[0] if first_request.keys else None
+            return row_template.encode(stamps[0], (pairs, first_request.values[0]), key)
         system_columns = (
             stamps * rows if broker_stamps else stamps,
             [key for request in requests for key in request.keys or [None] * request.rows],
@@ -208,20 +215,20 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
         )
         user_columns = zip(*[row for request in requests for row in request.values], strict=True)
         return metadata.row_codec(version).encode([*system_columns, *user_columns])
-    if first.batch is not None or first.row_format is not None:
+    if first_request.batch is not None or first_request.row_format is not None:
         batches = [batch_for(request, schema, version) for request in requests]
         batch = batches[0] if len(batches) == 1 else pa.concat_batches(batches)
         if template is not None and broker_stamps:
             encoded = template.encode_batch(batch)
             if encoded is not None:
                 return encoded
-        whole = batch.add_column(0, schema.field(0), stamp_array(stamps, rows, broker_stamps))
+        stamped_batch = batch.add_column(0, schema.field(0), stamp_array(stamps, rows, broker_stamps))
     else:
         if len(requests) == 1:
-            assert first.keys is not None  # None occurs only with array values
-            keys = first.keys
-            values = first.values
-            headers = first.headers
+            assert first_request.keys is not None  # None occurs only with array values
+            keys = first_request.keys
+            values = first_request.values
+            headers = first_request.headers
         else:
             keys = [key for request in requests for key in request.keys or ()]
             values = [value for request in requests for value in request.values]
@@ -240,8 +247,8 @@ def _encode_rows(requests: list[Append], metadata: TopicMetadataSource, version:
             null_headers(rows) if headers is None else headers_array(headers),
             pa.array(values, pa.binary()),
         ]
-        whole = pa.RecordBatch.from_arrays(columns, schema=schema)
-    return fmt.encode(whole, min(stamps), max(stamps))
+        stamped_batch = pa.RecordBatch.from_arrays(columns, schema=schema)
+    return fmt.encode(stamped_batch, min(stamps), max(stamps))
 
 
 def stamp_array(stamps: Sequence[int], rows: int, broker: bool) -> pa.Array:
@@ -255,11 +262,11 @@ def batch_for(request: Append, schema: pa.Schema, version: int) -> pa.RecordBatc
     if request.row_format is not None and request.version != version:
         request = replace(request, row_format=request.row_format.for_schema(schema))
     batch = as_batch(request)
-    if batch.schema.equals(wanted := schema.remove(0)):
+    if batch.schema.equals(target_schema := schema.remove(0)):
         return batch
-    given = dict(zip(batch.schema.names, batch.columns, strict=True))
-    columns = [as_version(given.get(field.name, pa.nulls(batch.num_rows)), field) for field in wanted]
-    return pa.RecordBatch.from_arrays(columns, schema=wanted)
+    columns_by_name = dict(zip(batch.schema.names, batch.columns, strict=True))
+    columns = [as_version(columns_by_name.get(field.name, pa.nulls(batch.num_rows)), field) for field in target_schema]
+    return pa.RecordBatch.from_arrays(columns, schema=target_schema)
 
 
 def as_batch(request: Append) -> pa.RecordBatch:
@@ -287,6 +294,6 @@ def byte_strings(items: Sequence[bytes | None] | pa.Array) -> pa.Array:
         return items
     if len(items) > TEMPLATE_ROWS:
         return pa.array(items, pa.binary())
-    nulls, bits, ends, data = listed(items)
-    buffers = [pa.py_buffer(bits) if nulls else None, pa.py_buffer(ends), pa.py_buffer(data)]
+    nulls, validity, offsets, data = listed(items)
+    buffers = [pa.py_buffer(validity) if nulls else None, pa.py_buffer(offsets), pa.py_buffer(data)]
     return pa.Array.from_buffers(pa.binary(), len(items), buffers, nulls)

@@ -23,11 +23,11 @@ from jjq.format.row_template import EXACT, value_encoder
 from jjq.format.template import offsets_of, validity_of
 
 FEW_ROWS = 16  # pyarrow is as fast for more
-# `struct` formats by bit width
-_INTEGERS = {8: "b", 16: "h", 32: "i", 64: "q"}
-_FLOATS = {32: "f", 64: "d"}
+# These map bit widths to `struct` formats.
+_INTEGER_FORMATS = {8: "b", 16: "h", 32: "i", 64: "q"}
+_FLOAT_FORMATS = {32: "f", 64: "d"}
 _DECIMAL_BYTES = 16
-_SPAN = struct.Struct("<2i")
+_OFFSET_PAIR = struct.Struct("<2i")
 _MICROSECOND = timedelta(microseconds=1)
 
 
@@ -47,12 +47,12 @@ class RowCodec:
         """The topic's values must come from `RowFormat.check`."""
         nodes = list[int]()
         buffers = list[Any]()
-        spans = list[int]()
+        buffer_table = list[int]()
         end = 0
         for column, values in zip(self._columns, columns, strict=True):
             column.write(values, nodes, buffers)
         for buffer in buffers:
-            spans += end, len(buffer)
+            buffer_table += end, len(buffer)
             end += len(buffer) + 7 & -8
         head = bytearray(self._head)
         layout = self._layout
@@ -60,9 +60,9 @@ class RowCodec:
         struct.pack_into("<q", head, layout.body_length, end)
         struct.pack_into("<q", head, layout.rows, len(stamps))
         struct.pack_into(f"<{2 * layout.node_count}q", head, layout.nodes, *nodes)
-        struct.pack_into(f"<{2 * layout.buffer_count}q", head, layout.buffers, *spans)
-        rest = b"".join([buffer + bytes(-len(buffer) & 7) for buffer in buffers[2:] if buffer])
-        return Encoded(head, (buffers[1], rest), len(stamps), min(stamps), max(stamps), self._field_at, 0)
+        struct.pack_into(f"<{2 * layout.buffer_count}q", head, layout.buffers, *buffer_table)
+        other_buffers = b"".join([buffer + bytes(-len(buffer) & 7) for buffer in buffers[2:] if buffer])
+        return Encoded(head, (buffers[1], other_buffers), len(stamps), min(stamps), max(stamps), self._field_at, 0)
 
     def decode(self, message: bytes) -> list[Sequence[Any]]:
         """Return the values that pyarrow gives for an uncompressed message, which this process must have encoded.
@@ -86,28 +86,28 @@ class _Column:
         self._names = None if as_pairs else [field.name for field in fields]
         self._to_bytes = value_encoder(kind)
         self._to_python = python_converter(kind)
-        self._blank: Any  # takes the place of a null
+        self._null_filler: Any  # takes the place of a null
         if is_.is_struct(kind):
             self._form = "struct"
-            self._blank = (None,) * len(fields)
+            self._null_filler = (None,) * len(fields)
         elif fields:
             self._form = "list"
-            self._blank = ()
+            self._null_filler = ()
         elif is_.is_decimal(kind) or is_.is_boolean(kind):
             self._form = "bits" if is_.is_boolean(kind) else "decimal"
-            self._blank = 0
+            self._null_filler = 0
         elif self._to_bytes:
             self._form = "bytes"
-            self._blank = "" if is_.is_string(kind) else b""
+            self._null_filler = "" if is_.is_string(kind) else b""
         else:
-            self._form = (_FLOATS if is_.is_floating(kind) else _INTEGERS)[kind.bit_width]
-            self._blank = 0
+            self._form = (_FLOAT_FORMATS if is_.is_floating(kind) else _INTEGER_FORMATS)[kind.bit_width]
+            self._null_filler = 0
 
     def write(self, values: Sequence[Any], nodes: list[int], buffers: list[Any]) -> None:
         nodes += len(values), (nulls := values.count(None))
         buffers.append(validity_of(values, nulls))
         if nulls:
-            values = [self._blank if value is None else value for value in values]
+            values = [self._null_filler if value is None else value for value in values]
         if self._to_bytes:
             values = list(map(self._to_bytes, values))
         match self._form:
@@ -133,40 +133,40 @@ class _Column:
         values: Sequence[Any]
         match self._form:
             case "bytes" if count == 1:
-                (start, end) = _SPAN.unpack_from(data, next(starts))
-                at = next(starts)
-                values = [data[at + start : at + end]]
+                (start, end) = _OFFSET_PAIR.unpack_from(data, next(starts))
+                data_start = next(starts)
+                values = [data[data_start + start : data_start + end]]
             case "bytes":
-                spans = _spans(data, next(starts), count)
-                at = next(starts)
-                values = [data[at + start : at + end] for start, end in spans]
+                ranges = _read_ranges(data, next(starts), count)
+                data_start = next(starts)
+                values = [data[data_start + start : data_start + end] for start, end in ranges]
             case "list":
-                spans = _spans(data, next(starts), count)
+                ranges = _read_ranges(data, next(starts), count)
                 items = list(self._children[0].read(data, nodes, starts))
-                values = [items[start:end] for start, end in spans]
+                values = [items[start:end] for start, end in ranges]
             case "struct":
                 values = list(zip(*[child.read(data, nodes, starts) for child in self._children], strict=True))
                 if self._names:
                     values = [dict(zip(self._names, row, strict=True)) for row in values]
             case "bits":
-                values = _bits(data, next(starts), count)
+                values = _read_bits(data, next(starts), count)
             case "decimal":
                 values = struct.unpack_from(f"{_DECIMAL_BYTES}s" * count, data, next(starts))
             case code:
                 values = struct.unpack_from(f"<{count}{code}", data, next(starts))
         if nulls:
-            valid = _bits(data, validity, count)
-            values = [value if is_valid else None for value, is_valid in zip(values, valid, strict=True)]
+            valid_flags = _read_bits(data, validity, count)
+            values = [value if is_valid else None for value, is_valid in zip(values, valid_flags, strict=True)]
         convert = self._to_python
         return [None if value is None else convert(value) for value in values] if convert else values
 
 
-def _spans(data: bytes, at: int, count: int) -> Iterator[tuple[int, int]]:
-    return pairwise(struct.unpack_from(f"<{count + 1}i", data, at) if count else ())
+def _read_ranges(data: bytes, position: int, count: int) -> Iterator[tuple[int, int]]:
+    return pairwise(struct.unpack_from(f"<{count + 1}i", data, position) if count else ())
 
 
-def _bits(data: bytes, at: int, count: int) -> list[bool]:
-    return [data[at + (index >> 3)] >> (index & 7) & 1 == 1 for index in range(count)]
+def _read_bits(data: bytes, position: int, count: int) -> list[bool]:
+    return [data[position + (index >> 3)] >> (index & 7) & 1 == 1 for index in range(count)]
 
 
 def python_converter(kind: pa.DataType) -> Callable[[Any], Any] | None:

@@ -31,7 +31,7 @@ from jjq.format.codec import (
 )
 from jjq.format.template import listed
 
-_SHAPES = 256  # cached per schema
+_MAX_CACHED_SHAPES = 256  # cached per schema
 _MAX_COLUMNS = 256  # bounds the memory of that cache
 MAX_ROW_BYTES = 16 << 10  # likewise; copying dominates for larger rows
 _NULL = -1  # in a shape
@@ -58,9 +58,9 @@ class SingleRowTemplate:
         self._head = bytes(sample.head)
         self._field_at = sample.field_at
         self._positions = flatbuffers.batch_layout(self._head)
-        self._formats = list(map(_format, self._types))
+        self._formats = list(map(_struct_format, self._types))
         self._encoders = list(map(value_encoder, self._types))
-        self._shaped = functools.lru_cache(_SHAPES)(self._build)
+        self._template_for_shape = functools.lru_cache(_MAX_CACHED_SHAPES)(self._build_for_shape)
 
     def message(
         self,
@@ -78,53 +78,57 @@ class SingleRowTemplate:
         headers, row = value
         shape = [_NULL if key is None else len(key) + 7 >> 3]
         arguments = []
-        for each, encoder in zip(row, self._encoders, strict=True):
-            if each is None:
+        for cell, encoder in zip(row, self._encoders, strict=True):
+            if cell is None:
                 shape.append(_NULL)
             elif encoder is None:
                 shape.append(0)
-                arguments.append(each)
+                arguments.append(cell)
             else:
-                data = encoder(each)
+                data = encoder(cell)
                 shape.append(len(data) + 7 >> 3)
-                arguments += (data,) if type(each) is Decimal else (len(data), data)
+                arguments += (data,) if type(cell) is Decimal else (len(data), data)
         names = None
         contents = b""
         if headers is not None:
             names = tuple([(name, _NULL if content is None else len(content)) for name, content in headers])
             contents = b"".join([content for _, content in headers if content])
-        before, after, pack, header_buffers = self._shaped(names, *shape)
+        prefix, head_suffix, pack, header_buffers = self._template_for_shape(names, *shape)
         key = key or b""
-        rest = pack(after, ts, len(key), key, header_buffers, contents, *arguments)
+        suffix = pack(head_suffix, ts, len(key), key, header_buffers, contents, *arguments)
         field = ACTIVE.pack(
             MAGIC_ACTIVE, FORMAT_VERSION, partition, 0, topic, base, 1, synced_to, appended_at, *push_id
         )
-        before += b2a_base64(field, newline=False)
-        crc = b2a_base64(ACTIVE_CRC.pack(crc32c(before + NO_CRC + rest)), newline=False)
-        return before + crc + rest
+        prefix += b2a_base64(field, newline=False)
+        crc = b2a_base64(ACTIVE_CRC.pack(crc32c(prefix + NO_CRC + suffix)), newline=False)
+        return prefix + crc + suffix
 
     def encode(self, ts: int, value: HeadersAndRow, key: bytes | None) -> Encoded:
         """The message without its position, which `fill_field` adds later."""
         data = self.message(ts, value, b"", 0, 0, 0, 0, key, NO_PRODUCER)
-        at = len(self._head)
-        return Encoded(bytearray(data[:at]), (data[at : at + 8], data[at + 8 :]), 1, ts, ts, self._field_at, 0)
+        body_at = len(self._head)
+        return Encoded(
+            bytearray(data[:body_at]), (data[body_at : body_at + 8], data[body_at + 8 :]), 1, ts, ts, self._field_at, 0
+        )
 
-    def _build(self, headers: HeaderShape, key: int, *shape: int) -> tuple[bytes, bytes, Callable[..., bytes], bytes]:
+    def _build_for_shape(
+        self, headers: HeaderShape, key: int, *shape: int
+    ) -> tuple[bytes, bytes, Callable[..., bytes], bytes]:
         """Returns the head before and after the field, the packer of all that follows it, and the header buffers."""
         nodes = [1, 0, 1, key == _NULL]  # each array's length and null count
         lengths = [0, 8, 8 * (key == _NULL), 8, 8 * max(key, 0)]  # of each buffer
         formats = [f"q{lengths[2] + 4}xi{lengths[4]}s"]
         header_nodes, header_buffers = _header_arrays(headers)
-        constant = b"".join(header_buffers[:-1])
+        header_bytes = b"".join(header_buffers[:-1])
         nodes += header_nodes
         lengths += map(len, header_buffers)
-        formats.append(f"{len(constant)}s{lengths[-1]}s")
+        formats.append(f"{len(header_bytes)}s{lengths[-1]}s")
         for words, code in zip(shape, self._formats, strict=True):
-            null = words == _NULL
-            own = [8 * null, struct.calcsize(f"<{code}")] if code else [8 * null, 8, 8 * max(words, 0)]
-            nodes += 1, null
-            lengths += own
-            formats.append(f"{sum(own)}x" if null else code or f"4xi{8 * words}s")
+            is_null = words == _NULL
+            column_lengths = [8 * is_null, struct.calcsize(f"<{code}")] if code else [8 * is_null, 8, 8 * max(words, 0)]
+            nodes += 1, is_null
+            lengths += column_lengths
+            formats.append(f"{sum(column_lengths)}x" if is_null else code or f"4xi{8 * words}s")
         buffers = []
         end = 0
         for length in lengths:
@@ -135,9 +139,9 @@ class SingleRowTemplate:
         struct.pack_into("<q", head, positions.body_length, end)
         struct.pack_into(f"<{2 * positions.node_count}q", head, positions.nodes, *nodes)
         struct.pack_into(f"<{2 * positions.buffer_count}q", head, positions.buffers, *buffers)
-        before = bytes(head[: self._field_at])
-        after = bytes(head[self._field_at + ACTIVE_CHARS :])
-        return before, after, struct.Struct(f"<{len(after)}s{''.join(formats)}").pack, constant
+        prefix = bytes(head[: self._field_at])
+        suffix = bytes(head[self._field_at + ACTIVE_CHARS :])
+        return prefix, suffix, struct.Struct(f"<{len(suffix)}s{''.join(formats)}").pack, header_bytes
 
 
 def _header_arrays(headers: HeaderShape) -> tuple[list[int], list[bytes]]:
@@ -147,10 +151,10 @@ def _header_arrays(headers: HeaderShape) -> tuple[list[int], list[bytes]]:
     nulls, *values = listed([None if length == _NULL else bytes(length) for _, length in headers or ()])
     buffers = [bytes(headers is None), struct.pack("<ii", 0, count), b"", *names, *values]
     nodes = [1, headers is None, count, 0, count, 0, count, nulls]
-    return nodes, [bytes(each) + bytes(-len(each) & 7) for each in buffers]
+    return nodes, [bytes(buffer) + bytes(-len(buffer) & 7) for buffer in buffers]
 
 
-def _format(kind: pa.DataType) -> str | None:
+def _struct_format(kind: pa.DataType) -> str | None:
     """The `struct` format of a value with its padding, or None for text and bytes."""
     if pa.types.is_string(kind) or pa.types.is_binary(kind):
         return None

@@ -48,39 +48,39 @@ def rebatch(
     batches: Iterable[pa.RecordBatch], target_bytes: int = BATCH_BYTES, most_rows: int = 1 << 20
 ) -> Iterator[pa.RecordBatch]:
     """Slice and join batches to about `target_bytes`. Rows that precede an error are yielded before it is raised."""
-    held: list[pa.RecordBatch] = []
-    held_bytes = held_rows = 0
+    pending_batches: list[pa.RecordBatch] = []
+    pending_bytes = pending_rows = 0
     try:
         for batch in batches:
             rows = batch.num_rows
             if not rows:
                 continue
             size = batch.get_total_buffer_size()
-            if held_bytes + size > target_bytes:  # the exact size of a slice is slower to compute
+            if pending_bytes + size > target_bytes:  # the exact size of a slice is slower to compute
                 size = batch.nbytes
-            if held and (held_bytes + size > target_bytes or held_rows + rows > most_rows):
-                yield _joined(held)
-                held = []
-                held_bytes = 0
-                held_rows = 0
+            if pending_batches and (pending_bytes + size > target_bytes or pending_rows + rows > most_rows):
+                yield _join_batches(pending_batches)
+                pending_batches = []
+                pending_bytes = 0
+                pending_rows = 0
             if size >= target_bytes or rows >= most_rows:
-                pieces = max(1, round(size / target_bytes), -(-rows // most_rows))
-                step = -(-rows // pieces)
+                slice_count = max(1, round(size / target_bytes), -(-rows // most_rows))
+                step = -(-rows // slice_count)
                 for start in range(0, rows, step):
                     yield batch.slice(start, step)
             else:
-                held.append(batch)
-                held_bytes += size
-                held_rows += rows
+                pending_batches.append(batch)
+                pending_bytes += size
+                pending_rows += rows
     except Exception:
-        if held:
-            yield _joined(held)
+        if pending_batches:
+            yield _join_batches(pending_batches)
         raise
-    if held:
-        yield _joined(held)
+    if pending_batches:
+        yield _join_batches(pending_batches)
 
 
-def _joined(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
+def _join_batches(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
     return batches[0] if len(batches) == 1 else pa.concat_batches(batches)
 
 
@@ -148,10 +148,10 @@ class SealedWriter:
 
     def append(self, data: pa.Buffer, *, is_first: bool = True) -> int:
         """Write bytes after the last batch, where Arrow's readers ignore them. Returns their position."""
-        for piece in (flatbuffers.END_OF_STREAM, data) if is_first else (data,):
-            files.pwrite_all(self._descriptor(), [piece], self.length)
-            self.crc = fmt.crc32c(piece, self.crc)
-            self.length += len(piece)
+        for chunk in (flatbuffers.END_OF_STREAM, data) if is_first else (data,):
+            files.pwrite_all(self._descriptor(), [chunk], self.length)
+            self.crc = fmt.crc32c(chunk, self.crc)
+            self.length += len(chunk)
         return self.length - len(data)
 
     def finish(self, more_metadata: dict[bytes, bytes] | None = None) -> None:
@@ -184,9 +184,8 @@ class SealedWriter:
         files.unlink(self.path)
 
     def _close(self) -> None:
-        # first, so that a retry after an interrupt cannot close a reused number
         fd = self._fd
-        self._fd = -1
+        self._fd = -1  # first, so that a retry after an interrupt cannot close a reused number
         if fd >= 0:
             files.close(fd)
 
@@ -214,10 +213,10 @@ def make_footer(
     pyarrow builds the flatbuffer for as many empty batches; the blocks are then patched in.
     """
     sink = pa.BufferOutputStream()
-    empty = pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in schema], schema=schema)
+    empty_batch = pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in schema], schema=schema)
     with pa.ipc.new_file(sink, schema) as writer:
         for _ in blocks:
-            writer.write_batch(empty)
+            writer.write_batch(empty_batch)
     data = sink.getvalue().to_pybytes()
     length = struct.unpack_from("<i", data, len(data) - len(TAIL) - 4)[0]
     footer = bytearray(data[len(data) - len(TAIL) - 4 - length : len(data) - len(TAIL) - 4])
@@ -231,7 +230,7 @@ def make_footer(
 
 def unpack_summaries(text: bytes | None) -> list[fmt.SealedField]:
     """Decode the value of the footer key BATCH_SUMMARIES. The fields have no column checksums."""
-    return [fmt.SealedField._make((*each, ())) for each in _SUMMARY.iter_unpack(base64.b64decode(text or b""))]
+    return [fmt.SealedField._make((*summary, ())) for summary in _SUMMARY.iter_unpack(base64.b64decode(text or b""))]
 
 
 class _Head(NamedTuple):
@@ -253,7 +252,7 @@ class SealedReader:
             self._data = mapped(self.path)
         self._check_size(len(self._data))
         self._load_footer(schema)
-        self._touched: set[int] = set()
+        self._touched_batches: set[int] = set()
         self.mapped = 0  # bytes read so far, an upper bound on resident memory
 
     def _range(self, position: int, length: int) -> pa.Buffer:
@@ -261,8 +260,8 @@ class SealedReader:
 
     def _fetch(self, number: int, columns: Columns | None) -> Callable[[int, int], pa.Buffer]:
         """Return a function that reads a position and a length within the `ranges` of some columns of a batch."""
-        if number not in self._touched:
-            self._touched.add(number)
+        if number not in self._touched_batches:
+            self._touched_batches.add(number)
             self.mapped += sum(self._blocks[number][1:])
         return self._range
 
@@ -306,41 +305,41 @@ class SealedReader:
         return self._head(number).field
 
     def _head(self, number: int) -> _Head:
-        found = self._try_head(number)
-        if isinstance(found, flatbuffers.NotAMessage):
-            raise self.damaged(str(found), number) from found
-        return found
+        head = self._try_head(number)
+        if isinstance(head, flatbuffers.NotAMessage):
+            raise self.damaged(str(head), number) from head
+        return head
 
     def _try_head(self, number: int) -> _Head | flatbuffers.NotAMessage:
         """Like `_head`, but return the error instead of raising it."""
-        found = self._heads[number]
-        if found is None:
+        head = self._heads[number]
+        if head is None:
             self.check_length()
-            head = self._head_bytes(number)
+            head_bytes = self._head_bytes(number)
             try:
-                field = fmt.check_sealed(head, len(self.schema))
-                found = self._heads[number] = _Head(field, head, flatbuffers.is_compressed(head))
+                field = fmt.check_sealed(head_bytes, len(self.schema))
+                head = self._heads[number] = _Head(field, head_bytes, flatbuffers.is_compressed(head_bytes))
             except flatbuffers.NotAMessage as error:
                 return error
-        return found
+        return head
 
     def _head_bytes(self, number: int) -> bytes:
         return bytes(self._range(*self._blocks[number][:2]))
 
     def _first_row(self, number: int) -> int:
         """A batch's first row or, if its head is damaged, the end of the previous intact batch."""
-        for each in range(number, -1, -1):
-            head = self._try_head(each)
+        for index in range(number, -1, -1):
+            head = self._try_head(index)
             if isinstance(head, _Head):
-                return head.field.first_row + (head.field.rows if each < number else 0)
+                return head.field.first_row + (head.field.rows if index < number else 0)
         return 0
 
     def _end_row(self, number: int) -> int:
         """A batch's end row or, if its head is damaged, the start of the next intact batch."""
-        for each in range(number, len(self._blocks)):
-            head = self._try_head(each)
+        for index in range(number, len(self._blocks)):
+            head = self._try_head(index)
             if isinstance(head, _Head):
-                return head.field.first_row + (head.field.rows if each == number else 0)
+                return head.field.first_row + (head.field.rows if index == number else 0)
         return self.segment.rows
 
     def __len__(self) -> int:
@@ -369,11 +368,11 @@ class SealedReader:
         """
         for number in self.batches_in(start, end):
             self._approach(number, end, columns)
-            first = self.offsets_of(number)[0]
-            pieces = decode(number) if decode else [(first, self.batch(number, columns))]
-            for at, rows in pieces:
-                self._passed(number, min(end, at + len(rows)), columns)
-                yield at, rows
+            first_offset = self.offsets_of(number)[0]
+            decoded_batches = decode(number) if decode else [(first_offset, self.batch(number, columns))]
+            for offset, rows in decoded_batches:
+                self._passed(number, min(end, offset + len(rows)), columns)
+                yield offset, rows
 
     def _approach(self, number: int, end: int, columns: Columns | None) -> None:
         """Called when a scan up to the offset `end` is about to read a batch."""
@@ -398,30 +397,32 @@ class SealedReader:
 
     def ranges(self, number: int, columns: Columns | None) -> list[layout.Range]:
         """The positions to fetch for some columns of a batch. If the footer has no layout, that is all of the batch."""
-        position, meta, body_length = self._blocks[number]
+        position, head_length, body_length = self._blocks[number]
         if columns is None or not self._entries:
-            return [(position, position + meta + body_length)]
+            return [(position, position + head_length + body_length)]
         ranges = self._layout.ranges(self._entries[number], body_length)
-        return [(position + meta + ranges[i][0], position + meta + ranges[i][1]) for i in columns]
+        return [(position + head_length + ranges[i][0], position + head_length + ranges[i][1]) for i in columns]
 
     def matches_footer(self, number: int) -> bool:
         """Whether the footer's layout matches the batch. True if the footer has no layout."""
-        position, meta, body_length = self._blocks[number]
-        body = self._range(position + meta, body_length)
+        position, head_length, body_length = self._blocks[number]
+        body = self._range(position + head_length, body_length)
         return not self._entries or self._entries[number] == self._layout.entry(self._head(number).data, body)
 
     def batch(self, number: int, columns: Columns | None) -> pa.RecordBatch:
         """Verify and decode some columns of a batch, or all if `columns` is None."""
         read = self._fetch(number, columns)
         field, head, is_compressed = self._head(number)
-        position, meta, body_length = self._blocks[number]
+        position, head_length, body_length = self._blocks[number]
         try:
-            data = self._verified(number, columns, lambda start, end: read(position + meta + start, end - start))
+            data = self._read_verified(
+                number, columns, lambda start, end: read(position + head_length + start, end - start)
+            )
             if columns is not None and (is_compressed or not self._can_select(columns)):
                 batch = self._layout.decode(head, columns, data)
             else:
-                message = read(position, meta + body_length)
-                if bytes(message[:meta]) != head:  # damaged since the first read
+                message = read(position, head_length + body_length)
+                if bytes(message[:head_length]) != head:  # damaged since the first read
                     raise flatbuffers.NotAMessage("the batch's metadata does not match its checksum")
                 batch = pa.ipc.read_record_batch(message, self.schema)
                 if columns is not None:
@@ -435,24 +436,28 @@ class SealedReader:
 
     def _can_select(self, columns: Columns) -> bool:
         """Whether uncompressed columns can be taken from the mapping without a copy, and without touching other bytes."""
-        chosen = {self._layout.column_of[i] for i in columns}
-        return sum(map(chosen.__contains__, self._layout.column_of)) == len(columns)
+        top_columns = {self._layout.column_of[i] for i in columns}
+        return sum(map(top_columns.__contains__, self._layout.column_of)) == len(columns)
 
-    def _verified(self, number: int, columns: Columns | None, read: Callable[[int, int], pa.Buffer]) -> list[pa.Buffer]:
+    def _read_verified(
+        self, number: int, columns: Columns | None, read: Callable[[int, int], pa.Buffer]
+    ) -> list[pa.Buffer]:
         """The bytes of each of the columns. `read` takes a range of the body. Raises NotAMessage."""
         field, head, _ = self._head(number)
         body_length = self._blocks[number][2]
-        own = self._layout
-        ranges = own.ranges(head, body_length)
-        if columns is not None and own.has_structs and self._entries:
-            crcs = own.crcs(self._entries[number])
-            checks = [(own.column_of[i], ranges[i], crcs[i]) for i in columns]
+        field_layout = self._layout
+        ranges = field_layout.ranges(head, body_length)
+        if columns is not None and field_layout.has_structs and self._entries:
+            crcs = field_layout.crcs(self._entries[number])
+            checks = [(field_layout.column_of[i], ranges[i], crcs[i]) for i in columns]
         else:
-            whole = fmt.column_ranges(head, body_length, self._first_buffers) if own.has_structs else ranges
-            chosen = range(len(whole)) if columns is None else {own.column_of[i] for i in columns}
-            checks = [(i, whole[i], field.column_crcs[i]) for i in chosen]
-        for column, span, crc in checks:
-            if fmt.crc32c(read(*span)) != crc:
+            column_ranges = (
+                fmt.column_ranges(head, body_length, self._first_buffers) if field_layout.has_structs else ranges
+            )
+            top_columns = range(len(column_ranges)) if columns is None else {field_layout.column_of[i] for i in columns}
+            checks = [(i, column_ranges[i], field.column_crcs[i]) for i in top_columns]
+        for column, byte_range, crc in checks:
+            if fmt.crc32c(read(*byte_range)) != crc:
                 raise flatbuffers.NotAMessage(f"column {self.schema.field(column).name!r} does not match its checksum")
         return [read(*ranges[i]) for i in columns or ()]
 
@@ -463,9 +468,9 @@ class SealedReader:
             if field.max_ts >= ts:
                 self.check_length()
                 batch = self.batch(number, (0,))
-                found = first_at_least(batch, ts)
-                if found is not None:
-                    return self.segment.base + field.first_row + found
+                row = first_at_least(batch, ts)
+                if row is not None:
+                    return self.segment.base + field.first_row + row
         return None
 
     def spans(self, start: int, end: int, since: int, until: int) -> list[tuple[int, int]]:
@@ -475,33 +480,35 @@ class SealedReader:
             field = self.field(number)
             return field.max_ts >= since and field.min_ts < until
 
-        return self._spans(start, end, may_have)
+        return self._matching_ranges(start, end, may_have)
 
     def spans_where(self, start: int, end: int, tests: Sequence[statistics.Test]) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose batches may have a row that passes all tests."""
         statistics_in = {name: self.bounds(name) for name in {test.column for test in tests}}
 
         def may_have(number: int) -> bool:
-            return all((known := statistics_in[test.column][number]) is None or test.may_hold(known) for test in tests)
+            return all(
+                (bounds := statistics_in[test.column][number]) is None or test.may_hold(bounds) for test in tests
+            )
 
-        return self._spans(start, end, may_have)
+        return self._matching_ranges(start, end, may_have)
 
     def spans_of_types(self, start: int, end: int, matches: type_index.Matcher) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose batches may have a matching event type."""
-        wanted = type_index.matching_batches(self.footer_metadata(), len(self), matches)
-        return self._spans(start, end, wanted.__getitem__) if any(wanted) else []
+        batch_matches = type_index.matching_batches(self.footer_metadata(), len(self), matches)
+        return self._matching_ranges(start, end, batch_matches.__getitem__) if any(batch_matches) else []
 
-    def _spans(self, start: int, end: int, may_have: Callable[[int], bool]) -> list[tuple[int, int]]:
+    def _matching_ranges(self, start: int, end: int, may_have: Callable[[int], bool]) -> list[tuple[int, int]]:
         base = self.segment.base
-        found: list[tuple[int, int]] = []
+        ranges: list[tuple[int, int]] = []
         for number in range(self._block_of(start - base), len(self._blocks)) if start < end and self._blocks else ():
             field = self.field(number)
-            first = base + field.first_row
-            if first >= end:
+            batch_start = base + field.first_row
+            if batch_start >= end:
                 break
             if may_have(number):
-                add_span(found, max(start, first), min(end, first + field.rows))
-        return found
+                add_span(ranges, max(start, batch_start), min(end, batch_start + field.rows))
+        return ranges
 
     def column_bounds(self, name: str) -> statistics.Bounds | None:
         """A column's statistics for the entire file, or None if unknown."""
@@ -517,13 +524,13 @@ class SealedReader:
         if not batches:
             yield start, end, tuple(self.column_bounds(name) for name in names)
             return
-        each = zip(*(self.bounds(name) for name in names), strict=True) if names else ()
-        for number, found in enumerate(each):
+        bounds_by_batch = zip(*(self.bounds(name) for name in names), strict=True) if names else ()
+        for number, bounds in enumerate(bounds_by_batch):
             field = self.field(number)
-            first = self.segment.base + field.first_row
-            last = self.segment.base + field.first_row + field.rows
-            if first < end and last > start:
-                yield max(start, first), min(end, last), found
+            batch_start = self.segment.base + field.first_row
+            batch_end = self.segment.base + field.first_row + field.rows
+            if batch_start < end and batch_end > start:
+                yield max(start, batch_start), min(end, batch_end), bounds
 
     def bounds(self, name: str) -> list[statistics.Bounds | None]:
         """A column's statistics per batch, with None for unknown."""
@@ -555,13 +562,13 @@ class SealedReader:
     def damaged(self, why: str, number: int | None = None) -> DamagedSegment:
         """The error for a batch, or for the whole file."""
         position = 0
-        first = 0
+        first_row = 0
         end = self.segment.rows
         if number is not None:
             position = self._blocks[number][0]
-            first = self._first_row(number)
+            first_row = self._first_row(number)
             end = self._end_row(number)
-        return damaged(self.location, position, (self.segment.base + first, self.segment.base + end), why)
+        return damaged(self.location, position, (self.segment.base + first_row, self.segment.base + end), why)
 
 
 def file_crc(path: Path) -> tuple[int, int]:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 ID_BITS = 62
 REMEMBERED = 5  # batches per producer and partition; Kafka's clients have no more in flight
 LIFETIME_US = 7 * 86_400_000_000  # of an idle producer
-_WRAP = 1 << 31
+_SEQUENCE_MODULUS = 1 << 31
 
 
 class Sequenced(NamedTuple):
@@ -28,7 +28,10 @@ class Sequenced(NamedTuple):
 
     def follows(self, other: Sequenced) -> bool:
         """Whether this batch has a later number than another of its producer, in the same epoch."""
-        return self.epoch == other.epoch and 0 < (self.sequence - other.sequence) % _WRAP < _WRAP // 2
+        return (
+            self.epoch == other.epoch
+            and 0 < (self.sequence - other.sequence) % _SEQUENCE_MODULUS < _SEQUENCE_MODULUS // 2
+        )
 
 
 class ProducerBatch(NamedTuple):
@@ -54,19 +57,21 @@ class StaleEpoch(OutOfSequence):
     """The producer has moved on to a later epoch."""
 
 
-def find_duplicate(recent: Sequence[ProducerBatch], new: Sequenced, rows: int) -> ProducerBatch | None:
-    """Returns the batch that `new` repeats, or None if it is the next one. Raises OutOfSequence."""
-    if not recent:
-        if new.sequence and not new.resumes:
+def find_duplicate(recent_batches: Sequence[ProducerBatch], new_batch: Sequenced, rows: int) -> ProducerBatch | None:
+    """Returns the batch that `new_batch` repeats, or None if it is the next one. Raises OutOfSequence."""
+    if not recent_batches:
+        if new_batch.sequence and not new_batch.resumes:
             raise UnknownProducer
         return None
-    last = recent[-1]
-    if new.epoch < last.epoch:
+    last_batch = recent_batches[-1]
+    if new_batch.epoch < last_batch.epoch:
         raise StaleEpoch
-    for each in recent:
-        if (each.epoch, each.sequence, each.rows) == (new.epoch, new.sequence, rows):
-            return each
-    if new.sequence != (0 if new.epoch > last.epoch else (last.sequence + last.rows) % _WRAP):
+    for batch in recent_batches:
+        if (batch.epoch, batch.sequence, batch.rows) == (new_batch.epoch, new_batch.sequence, rows):
+            return batch
+    if new_batch.sequence != (
+        0 if new_batch.epoch > last_batch.epoch else (last_batch.sequence + last_batch.rows) % _SEQUENCE_MODULUS
+    ):
         raise OutOfSequence
     return None
 
@@ -82,4 +87,4 @@ def from_mark(producer: bytes, sequence: int) -> Sequenced | None:
         return None
     high = int.from_bytes(producer.ljust(6, b"\0")) ^ 1 << 47
     packed = ~sequence
-    return Sequenced(high << 15 | packed >> 46, packed >> 31 & 0x7FFF, packed % _WRAP)
+    return Sequenced(high << 15 | packed >> 46, packed >> 31 & 0x7FFF, packed % _SEQUENCE_MODULUS)

@@ -26,8 +26,8 @@ def _is_shifted(array: pa.Array, stored: bool = False) -> bool:
     if not len(array):
         return False
     kind = array.type
-    if (offset := _OFFSETS.get(kind.id)) and (first := offset.unpack_from(array.buffers()[1]))[0]:
-        return not stored or first != offset.unpack_from(array.buffers()[1], len(array) * offset.size)
+    if (offset := _OFFSETS.get(kind.id)) and (first_offset := offset.unpack_from(array.buffers()[1]))[0]:
+        return not stored or first_offset != offset.unpack_from(array.buffers()[1], len(array) * offset.size)
     if isinstance(array, pa.StructArray):
         return any(_is_shifted(array.field(index), stored) for index in range(kind.num_fields))
     if isinstance(array, pa.DictionaryArray):
@@ -37,9 +37,11 @@ def _is_shifted(array: pa.Array, stored: bool = False) -> bool:
     return hasattr(array, "values") and _is_shifted(array.values, stored)
 
 
-def _rebased(array: pa.Array) -> pa.Array:
+def _rebase_offsets(array: pa.Array) -> pa.Array:
     if isinstance(array, pa.DictionaryArray):
-        return pa.DictionaryArray.from_arrays(array.indices, _rebased(array.dictionary), ordered=array.type.ordered)
+        return pa.DictionaryArray.from_arrays(
+            array.indices, _rebase_offsets(array.dictionary), ordered=array.type.ordered
+        )
     return pa.concat_arrays([array, array.slice(0, 0)])
 
 
@@ -47,7 +49,7 @@ def normalised(batch: pa.RecordBatch) -> pa.RecordBatch:
     """A batch with the same values that this version of pyarrow writes correctly."""
     if not _IS_AFFECTED or not any(map(_is_shifted, batch.columns)):
         return batch
-    columns = [_rebased(column) if _is_shifted(column) else column for column in batch.columns]
+    columns = [_rebase_offsets(column) if _is_shifted(column) else column for column in batch.columns]
     return pa.RecordBatch.from_arrays(columns, schema=batch.schema)
 
 

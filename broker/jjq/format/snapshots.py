@@ -25,7 +25,7 @@ BATCH_ROWS = 4096  # a lookup verifies and decodes a whole batch
 _PAGE_BYTES = 32 << 10
 _GAP_PAGES = 4  # wanted pages that are further apart are read separately
 _RANGE_PAGES = 128
-_ROW = (1 << 32) - 1
+_ROW_MASK = (1 << 32) - 1
 
 
 def layout(physical: pa.Schema) -> pa.Schema:
@@ -48,35 +48,41 @@ class SnapshotWriter:
         self._entries = SortedNumbers(0, 1 << 64, pa.uint64())
 
     def write(self, batch: pa.RecordBatch) -> None:
-        first = self.file.rows
+        first_row = self.file.rows
         self._offsets.append(batch.column("_offset")[0].as_py())
-        self._rows.append(first)
+        self._rows.append(first_row)
         hashes = pa.array(map(crc32c, batch.column("_key").fill_null(b"").to_pylist()), pa.uint64())
-        rows = pc.arange(first, first + len(batch)).cast(pa.uint64())
+        rows = pc.arange(first_row, first_row + len(batch)).cast(pa.uint64())
         self._entries.add(pc.bit_wise_or(pc.shift_left(hashes, pa.scalar(32, pa.uint64())), rows))
         # A copy, because Arrow pads a slice with the bytes that follow it, which may be those of a deleted row.
         self.file.write(batch.take(pc.arange(0, len(batch))))
 
     def finish(self) -> None:
         position = self.file.append(pa.py_buffer(b""))
-        firsts = []
+        first_entries = []
         crcs = []
         for page in self._pages():
             self.file.append(page, is_first=False)
-            firsts.append(_entries(page)[0])
+            first_entries.append(_entries(page)[0])
             crcs.append(crc32c(page))
-        directory = {"offsets": self._offsets, "rows": self._rows, "index": position, "entries": firsts, "crcs": crcs}
+        directory = {
+            "offsets": self._offsets,
+            "rows": self._rows,
+            "index": position,
+            "entries": first_entries,
+            "crcs": crcs,
+        }
         self.file.finish({KEY: json.dumps(directory, separators=(",", ":")).encode()})
 
     def _pages(self) -> Iterator[pa.Buffer]:
-        rest = pa.py_buffer(b"")
+        remainder = pa.py_buffer(b"")
         for entries in self._entries:
-            rest = pa.py_buffer(b"".join((rest, entries.buffers()[1][: 8 * len(entries)])))
-            full = len(rest) - len(rest) % _PAGE_BYTES
-            yield from (rest[at : at + _PAGE_BYTES] for at in range(0, full, _PAGE_BYTES))
-            rest = rest[full:]
-        if len(rest):
-            yield rest
+            remainder = pa.py_buffer(b"".join((remainder, entries.buffers()[1][: 8 * len(entries)])))
+            full_bytes = len(remainder) - len(remainder) % _PAGE_BYTES
+            yield from (remainder[start : start + _PAGE_BYTES] for start in range(0, full_bytes, _PAGE_BYTES))
+            remainder = remainder[full_bytes:]
+        if len(remainder):
+            yield remainder
 
 
 def _entries(page: pa.Buffer) -> Sequence[int]:
@@ -91,7 +97,7 @@ class SnapshotIndex:
         self.offsets: list[int] = directory["offsets"]  # of each batch's first row
         self._rows: list[int] = directory["rows"]
         self._position: int = directory["index"]
-        self._firsts: list[int] = directory["entries"]  # of each page
+        self._first_entries: list[int] = directory["entries"]  # of each page
         self._crcs: list[int] = directory["crcs"]
 
     def batches_in(self, start: int, end: int) -> range:
@@ -99,27 +105,29 @@ class SnapshotIndex:
         return range(max(0, bisect.bisect_right(self.offsets, start) - 1), bisect.bisect_left(self.offsets, end))
 
     def row_range(self, file: SealedReader, batches: range) -> tuple[int, int]:
-        last = self._rows[batches.stop] if batches.stop < len(self._rows) else file.segment.rows
-        return self._rows[batches.start], last
+        end_row = self._rows[batches.stop] if batches.stop < len(self._rows) else file.segment.rows
+        return self._rows[batches.start], end_row
 
     def candidates(self, file: SealedReader, keys: Iterable[bytes]) -> dict[int, list[int]]:
         """The ascending positions within each batch of the rows that may have one of the keys."""
-        wanted: dict[int, list[int]] = {}
+        prefixes_by_page: dict[int, list[int]] = {}
         for key in keys:
-            low = crc32c(key) << 32
-            first = max(0, bisect.bisect_right(self._firsts, low) - 1)
-            for page in range(first, bisect.bisect_right(self._firsts, low | _ROW)):
-                wanted.setdefault(page, []).append(low)
+            prefix = crc32c(key) << 32
+            first_page = max(0, bisect.bisect_right(self._first_entries, prefix) - 1)
+            for page in range(first_page, bisect.bisect_right(self._first_entries, prefix | _ROW_MASK)):
+                prefixes_by_page.setdefault(page, []).append(prefix)
         rows: set[int] = set()
-        for page, entries in self._pages(file, sorted(wanted)):
-            for low in wanted[page]:
-                found = entries[bisect.bisect_left(entries, low) : bisect.bisect_right(entries, low | _ROW)]
-                rows.update(each & _ROW for each in found)
-        by_batch: dict[int, list[int]] = {}
+        for page, entries in self._pages(file, sorted(prefixes_by_page)):
+            for prefix in prefixes_by_page[page]:
+                matches = entries[
+                    bisect.bisect_left(entries, prefix) : bisect.bisect_right(entries, prefix | _ROW_MASK)
+                ]
+                rows.update(entry & _ROW_MASK for entry in matches)
+        rows_by_batch: dict[int, list[int]] = {}
         for row in sorted(rows):
             number = bisect.bisect_right(self._rows, row) - 1
-            by_batch.setdefault(number, []).append(row - self._rows[number])
-        return by_batch
+            rows_by_batch.setdefault(number, []).append(row - self._rows[number])
+        return rows_by_batch
 
     def _pages(self, file: SealedReader, numbers: Sequence[int]) -> Iterator[tuple[int, Sequence[int]]]:
         def read(group: list[int]) -> tuple[list[int], pa.Buffer]:
@@ -142,8 +150,11 @@ class SnapshotIndex:
     def outline(self, file: SealedReader, names: Sequence[str]) -> list[tuple[int, int, list[Bounds | None]]]:
         """The first offset and row count of each batch, with the statistics of the named columns."""
         bounds = [file.bounds(name) for name in names]
-        ends = [*self._rows[1:], file.segment.rows]
-        return [(at, ends[i] - self._rows[i], [each[i] for each in bounds]) for i, at in enumerate(self.offsets)]
+        end_rows = [*self._rows[1:], file.segment.rows]
+        return [
+            (offset, end_rows[i] - self._rows[i], [column[i] for column in bounds])
+            for i, offset in enumerate(self.offsets)
+        ]
 
     def check(self, file: SealedReader) -> None:
         """Reads the whole file. Raises DamagedSegment."""

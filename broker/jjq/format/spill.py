@@ -35,8 +35,8 @@ def group_by_hash(keys: pa.Array) -> pa.Array:
     if not pa.types.is_integer(keys.type):
         checksums = array("Q", map(crc32c, keys.to_pylist()))
         keys = pa.Array.from_buffers(pa.uint64(), len(keys), [None, pa.py_buffer(checksums)])
-    mixed = pc.multiply(keys.view(pa.uint64()), pa.scalar(_GOLDEN_RATIO, pa.uint64()))
-    return pc.shift_right(mixed, pa.scalar(64 - _BITS, pa.uint64()))
+    hashes = pc.multiply(keys.view(pa.uint64()), pa.scalar(_GOLDEN_RATIO, pa.uint64()))
+    return pc.shift_right(hashes, pa.scalar(64 - _BITS, pa.uint64()))
 
 
 class Spill:
@@ -47,23 +47,23 @@ class Spill:
 
     def __init__(self, group_of: Callable[[pa.RecordBatch], pa.Array]) -> None:
         self._group_of = group_of
-        self._held: list[pa.RecordBatch] = []
-        self._held_bytes = 0
+        self._buffered_batches: list[pa.RecordBatch] = []
+        self._buffered_bytes = 0
         self._file: IO[bytes] | None = None
-        self._pieces: dict[int, list[tuple[int, int, int]]] = {}  # position, length and checksum, by group
+        self._extents: dict[int, list[tuple[int, int, int]]] = {}  # position, length and checksum, by group
 
     def add(self, batch: pa.RecordBatch) -> None:
-        self._held.append(batch)
-        self._held_bytes += batch.nbytes
-        if self._held_bytes > BUFFER_BYTES:
+        self._buffered_batches.append(batch)
+        self._buffered_bytes += batch.nbytes
+        if self._buffered_bytes > BUFFER_BYTES:
             self._flush()
 
     def _flush(self) -> None:
-        if not self._held:
+        if not self._buffered_batches:
             return
-        rows = pa.concat_batches(self._held)
-        self._held = []
-        self._held_bytes = 0
+        rows = pa.concat_batches(self._buffered_batches)
+        self._buffered_batches = []
+        self._buffered_bytes = 0
         if self._file is None:
             self._file, self._schema = _temporary_file(), rows.schema
             weakref.finalize(self, self._file.close)
@@ -72,13 +72,13 @@ class Spill:
         for run in groups.take(order).value_counts().to_pylist():
             data = rows.take(order[: run["counts"]]).serialize()
             order = order[run["counts"] :]
-            self._pieces.setdefault(run["values"], []).append((self._file.tell(), len(data), crc32c(data)))
+            self._extents.setdefault(run["values"], []).append((self._file.tell(), len(data), crc32c(data)))
             with files.translated("write a temporary file in TMPDIR,", str(tempfile.tempdir)):
                 while len(data):
                     data = data[self._file.write(data) :]
 
     def _read(self, groups: range) -> Iterator[pa.RecordBatch]:
-        for position, length, crc in itertools.chain.from_iterable(self._pieces.get(group, ()) for group in groups):
+        for position, length, crc in itertools.chain.from_iterable(self._extents.get(group, ()) for group in groups):
             assert self._file is not None
             with files.translated("read a temporary file in TMPDIR,", str(tempfile.tempdir)):
                 self._file.seek(position)
@@ -90,16 +90,16 @@ class Spill:
         """Yields the batches of a few groups at a time, in ascending order, from this spill and from each other one."""
         spills = (self, *others)
         if all(spill._file is None for spill in spills):
-            yield [iter(spill._held) for spill in spills]
+            yield [iter(spill._buffered_batches) for spill in spills]
             return
         for spill in spills:
             spill._flush()
-        first = size = 0
+        first_group = size = 0
         for group in range(_GROUPS):
-            size += sum(length for spill in spills for _, length, _ in spill._pieces.get(group, ()))
+            size += sum(length for spill in spills for _, length, _ in spill._extents.get(group, ()))
             if size >= PART_BYTES or group == _GROUPS - 1:
-                yield [spill._read(range(first, group + 1)) for spill in spills]
-                first = group + 1
+                yield [spill._read(range(first_group, group + 1)) for spill in spills]
+                first_group = group + 1
                 size = 0
 
 

@@ -19,7 +19,13 @@ from jjq.format.fields import leaves, path_of, values_at
 KEY = b"jjq-bounds"  # in the footer's custom metadata
 TEXT_BYTES = 64  # text and binary bounds are truncated to this; columns longer on average get none
 
-_PLAIN = (pa.types.is_boolean, pa.types.is_integer, pa.types.is_decimal128, pa.types.is_date32, pa.types.is_timestamp)
+_PLAIN_TYPE_TESTS = (
+    pa.types.is_boolean,
+    pa.types.is_integer,
+    pa.types.is_decimal128,
+    pa.types.is_date32,
+    pa.types.is_timestamp,
+)
 
 
 class Bounds(NamedTuple):
@@ -51,11 +57,11 @@ def of_column(column: pa.Array) -> tuple[Any, Any, int] | None:
         # Spark orders NaN above all other numbers, whereas Arrow ignores it.
         low, high = (None, None) if pc.any(pc.is_nan(column)).as_py() else _min_max(column)
     elif pa.types.is_string(kind) or pa.types.is_binary(kind):
-        found = _of_text(column)
-        if found is None:
+        text_bounds = _text_bounds(column)
+        if text_bounds is None:
             return None
-        low, high = found
-    elif any(is_one(kind) for is_one in _PLAIN):
+        low, high = text_bounds
+    elif any(is_plain(kind) for is_plain in _PLAIN_TYPE_TESTS):
         low, high = _min_max(column)
     else:
         return None
@@ -64,7 +70,7 @@ def of_column(column: pa.Array) -> tuple[Any, Any, int] | None:
 
 def of_record_times(low_us: int, high_us: int, rows: int) -> Bounds:
     low, high = pa.array([low_us, high_us], pa.timestamp("us", "UTC"))
-    return Bounds(_value(low), _value(high), 0, rows)
+    return Bounds(_python_value(low), _python_value(high), 0, rows)
 
 
 def _min_max(column: pa.Array) -> tuple[Any, Any]:
@@ -72,27 +78,27 @@ def _min_max(column: pa.Array) -> tuple[Any, Any]:
     return (low, high) if low.is_valid else (None, None)
 
 
-def _of_text(column: pa.Array) -> tuple[Any, Any] | None:
+def _text_bounds(column: pa.Array) -> tuple[Any, Any] | None:
     limit = (len(column) - column.null_count) * TEXT_BYTES
     if column.get_total_buffer_size() > limit and (pc.sum(pc.binary_length(column)).as_py() or 0) > limit:
         return None
     low, high = _min_max(column.view(pa.binary()))
     if low is None:
         return None, None
-    least = low.as_py()[:TEXT_BYTES]
-    most = above(high.as_py())
-    return pa.scalar(least, pa.binary()), None if most is None else pa.scalar(most, pa.binary())
+    lower_bound = low.as_py()[:TEXT_BYTES]
+    upper_bound = above(high.as_py())
+    return pa.scalar(lower_bound, pa.binary()), None if upper_bound is None else pa.scalar(upper_bound, pa.binary())
 
 
 def above(value: bytes) -> bytes | None:
     """An upper bound for a value that fits in `TEXT_BYTES`, or None if none exists."""
     if len(value) <= TEXT_BYTES:
         return value
-    cut = value[:TEXT_BYTES].rstrip(b"\xff")
-    return cut[:-1] + bytes([cut[-1] + 1]) if cut else None
+    prefix = value[:TEXT_BYTES].rstrip(b"\xff")
+    return prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
 
 
-def _form(kind: pa.DataType) -> pa.DataType:
+def _statistics_type(kind: pa.DataType) -> pa.DataType:
     """The type of a column's statistics. Text bounds are binary because truncation may split a character."""
     bound = pa.binary() if pa.types.is_string(kind) else kind
     return pa.struct([("low", bound), ("high", bound), ("nulls", pa.int64())])
@@ -106,20 +112,20 @@ class Collected:
         self._fields = [field.with_name(name) for name, field in leaves(list(schema)[SYSTEM_COLUMNS:]).items()]
         if [field.name for field in self._fields] == ["value"] and pa.types.is_binary(self._fields[0].type):
             self._fields = []
-        self._found: list[list[tuple[Any, Any, int] | None]] = [[] for _ in self._fields]
+        self._bounds_by_field: list[list[tuple[Any, Any, int] | None]] = [[] for _ in self._fields]
 
     def add(self, batch: pa.RecordBatch) -> None:
-        for found, field in zip(self._found, self._fields, strict=True):
-            found.append(of_column(values_at(batch, path_of(field.name))))
+        for field_bounds, field in zip(self._bounds_by_field, self._fields, strict=True):
+            field_bounds.append(of_column(values_at(batch, path_of(field.name))))
 
     def metadata(self) -> dict[bytes, bytes] | None:
         """The footer metadata: an Arrow stream with a struct of `low`, `high` and `nulls` per column."""
         columns = []
         fields = []
-        for field, found in zip(self._fields, self._found, strict=True):
-            if any(each is not None for each in found):
-                columns.append([one or (None, None, None) for one in found])
-                fields.append(pa.field(field.name, _form(field.type)))
+        for field, field_bounds in zip(self._fields, self._bounds_by_field, strict=True):
+            if any(bounds is not None for bounds in field_bounds):
+                columns.append([bounds or (None, None, None) for bounds in field_bounds])
+                fields.append(pa.field(field.name, _statistics_type(field.type)))
         if not columns:
             return None
         batch = pa.RecordBatch.from_struct_array(pa.array(list(zip(*columns, strict=True)), pa.struct(fields)))
@@ -135,71 +141,77 @@ def read(metadata: Mapping[bytes, bytes] | None, batches: int) -> pa.RecordBatch
     if text is None:
         return None
     try:
-        found = pa.ipc.open_stream(base64.b64decode(text, validate=True)).read_next_batch()
+        statistics = pa.ipc.open_stream(base64.b64decode(text, validate=True)).read_next_batch()
     except (ValueError, pa.ArrowException, StopIteration):  # the last: a stream without a batch
         return None
-    return found if found.num_rows == batches else None
+    return statistics if statistics.num_rows == batches else None
 
 
-def bounds_of(found: pa.RecordBatch | None, field: pa.Field, rows: Sequence[int]) -> list[Bounds | None]:
+def bounds_of(statistics: pa.RecordBatch | None, field: pa.Field, rows: Sequence[int]) -> list[Bounds | None]:
     """A column's statistics per batch, with None for unknown. `rows` holds the batches' row counts."""
-    parts = _parts(found, field)
-    if parts is None:
+    columns = _statistics_columns(statistics, field)
+    if columns is None:
         return [None] * len(rows)
-    lows, highs, nulls = parts
+    lows, highs, nulls = columns
     return [
-        None if not nulls[i].is_valid else Bounds(_value(lows[i]), _value(highs[i]), nulls[i].as_py(), count)
+        None
+        if not nulls[i].is_valid
+        else Bounds(_python_value(lows[i]), _python_value(highs[i]), nulls[i].as_py(), count)
         for i, count in enumerate(rows)
     ]
 
 
-def bounds_of_all(found: pa.RecordBatch | None, field: pa.Field, rows: int) -> Bounds | None:
+def bounds_of_all(statistics: pa.RecordBatch | None, field: pa.Field, rows: int) -> Bounds | None:
     """A column's statistics over all batches, or None if any batch has none."""
-    parts = _parts(found, field)
-    if parts is None or parts[2].null_count:
+    columns = _statistics_columns(statistics, field)
+    if columns is None or columns[2].null_count:
         return None
-    lows, highs, nulls = parts
+    lows, highs, nulls = columns
     # If any batch lacks a bound, even an all-null batch, the file lacks it too.
-    low, high = (None if each.null_count else _value(pc.min_max(each)[i]) for i, each in enumerate((lows, highs)))
+    low, high = (
+        None if array.null_count else _python_value(pc.min_max(array)[i]) for i, array in enumerate((lows, highs))
+    )
     return Bounds(low, high, pc.sum(nulls, min_count=0).as_py(), rows)
 
 
-def _parts(found: pa.RecordBatch | None, field: pa.Field) -> tuple[pa.Array, pa.Array, pa.Array] | None:
+def _statistics_columns(
+    statistics: pa.RecordBatch | None, field: pa.Field
+) -> tuple[pa.Array, pa.Array, pa.Array] | None:
     """A column's minimums, maximums and null counts, or None if absent or in an unknown format."""
-    if found is None or field.name not in found.schema.names:
+    if statistics is None or field.name not in statistics.schema.names:
         return None
-    column = found.column(found.schema.names.index(field.name))
-    if column.type != _form(field.type):
+    column = statistics.column(statistics.schema.names.index(field.name))
+    if column.type != _statistics_type(field.type):
         return None
     lows, highs, nulls = column.flatten()  # also applies the struct's own nulls
     return lows, highs, nulls
 
 
-def _value(scalar: Any) -> Any:
+def _python_value(scalar: Any) -> Any:
     try:
         return scalar.as_py()
     except (ValueError, OverflowError):  # a time outside Python's range
         return None
 
 
-def hold(found: Bounds, column: pa.Array) -> bool:
+def hold(bounds: Bounds, column: pa.Array) -> bool:
     """Check statistics against every value, independently of how they were computed."""
-    if (found.nulls, found.rows) != (column.null_count, len(column)):
+    if (bounds.nulls, bounds.rows) != (column.null_count, len(column)):
         return False
-    text = pa.types.is_string(column.type) or pa.types.is_binary(column.type)
-    values = column.cast(pa.binary()) if text else column
+    is_text = pa.types.is_string(column.type) or pa.types.is_binary(column.type)
+    values = column.cast(pa.binary()) if is_text else column
     kind = values.type
-    outside = [
+    outlier_masks = [
         compare(values, limit)
-        for compare, bound in ((pc.less, found.low), (pc.greater, found.high))
-        if bound is not None and (limit := _scalar(bound, kind)) is not None
+        for compare, bound in ((pc.less, bounds.low), (pc.greater, bounds.high))
+        if bound is not None and (limit := _arrow_scalar(bound, kind)) is not None
     ]
-    if pa.types.is_floating(kind) and found.high is not None:
-        outside.append(pc.is_nan(values))
-    return not any(pc.any(each).as_py() for each in outside)
+    if pa.types.is_floating(kind) and bounds.high is not None:
+        outlier_masks.append(pc.is_nan(values))
+    return not any(pc.any(mask).as_py() for mask in outlier_masks)
 
 
-def _scalar(value: Any, kind: pa.DataType) -> Any:
+def _arrow_scalar(value: Any, kind: pa.DataType) -> Any:
     try:
         return pa.scalar(value, kind)
     except pa.ArrowInvalid:  # unvalidated Arrow data may hold a decimal that exceeds its precision

@@ -30,7 +30,7 @@ RUN_BYTES = 1 << 20  # messages are verified in runs of about this size
 _ENTRIES_AT_ONCE = 4096
 _FIRST_ENTRIES = 128  # index entries in a scan's first read; later reads are larger
 _JOINED_BYTES = 64 << 10  # copying a smaller message is cheaper than passing it on alone
-_SINGLES = 64  # for more records, decoding with Arrow is as fast
+_MAX_SINGLE_ROWS = 64  # for more records, decoding with Arrow is as fast
 _REREADS = 3
 _MMAP_FROM = 256 << 10  # below this a read is cheaper than a mapping
 NOTHING = bytes(8)  # no message starts with these bytes
@@ -56,8 +56,8 @@ def damaged(path: Path | str, position: int, lost: tuple[int, int], why: str) ->
 def refuse_shifted(batches: Batches, path: Path | str) -> Batches:
     """Raises DamagedSegment for shifted text, which nothing can detect once it has been rewritten."""
     for base, batch in batches:
-        if why := find_damage(batch):
-            raise damaged(path, 0, (base, base + len(batch)), why)
+        if reason := find_damage(batch):
+            raise damaged(path, 0, (base, base + len(batch)), reason)
         yield base, batch
 
 
@@ -124,7 +124,7 @@ class StreamReader:
         self.schema = schema
         self._template = template
         self._thorough = thorough
-        self._given = list(entries) if entries is not None else None
+        self._supplied_entries = list(entries) if entries is not None else None
         with files.reading(self.path):
             self._fd = files.open_ro(self.path)
         try:
@@ -134,12 +134,12 @@ class StreamReader:
             files.close(self._fd)
             raise
         self._map: pa.Buffer | None = None
-        self._left_at = (-1, 0)  # an offset, and the number of the first entry at or after it
+        self._resume_point = (-1, 0)  # an offset, and the number of the first entry at or after it
 
     @property
     def surveyed(self) -> bool:
         """Whether supplied entries replace the index."""
-        return self._given is not None
+        return self._supplied_entries is not None
 
     def close(self) -> None:
         descriptors = self._fd, self._index_fd
@@ -167,8 +167,8 @@ class StreamReader:
 
     def count(self) -> int:
         """The current number of complete index entries."""
-        if self._given is not None:
-            return len(self._given)
+        if self._supplied_entries is not None:
+            return len(self._supplied_entries)
         try:
             return files.size(self._index_fd) // ENTRY_SIZE
         except OSError as error:
@@ -176,24 +176,24 @@ class StreamReader:
 
     def entries(self, first: int, last: int) -> list[Entry]:
         """Entries `[first, last)`, verified."""
-        found, damage = self._entries_before_damage(first, last)
+        entries, damage = self._entries_before_damage(first, last)
         if damage is not None:
             raise damage
-        return found
+        return entries
 
     def _entries_before_damage(self, first: int, last: int) -> tuple[list[Entry], DamagedSegment | None]:
         """Entries `[first, last)` up to the first damaged one, and the error for that one."""
-        if self._given is not None:
-            return self._given[first:last], None
+        if self._supplied_entries is not None:
+            return self._supplied_entries[first:last], None
         data = b""
         for _ in range(_REREADS):
             # Retry, because a writer may be overwriting a partial entry.
             data = self._index_bytes(first, last)
             if len(data) == (last - first) * ENTRY_SIZE and fmt.entries_valid(data):
                 return fmt.unpack_entries(data), None
-        intact = fmt.valid_prefix(data)
-        position = (first + len(intact)) * ENTRY_SIZE
-        return intact, DamagedSegment(
+        intact_entries = fmt.valid_prefix(data)
+        position = (first + len(intact_entries)) * ENTRY_SIZE
+        return intact_entries, DamagedSegment(
             f"{self.index_path}: the index is damaged at byte {position}; run `jjq repair`, which rebuilds it from the data",
             path=str(self.index_path),
             position=position,
@@ -226,27 +226,27 @@ class StreamReader:
 
     def last_until(self, time_us: int) -> Entry:
         """The last entry that was appended up to a time, or else the first entry."""
-        later = self._find(time_us + 1, self.count(), lambda entry: entry.appended_at)
-        return self.entries(later - 1, later)[0]
+        next_number = self._find_entry(time_us + 1, self.count(), lambda entry: entry.appended_at)
+        return self.entries(next_number - 1, next_number)[0]
 
     def lowest_ts(self) -> int:
         """Scan the index for the lowest timestamp. Returns NO_TS if there is none or the index is damaged."""
-        lowest = []
+        minimums = []
         count = self.count()
-        for at in range(0, count, _ENTRIES_AT_ONCE):
-            entries, damage = self._entries_before_damage(at, min(at + _ENTRIES_AT_ONCE, count))
+        for start in range(0, count, _ENTRIES_AT_ONCE):
+            entries, damage = self._entries_before_damage(start, min(start + _ENTRIES_AT_ONCE, count))
             if damage is not None:
                 return NO_TS
             if stamps := [entry.min_ts for entry in entries if entry.kind == BATCH]:
-                lowest.append(min(stamps))
-        return min(lowest, default=NO_TS)
+                minimums.append(min(stamps))
+        return min(minimums, default=NO_TS)
 
     def end(self) -> tuple[int, bool]:
         """(visible end offset, whether the file is closed)"""
-        last = self.last()
-        return last.end, last.kind == CLOSE
+        final_entry = self.last()
+        return final_entry.end, final_entry.kind == CLOSE
 
-    def _find(self, offset: int, count: int, key: Callable[[Entry], int]) -> int:
+    def _find_entry(self, offset: int, count: int, key: Callable[[Entry], int]) -> int:
         """The number of the first entry after the head whose `key` is at least `offset`. Keys never decrease.
 
         The search skips damaged entries. A read from the result still needs the preceding entry to be valid.
@@ -259,47 +259,47 @@ class StreamReader:
             return bisect.bisect_left(range(count), offset, lo=1, key=key_of)
         except DamagedSegment:
             data = self._index_bytes(0, count)
-            each = [data[at : at + ENTRY_SIZE] for at in range(0, len(data), ENTRY_SIZE)]
-            intact = [number for number, entry in enumerate(each) if number and fmt.entries_valid(entry)]
-            at = bisect.bisect_left(intact, offset, key=key_of)
-            return intact[at] if at < len(intact) else count
+            raw_entries = [data[position : position + ENTRY_SIZE] for position in range(0, len(data), ENTRY_SIZE)]
+            intact_numbers = [number for number, entry in enumerate(raw_entries) if number and fmt.entries_valid(entry)]
+            index = bisect.bisect_left(intact_numbers, offset, key=key_of)
+            return intact_numbers[index] if index < len(intact_numbers) else count
 
     def scan(self, start: int, end: int) -> Batches:
         """Yield verified batches that cover the offsets `[start, end)`. The caller trims the first and last."""
         count = self.count()
         # A sequential read needs no search.
-        known, at = self._left_at
-        if known != start:
-            at = self._find(start + 1, count, lambda entry: entry.end)
-        expected: int | None = None
+        resume_offset, entry_number = self._resume_point
+        if resume_offset != start:
+            entry_number = self._find_entry(start + 1, count, lambda entry: entry.end)
+        next_offset: int | None = None
         step = min(_FIRST_ENTRIES, _ENTRIES_AT_ONCE)
-        for last in self._entries_before_damage(count - 1, count)[0] if at + step < count else ():
-            end = min(end, last.base) if last.kind == CLOSE else end  # closing may have discarded records
-        while at < count:
+        for final_entry in self._entries_before_damage(count - 1, count)[0] if entry_number + step < count else ():
+            end = min(end, final_entry.base) if final_entry.kind == CLOSE else end  # closing may have discarded records
+        while entry_number < count:
             # Include the preceding entry, whose checksum seeds this run's.
-            entries, damage = self._entries_before_damage(at - 1, min(at + step, count))
+            entries, damage = self._entries_before_damage(entry_number - 1, min(entry_number + step, count))
             step = min(4 * step, _ENTRIES_AT_ONCE)
             if damage is not None and len(entries) < 2:
                 raise damage
-            before = entries[0]
-            found = entries[1:]
-            limit = found[-1].base if found[-1].kind == CLOSE else end
-            run = [e for e in found if e.kind == BATCH and e.base < min(end, limit)]
+            previous_entry = entries[0]
+            new_entries = entries[1:]
+            limit = new_entries[-1].base if new_entries[-1].kind == CLOSE else end
+            run = [e for e in new_entries if e.kind == BATCH and e.base < min(end, limit)]
             if not run:
-                if damage is not None and found[-1].base < end:
+                if damage is not None and new_entries[-1].base < end:
                     raise damage
                 return
-            if expected is not None and run[0].base != expected:
-                raise self._damaged(run[0], "the index skips offsets")
-            yield from self._runs(before, run, start)
-            expected = run[-1].end
-            skipped = next(i for i, entry in enumerate(reversed(found)) if entry is run[-1])
-            self._left_at = (expected, at + len(found) - skipped)
-            if expected >= min(end, limit):
+            if next_offset is not None and run[0].base != next_offset:
+                raise self._damage_error(run[0], "the index skips offsets")
+            yield from self._read_runs(previous_entry, run, start)
+            next_offset = run[-1].end
+            unread_count = next(i for i, entry in enumerate(reversed(new_entries)) if entry is run[-1])
+            self._resume_point = (next_offset, entry_number + len(new_entries) - unread_count)
+            if next_offset >= min(end, limit):
                 return
             if damage is not None:
                 raise damage
-            at += len(found)
+            entry_number += len(new_entries)
 
     def singles(self, start: int) -> tuple[list[tuple[int, bytes | None, bytes | None]], bool]:
         """Continue the previous read at `start` without Arrow, which is ten times slower for single records.
@@ -307,66 +307,69 @@ class StreamReader:
         Returns (timestamp, key, value) for one-row messages without headers, and whether the end was reached. If there
         are no such records, use `scan`.
         """
-        known, at = self._left_at
+        resume_offset, entry_number = self._resume_point
         count = self.count()
-        if self._template is None or known != start or at >= count:
+        if self._template is None or resume_offset != start or entry_number >= count:
             return [], False
-        entries, _ = self._entries_before_damage(at - 1, min(at + _SINGLES, count))
-        before = entries[:1]
-        found = entries[1:]
-        if not found or found[-1].kind == CLOSE:  # closing may have discarded records
+        entries, _ = self._entries_before_damage(entry_number - 1, min(entry_number + _MAX_SINGLE_ROWS, count))
+        seed_entries = entries[:1]
+        new_entries = entries[1:]
+        if not new_entries or new_entries[-1].kind == CLOSE:  # closing may have discarded records
             return [], False
         run: list[Entry] = []
-        skipped = 0
-        for number, entry in enumerate(found, 1):
+        read_count = 0
+        for number, entry in enumerate(new_entries, 1):
             if entry.kind == BATCH:
                 if entry.rows != 1 or entry.layout != self._template.layout or entry.base != start + len(run):
                     break
                 run.append(entry)
-                skipped = number
+                read_count = number
         if not run or run[-1].end_position - run[0].position > RUN_BYTES:
             return [], False
-        origin = run[0].position
+        run_start = run[0].position
         with files.reading(self.path):
-            data = files.pread(self._fd, run[-1].end_position - origin, origin)
-        if len(data) != run[-1].end_position - origin or fmt.crc32c(data, before[0].file_crc) != run[-1].file_crc:
+            data = files.pread(self._fd, run[-1].end_position - run_start, run_start)
+        if (
+            len(data) != run[-1].end_position - run_start
+            or fmt.crc32c(data, seed_entries[0].file_crc) != run[-1].file_crc
+        ):
             return [], False
-        self._left_at = (run[-1].end, at + skipped)
-        keys, values = self._template.rows_at(data, [each.position - origin for each in run])
-        return list(zip([each.min_ts for each in run], keys, values, strict=True)), at + skipped == count
+        self._resume_point = (run[-1].end, entry_number + read_count)
+        keys, values = self._template.rows_at(data, [entry.position - run_start for entry in run])
+        return list(zip([entry.min_ts for entry in run], keys, values, strict=True)), entry_number + read_count == count
 
-    def _runs(self, before: Entry, entries: list[Entry], start: int) -> Batches:
-        first = 0
-        while first < len(entries):
-            start_at = entries[first].position
-            last = first + 1
-            while last < len(entries) and entries[last].end_position - start_at <= RUN_BYTES:
-                last += 1
-            run = entries[first:last]
-            data = self._region(start_at, run[-1].end_position - start_at)
-            if len(data) != run[-1].end_position - start_at or not self._verify(before, run[-1], data, start):
-                intact = _count_intact(before.file_crc, run, data)
-                yield from self._decode(run[:intact], data)
-                raise self._damaged(
-                    run[intact], "the bytes do not match their checksum", _damage_end(run, intact, data)
+    def _read_runs(self, previous_entry: Entry, entries: list[Entry], start: int) -> Batches:
+        start_index = 0
+        while start_index < len(entries):
+            start_at = entries[start_index].position
+            end_index = start_index + 1
+            while end_index < len(entries) and entries[end_index].end_position - start_at <= RUN_BYTES:
+                end_index += 1
+            run = entries[start_index:end_index]
+            data = self._read_region(start_at, run[-1].end_position - start_at)
+            if len(data) != run[-1].end_position - start_at or not self._verify(previous_entry, run[-1], data, start):
+                intact_count = _count_intact(previous_entry.file_crc, run, data)
+                yield from self._decode(run[:intact_count], data)
+                raise self._damage_error(
+                    run[intact_count], "the bytes do not match their checksum", _damage_end(run, intact_count, data)
                 )
             yield from self._decode(run, data)
-            before = run[-1]
-            first = last
+            previous_entry = run[-1]
+            start_index = end_index
 
-    def _verify(self, before: Entry, last: Entry, data: pa.Buffer, start: int) -> bool:
+    def _verify(self, previous_entry: Entry, final_entry: Entry, data: pa.Buffer, start: int) -> bool:
         """Whether a run matches its checksum. A read that resumes inside a large message reuses a recent result."""
-        large = last.length > RUN_BYTES  # such a message is a run of its own
-        if large and start > last.base and verified.is_recent(self.path, last):
+        is_large = final_entry.length > RUN_BYTES  # such a message is a run of its own
+        if is_large and start > final_entry.base and verified.is_recent(self.path, final_entry):
             return True
-        if fmt.crc32c(data, before.file_crc) != last.file_crc:
-            verified.forget(self.path, last)
+        if fmt.crc32c(data, previous_entry.file_crc) != final_entry.file_crc:
+            verified.forget(self.path, final_entry)
             return False
-        if large:
-            verified.remember(self.path, last)
+        if is_large:
+            verified.remember(self.path, final_entry)
         return True
 
-    def _joined(self, run: list[Entry], data: pa.Buffer) -> pa.RecordBatch | None:
+    def _decode_joined(self, run: list[Entry], data: pa.Buffer) -> pa.RecordBatch | None:
         """A run of small messages with several rows each, as one batch. Returns None for any other run, or damage."""
         size = run[-1].end_position - run[0].position
         rows = run[-1].end - run[0].base
@@ -374,7 +377,7 @@ class StreamReader:
             return None
         try:
             messages = pa.ipc.MessageReader.open_stream(data.slice(0, size))
-            batches = [pa.ipc.read_record_batch(each, self.schema) for each in messages]
+            batches = [pa.ipc.read_record_batch(message, self.schema) for message in messages]
             pa.Table.from_batches(batches).validate()
             if self._thorough and any(map(find_damage, batches)):
                 return None
@@ -386,22 +389,22 @@ class StreamReader:
     def _decode(self, run: list[Entry], data: pa.Buffer) -> Batches:
         if not run:
             return
-        if (joined := self._joined(run, data)) is not None:
-            yield run[0].base, joined
+        if (joined_batch := self._decode_joined(run, data)) is not None:
+            yield run[0].base, joined_batch
             return
         template = self._template
-        at = 0
-        raw: bytes | None = None
-        origin = run[0].position
-        while at < len(run):
-            entry = run[at]
+        index = 0
+        run_bytes: bytes | None = None
+        run_start = run[0].position
+        while index < len(run):
+            entry = run[index]
             if template is not None and entry.layout == template.layout and entry.rows == 1:
-                stop = at + 1
+                stop = index + 1
                 while stop < len(run) and run[stop].layout == template.layout and run[stop].rows == 1:
                     stop += 1
-                raw = data.to_pybytes() if raw is None else raw
-                singles = run[at:stop]
-                keys, values = template.rows_at(raw, [e.position - origin for e in singles])
+                run_bytes = data.to_pybytes() if run_bytes is None else run_bytes
+                singles = run[index:stop]
+                keys, values = template.rows_at(run_bytes, [e.position - run_start for e in singles])
                 columns = [
                     integers([e.min_ts for e in singles], self.schema.field(0).type),
                     binaries(keys),
@@ -409,27 +412,27 @@ class StreamReader:
                     binaries(values),
                 ]
                 yield entry.base, pa.RecordBatch.from_arrays(columns, schema=self.schema)
-                at = stop
+                index = stop
                 continue
-            message = data.slice(entry.position - origin, entry.length)
+            message = data.slice(entry.position - run_start, entry.length)
             try:
                 batch = pa.ipc.read_record_batch(message, self.schema)
                 batch.validate()  # see `shifted_arrays`
             except (pa.ArrowInvalid, OSError) as error:
-                raise self._damaged(entry, str(error)) from error
+                raise self._damage_error(entry, str(error)) from error
             if batch.num_rows != entry.rows:
-                raise self._damaged(entry, f"{counted(batch.num_rows, 'row')}, but the index says {entry.rows:,}")
+                raise self._damage_error(entry, f"{counted(batch.num_rows, 'row')}, but the index says {entry.rows:,}")
             yield entry.base, batch
-            at += 1
+            index += 1
 
     def bytes_of(self, entry: Entry) -> pa.Buffer:
         """The bytes of one message, not verified."""
-        return self._region(entry.position, entry.length)
+        return self._read_region(entry.position, entry.length)
 
     def appended_at(self, offset: int) -> int | None:
         """The time at which an offset was appended, or None if the file ends before it."""
         count = self.count()
-        number = self._find(offset + 1, count, lambda entry: entry.end)
+        number = self._find_entry(offset + 1, count, lambda entry: entry.end)
         if number >= count:
             return None
         [entry] = self.entries(number, number + 1)
@@ -438,14 +441,14 @@ class StreamReader:
     def batches_from(self, start: int) -> list[Entry]:
         """The entries of messages that hold offsets from `start` on, up to the end of the file as it is now."""
         count = self.count()
-        at = self._find(start + 1, count, lambda entry: entry.end)
-        found = self.entries(at, count) if at < count else []
-        if found and found[-1].kind == CLOSE:
-            closed_at = found[-1].base
-            return [entry for entry in found if entry.kind == BATCH and entry.base < closed_at]
-        return [entry for entry in found if entry.kind == BATCH]
+        entry_number = self._find_entry(start + 1, count, lambda entry: entry.end)
+        entries = self.entries(entry_number, count) if entry_number < count else []
+        if entries and entries[-1].kind == CLOSE:
+            closed_at = entries[-1].base
+            return [entry for entry in entries if entry.kind == BATCH and entry.base < closed_at]
+        return [entry for entry in entries if entry.kind == BATCH]
 
-    def _region(self, position: int, length: int) -> pa.Buffer:
+    def _read_region(self, position: int, length: int) -> pa.Buffer:
         if length < _MMAP_FROM:
             with files.reading(self.path):
                 return pa.py_buffer(files.pread(self._fd, length, position))
@@ -454,46 +457,47 @@ class StreamReader:
         if data is None or data.size < position + length or files.size(self._fd) < data.size:
             with files.reading(self.path):
                 data = self._map = mapped(self.path)
-        at = min(position, data.size)  # a truncated file gives a short result, as a read would
-        return data.slice(at, min(length, data.size - at))
+        start = min(position, data.size)  # a truncated file gives a short result, as a read would
+        return data.slice(start, min(length, data.size - start))
 
-    def _damaged(self, entry: Entry, why: str, end: int | None = None) -> DamagedSegment:
+    def _damage_error(self, entry: Entry, why: str, end: int | None = None) -> DamagedSegment:
         return damaged(self.path, entry.position, (entry.base, entry.end if end is None else end), why)
 
     def seek_time(self, ts: int) -> int | None:
         """The first offset of the file whose timestamp is at least `ts` microseconds, None if there is none."""
         count = self.count()
-        at = self._find(ts, count, lambda e: 1 << 62 if e.kind == CLOSE else e.run_max_ts)
-        if at >= count:
+        entry_number = self._find_entry(ts, count, lambda e: 1 << 62 if e.kind == CLOSE else e.run_max_ts)
+        if entry_number >= count:
             return None
-        entry = self.entries(at, at + 1)[0]
-        last = self.last()
-        if entry.kind != BATCH or (last.kind == CLOSE and entry.base >= last.base):  # discarded by a failed sync
+        entry = self.entries(entry_number, entry_number + 1)[0]
+        final_entry = self.last()
+        # A failed sync may have discarded the batch.
+        if entry.kind != BATCH or (final_entry.kind == CLOSE and entry.base >= final_entry.base):
             return None
         for base, batch in self.scan(entry.base, entry.end):
-            if (found := first_at_least(batch, ts)) is not None:
-                return base + found
+            if (row := first_at_least(batch, ts)) is not None:
+                return base + row
         return None
 
     def spans(self, start: int, end: int, since: int, until: int) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose messages may have a timestamp in `[since, until)` microseconds."""
         count = self.count()
-        at = max(
-            self._find(start + 1, count, lambda entry: entry.end),
-            self._find(since, count, lambda e: 1 << 62 if e.kind == CLOSE else e.run_max_ts),
+        entry_number = max(
+            self._find_entry(start + 1, count, lambda entry: entry.end),
+            self._find_entry(since, count, lambda e: 1 << 62 if e.kind == CLOSE else e.run_max_ts),
         )
-        found: list[tuple[int, int]] = []
-        while at < count:
-            entries, damage = self._entries_before_damage(at, min(at + _ENTRIES_AT_ONCE, count))
-            at += len(entries)
+        ranges: list[tuple[int, int]] = []
+        while entry_number < count:
+            entries, damage = self._entries_before_damage(entry_number, min(entry_number + _ENTRIES_AT_ONCE, count))
+            entry_number += len(entries)
             if damage is not None:  # the read will report it
                 return [(start, end)]
-            for each in entries:
-                if each.base >= end:
-                    return found
-                if each.kind == BATCH and each.max_ts >= since and each.min_ts < until:
-                    add_span(found, max(start, each.base), min(end, each.end))
-        return found
+            for entry in entries:
+                if entry.base >= end:
+                    return ranges
+                if entry.kind == BATCH and entry.max_ts >= since and entry.min_ts < until:
+                    add_span(ranges, max(start, entry.base), min(end, entry.end))
+        return ranges
 
 
 def add_span(spans: list[tuple[int, int]], first: int, last: int) -> None:
@@ -512,25 +516,25 @@ def first_at_least(batch: pa.RecordBatch, ts: int) -> int | None:
     return None
 
 
-def _damage_end(run: list[Entry], damaged: int, data: pa.Buffer) -> int:
+def _damage_end(run: list[Entry], damaged_index: int, data: pa.Buffer) -> int:
     """The offset of the first intact message after a damaged one, found from the running checksums."""
-    origin = run[0].position
-    for before, entry in itertools.pairwise(run[damaged:]):
-        at = min(entry.position - origin, data.size)
-        message = data.slice(at, min(entry.length, data.size - at))
-        if fmt.crc32c(message, before.file_crc) == entry.file_crc:
+    run_start = run[0].position
+    for previous_entry, entry in itertools.pairwise(run[damaged_index:]):
+        start = min(entry.position - run_start, data.size)
+        message = data.slice(start, min(entry.length, data.size - start))
+        if fmt.crc32c(message, previous_entry.file_crc) == entry.file_crc:
             return entry.base
     return run[-1].end
 
 
 def _count_intact(crc: int, run: list[Entry], data: pa.Buffer) -> int:
     """How many messages of a run come before the first damaged one; `crc` is that of the file up to the run."""
-    origin = at = run[0].position
+    run_start = position = run[0].position
     for number, entry in enumerate(run[:-1]):
-        if entry.end_position - origin > len(data):  # the file was cut short
+        if entry.end_position - run_start > len(data):  # the file was cut short
             return number
-        crc = fmt.crc32c(data.slice(at - origin, entry.end_position - at), crc)
+        crc = fmt.crc32c(data.slice(position - run_start, entry.end_position - position), crc)
         if crc != entry.file_crc:
             return number
-        at = entry.end_position
+        position = entry.end_position
     return len(run) - 1

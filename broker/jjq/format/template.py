@@ -47,8 +47,8 @@ def listed(items: Sequence[bytes | None]) -> _Column:
     nulls = items.count(None)
     if nulls == len(items):
         return _null_column(nulls)
-    present: Sequence[bytes] = [item or b"" for item in items] if nulls else items  # type: ignore[assignment]
-    return nulls, validity_of(items, nulls), offsets_of(present), b"".join(present)
+    values: Sequence[bytes] = [item or b"" for item in items] if nulls else items  # type: ignore[assignment]
+    return nulls, validity_of(items, nulls), offsets_of(values), b"".join(values)
 
 
 def validity_of(items: Sequence[object], nulls: int) -> bytes | bytearray:
@@ -70,14 +70,19 @@ def _array_buffers(column: pa.Array) -> _Column | None:
     """The buffers of a binary array, or None if it is a slice that starts inside them."""
     rows = len(column)
     nulls = column.null_count
-    bits, ends, data = column.buffers()
-    if column.offset or ends is None or nulls == rows:
+    validity, offsets, data = column.buffers()
+    if column.offset or offsets is None or nulls == rows:
         return _null_column(rows) if nulls == rows else None
-    first = _END.unpack_from(ends)[0]
-    last = _END.unpack_from(ends, 4 * rows)[0]
-    if first:
+    data_start = _END.unpack_from(offsets)[0]
+    data_end = _END.unpack_from(offsets, 4 * rows)[0]
+    if data_start:
         return None
-    return nulls, bits[: (rows + 7) // 8] if nulls else b"", ends[: 4 * (rows + 1)], data[:last] if last else b""
+    return (
+        nulls,
+        validity[: (rows + 7) // 8] if nulls else b"",
+        offsets[: 4 * (rows + 1)],
+        data[:data_end] if data_end else b"",
+    )
 
 
 class RowsTemplate:
@@ -92,8 +97,8 @@ class RowsTemplate:
     _KEY = 2
     _HEADERS_END = 7
     _VALUE = 14
-    _COUNT = 17
-    _NODES = 7
+    _BUFFER_COUNT = 17
+    _NODE_COUNT = 7
 
     def __init__(self, schema: pa.Schema) -> None:
         # Without pa.array, as in `listed`.
@@ -104,17 +109,17 @@ class RowsTemplate:
         head = message.head
         self._field_at = message.field_at
         self._layout = layout = flatbuffers.batch_layout(head)
-        if (layout.buffer_count, layout.node_count) != (self._COUNT, self._NODES):
+        if (layout.buffer_count, layout.node_count) != (self._BUFFER_COUNT, self._NODE_COUNT):
             raise flatbuffers.NotAMessage("pyarrow lays out the columns in an unknown way")
-        self._nodes = struct.Struct(f"<{2 * self._NODES}q")
-        self._buffers = struct.Struct(f"<{2 * self._COUNT}q")
-        varying = (
+        self._nodes = struct.Struct(f"<{2 * self._NODE_COUNT}q")
+        self._buffers = struct.Struct(f"<{2 * self._BUFFER_COUNT}q")
+        varying_fields = (
             (layout.body_length, 8),
             (layout.rows, 8),
             (layout.nodes, self._nodes.size),
             (layout.buffers, self._buffers.size),
         )
-        for position, length in varying:
+        for position, length in varying_fields:
             head[position : position + length] = bytes(length)
         self._head = bytes(head)
         self.head_length = len(head)
@@ -130,10 +135,10 @@ class RowsTemplate:
         self._row_at = key_data
         self._row = struct.Struct(f"<qq{pads[0]}xqq{pads[1]}xq{pads[2]}xq")
         self._crc_at = self._field_at + ACTIVE_CHARS - CRC_CHARS
-        self._plain = self._front(None)
-        self._keyed = functools.lru_cache(_KEY_LENGTHS)(self._front)
+        self._keyless_prefix = self._prepare_prefix(None)
+        self._keyed_prefix = functools.lru_cache(_KEY_LENGTHS)(self._prepare_prefix)
 
-    def _front(self, words: int | None) -> tuple[Callable[..., bytes], tuple[bytes, ...], int]:
+    def _prepare_prefix(self, words: int | None) -> tuple[Callable[..., bytes], tuple[bytes, ...], int]:
         """Prepare one-row messages whose key takes `words` 8-byte words, or that have no key.
 
         Returns a function that packs everything before the value, its constant arguments, and the value's position in
@@ -148,25 +153,25 @@ class RowsTemplate:
         value_at = starts[self._VALUE + 2]
         length_at = layout.buffers + 16 * (self._VALUE + 2) + 8
         key_length_at = layout.buffers + 16 * (self._KEY + 2) + 8
-        known_from = [0, layout.body_length + 8, self._field_at + ACTIVE_CHARS, length_at + 8]
-        known_to = [layout.body_length, self._field_at, length_at, self.head_length]
+        constant_starts = [0, layout.body_length + 8, self._field_at + ACTIVE_CHARS, length_at + 8]
+        constant_ends = [layout.body_length, self._field_at, length_at, self.head_length]
         if words is not None:
-            known_from.insert(3, key_length_at + 8)
-            known_to.insert(2, key_length_at)
-        parts = [bytes(head[first:last]) for first, last in zip(known_from, known_to, strict=True)]
-        parts[2] = NO_CRC + parts[2]
-        a, b, *more = (f"{len(part)}s" for part in parts)
+            constant_starts.insert(3, key_length_at + 8)
+            constant_ends.insert(2, key_length_at)
+        constants = [bytes(head[start:end]) for start, end in zip(constant_starts, constant_ends, strict=True)]
+        constants[2] = NO_CRC + constants[2]
+        a, b, *more = (f"{len(constant)}s" for constant in constants)
         row = f"{a}q{b}{ACTIVE_CHARS - CRC_CHARS}s{'q'.join(more)}q"
         ends_at = value_at - 8  # the value column's two offsets
         if words is None:
             row += f"{ends_at - 8}x"
         else:
-            parts.append(body[key_at + 8 * words : ends_at])
-            row += f"ii{8 * words}s{len(parts[-1])}s"
+            constants.append(body[key_at + 8 * words : ends_at])
+            row += f"ii{8 * words}s{len(constants[-1])}s"
         packer = struct.Struct(f"<{row}ii")
         if packer.size != self.head_length + value_at or (words is not None and key_at != 16):
             raise flatbuffers.NotAMessage("pyarrow lays out the metadata in an unknown way")
-        return packer.pack, tuple(parts), value_at
+        return packer.pack, tuple(constants), value_at
 
     def encode(
         self,
@@ -186,9 +191,9 @@ class RowsTemplate:
 
     def encode_batch(self, batch: pa.RecordBatch) -> Encoded | None:
         """Encode (key, headers, value) with placeholder timestamps. Returns None for headers or sliced columns."""
-        names, headers, values = batch.columns
+        keys, headers, values = batch.columns
         rows = batch.num_rows
-        key = _array_buffers(names)
+        key = _array_buffers(keys)
         value = _array_buffers(values)
         if key is None or value is None or headers.null_count < rows:
             return None
@@ -209,21 +214,20 @@ class RowsTemplate:
     def _encode(
         self, rows: int, stamps: Any, low: int, high: int, key: _Column, value: _Column, headers: Headers | None = None
     ) -> Encoded:
-        # headers of all rows, rows without any, headers without a value
-        count = 0
-        nulls = rows
-        absent = 0
-        lists: tuple[Any, ...] = bytes((rows + 7) // 8), bytes(4 * (rows + 1))
+        header_count = 0
+        rows_without_headers = rows
+        null_header_values = 0
+        header_buffers: tuple[Any, ...] = bytes((rows + 7) // 8), bytes(4 * (rows + 1))
         if headers is not None:
-            pairs = [pair for each in headers if each is not None for pair in each]
+            pairs = [pair for row_headers in headers if row_headers is not None for pair in row_headers]
             texts = listed([name.encode() for name, _ in pairs])
-            absent, *contents = listed([content for _, content in pairs])
-            count = len(pairs)
-            nulls = headers.count(None)
+            null_header_values, *contents = listed([content for _, content in pairs])
+            header_count = len(pairs)
+            rows_without_headers = headers.count(None)
             # The two empty bitmaps belong to the pairs and their names, which are never null.
-            lists = (
-                validity_of(headers, nulls),
-                offsets_of([each or () for each in headers]),
+            header_buffers = (
+                validity_of(headers, rows_without_headers),
+                offsets_of([row_headers or () for row_headers in headers]),
                 b"",
                 b"",
                 *texts[2:],
@@ -231,28 +235,43 @@ class RowsTemplate:
             )
         buffers = [0, 0, 0, len(stamps)]
         body: list[Any] = [stamps]
-        small: list[Any] = []
-        at = len(stamps)
-        for part in (*key[1:], *lists, *value[1:]):
-            length = len(part)
-            buffers += (at, length)
+        small_buffers: list[Any] = []
+        position = len(stamps)
+        for buffer in (*key[1:], *header_buffers, *value[1:]):
+            length = len(buffer)
+            buffers += (position, length)
             if length > _JOIN_BYTES:
-                body += (b"".join(small), part)
-                small = [_PADDING[-length & 7]]
+                body += (b"".join(small_buffers), buffer)
+                small_buffers = [_PADDING[-length & 7]]
             elif length:
-                small += (part, _PADDING[-length & 7])
-            at += length + (-length & 7)
-        if small:
-            body.append(b"".join(small))
+                small_buffers += (buffer, _PADDING[-length & 7])
+            position += length + (-length & 7)
+        if small_buffers:
+            body.append(b"".join(small_buffers))
         if headers is None:
             after_headers = 2 * self._HEADERS_END
             buffers[after_headers:after_headers] = (buffers[after_headers], 0) * (self._VALUE - self._HEADERS_END)
         head = bytearray(self._head)
         layout = self._layout
-        _LONG.pack_into(head, layout.body_length, at)
+        _LONG.pack_into(head, layout.body_length, position)
         _LONG.pack_into(head, layout.rows, rows)
         self._nodes.pack_into(
-            head, layout.nodes, rows, 0, rows, key[0], rows, nulls, count, 0, count, 0, count, absent, rows, value[0]
+            head,
+            layout.nodes,
+            rows,
+            0,
+            rows,
+            key[0],
+            rows,
+            rows_without_headers,
+            header_count,
+            0,
+            header_count,
+            0,
+            header_count,
+            null_header_values,
+            rows,
+            value[0],
         )
         self._buffers.pack_into(head, layout.buffers, *buffers)
         return Encoded(head, tuple(body), rows, low, high, self._field_at, self.layout if headers is None else 0)
@@ -269,7 +288,7 @@ class RowsTemplate:
         key: bytes | None = None,
         push_id: tuple[bytes, int] = NO_PRODUCER,
     ) -> bytearray:
-        """Build a complete one-row message, three times as fast as `encode` followed by `place`."""
+        """Build a complete one-row message, three times as fast as `encode` followed by `fill_field`."""
         packed = ACTIVE.pack(
             MAGIC_ACTIVE, FORMAT_VERSION, partition, 0, topic, base, 1, synced_to, appended_at, push_id[0], push_id[1]
         )
@@ -277,12 +296,12 @@ class RowsTemplate:
         length = len(value)
         padding = -length & 7
         if key is None:
-            pack, (a, b, c, d), value_at = self._plain
-            front = pack(a, value_at + length + padding, b, field, c, length, d, ts, 0, length)
+            pack, (a, b, c, d), value_at = self._keyless_prefix
+            prefix = pack(a, value_at + length + padding, b, field, c, length, d, ts, 0, length)
         else:
             key_length = len(key)
-            pack, (a, b, c, d, e, f), value_at = self._keyed(key_length + 7 >> 3)
-            front = pack(
+            pack, (a, b, c, d, e, f), value_at = self._keyed_prefix(key_length + 7 >> 3)
+            prefix = pack(
                 a,
                 value_at + length + padding,
                 b,
@@ -300,7 +319,7 @@ class RowsTemplate:
                 0,
                 length,
             )
-        message = bytearray().join((front, value, _PADDING[padding]))
+        message = bytearray().join((prefix, value, _PADDING[padding]))
         _CRC_IN_PLACE.pack_into(message, self._crc_at, b2a_base64(ACTIVE_CRC.pack(crc32c(message)), newline=False))
         return message
 

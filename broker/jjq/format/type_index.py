@@ -29,24 +29,24 @@ class TypeCollector:
         self._enabled = covers(schema)
         self._numbers: dict[str | None, int] = {}
         self._batches: list[list[int] | None] = []
-        self._room = _MAX_BYTES
+        self._free_bytes = _MAX_BYTES
 
     def add(self, batch: pa.RecordBatch) -> None:
         if self._enabled:
-            self._batches.append(self._entry(batch.column(COLUMN).unique()))
+            self._batches.append(self._build_entry(batch.column(COLUMN).unique()))
 
-    def _entry(self, distinct: pa.Array) -> list[int] | None:
-        if distinct.nbytes > _MAX_BYTES:
+    def _build_entry(self, distinct_types: pa.Array) -> list[int] | None:
+        if distinct_types.nbytes > _MAX_BYTES:
             return None
         try:
-            types = distinct.to_pylist()
+            types = distinct_types.to_pylist()
         except UnicodeDecodeError:  # unvalidated Arrow data
             return None
-        size = _ENTRY_BYTES * len(types) + len(json.dumps([each for each in types if each not in self._numbers]))
-        if size > self._room:
+        size = _ENTRY_BYTES * len(types) + len(json.dumps([name for name in types if name not in self._numbers]))
+        if size > self._free_bytes:
             return None
-        self._room -= size
-        return [self._numbers.setdefault(each, len(self._numbers)) for each in types]
+        self._free_bytes -= size
+        return [self._numbers.setdefault(name, len(self._numbers)) for name in types]
 
     def metadata(self) -> dict[bytes, bytes]:
         index = {"types": list(self._numbers), "batches": self._batches}
@@ -58,5 +58,5 @@ def matching_batches(metadata: Mapping[bytes, bytes], batches: int, matches: Mat
     if KEY not in metadata:
         return [True] * batches
     index = json.loads(metadata[KEY])
-    matched = matches(pa.array(index["types"], pa.string())).to_pylist()
-    return [entry is None or any(matched[number] for number in entry) for entry in index["batches"]]
+    type_matches = matches(pa.array(index["types"], pa.string())).to_pylist()
+    return [entry is None or any(type_matches[number] for number in entry) for entry in index["batches"]]

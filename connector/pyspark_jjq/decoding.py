@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("jjq.spark")
 
-_KAFKA = ("key", "topic", "partition", "offset", "timestamp", "headers")
+_KAFKA_COLUMNS = ("key", "topic", "partition", "offset", "timestamp", "headers")
 _RETRY_S = 30.0  # for which a request to a busy or restarting registry is repeated
 
 
@@ -46,7 +46,7 @@ class _Call:
 
 
 @functools.lru_cache(16)
-def _decoder(call: _Call, *, infers: bool) -> Any:
+def _cached_decoder(call: _Call, *, infers: bool) -> Any:
     from jjq.integration import decoder
 
     settings = call.decoding if infers else dataclasses.replace(call.decoding, max_columns=0)
@@ -93,32 +93,36 @@ def decode(
         raise InvalidArgument(f"on_error must be 'fail', 'keep' or 'rescue', not {on_error!r}")
     if "value" not in frame.columns or (key and not {"key", "_key"} & set(frame.columns)):
         raise SchemaMismatch(f"decode needs the columns value{' and key' * bool(key)}, not {', '.join(frame.columns)}")
-    frame = frame.drop("timestampType").withColumnsRenamed({name: f"_{name}" for name in _KAFKA})
-    binary = [name for name in ("value", "_key") if name in frame.columns]
-    frame = frame.withColumns({name: functions.col(name).cast("binary") for name in binary})
-    declared = pa.schema([])
+    frame = frame.drop("timestampType").withColumnsRenamed({name: f"_{name}" for name in _KAFKA_COLUMNS})
+    binary_names = [name for name in ("value", "_key") if name in frame.columns]
+    frame = frame.withColumns({name: functions.col(name).cast("binary") for name in binary_names})
+    declared_columns = pa.schema([])
     if schema is not None:
-        declared = check_schema(topic_schema(frame.sparkSession.createDataFrame([], schema).schema))
-    decoding = with_compiled_proto(decoding, declared, ignore_new=schema is not None and on_error != "rescue")
+        declared_columns = check_schema(topic_schema(frame.sparkSession.createDataFrame([], schema).schema))
+    decoding = with_compiled_proto(decoding, declared_columns, ignore_new=schema is not None and on_error != "rescue")
     call = _Call(decoding, on_error, schema is not None, subject)
-    names = (key,) if isinstance(key, str) else tuple(key or ())
-    columns = _columns(frame, call, declared, Rules(names))
+    key_names = (key,) if isinstance(key, str) else tuple(key or ())
+    columns = _columns(frame, call, declared_columns, Rules(key_names))
     if key:
-        columns, names = declare(columns, names)
-    rules = Rules(names, declared=columns) if call.has_schema else Rules(names)
+        columns, key_names = declare(columns, key_names)
+    rules = Rules(key_names, declared=columns) if call.has_schema else Rules(key_names)
     if on_error == "rescue":
-        columns = pa.schema([*(each for each in columns if each.name != RESCUED.name), RESCUED])
-    kept = [each for each in frame.schema if each.name != "value" and not (key and each.name == "_key")]
-    errors = pa.schema({"_error": pa.string(), "_value": pa.binary()} if on_error == "keep" else {})
+        columns = pa.schema([*(field for field in columns if field.name != RESCUED.name), RESCUED])
+    passed_fields = [field for field in frame.schema if field.name != "value" and not (key and field.name == "_key")]
+    error_columns = pa.schema({"_error": pa.string(), "_value": pa.binary()} if on_error == "keep" else {})
     time_type = pa.time64("ns") if _has_time_type(frame.sparkSession) else pa.string()
-    sent = pa.schema([_with_time_type(field, time_type) for field in columns])
-    result = types.StructType([*map(spark_field, sent), *kept, *map(spark_field, errors)])
-    if len({name.lower() for name in result.names}) < len(result):
-        raise SchemaMismatch(f"a column of the frame has the name of a decoded one; the result would be {result.names}")
-    kept_names = [field.name for field in kept]
-    retyped = [field for field, column in zip(sent, columns, strict=True) if field.type != column.type]
+    sent_columns = pa.schema([_with_time_type(field, time_type) for field in columns])
+    output_schema = types.StructType(
+        [*map(spark_field, sent_columns), *passed_fields, *map(spark_field, error_columns)]
+    )
+    if len({name.lower() for name in output_schema.names}) < len(output_schema):
+        raise SchemaMismatch(
+            f"a column of the frame has the name of a decoded one; the result would be {output_schema.names}"
+        )
+    passed_names = [field.name for field in passed_fields]
+    retyped = [field for field, column in zip(sent_columns, columns, strict=True) if field.type != column.type]
     return frame.mapInArrow(
-        functools.partial(_decode_batches, call, columns, rules, kept_names, retyped=retyped), result
+        functools.partial(_decode_batches, call, columns, rules, passed_names, retyped=retyped), output_schema
     )
 
 
@@ -143,7 +147,7 @@ def _with_time_type(field: pa.Field, time_type: pa.DataType) -> pa.Field:
     if pa.types.is_time(kind):
         kind = time_type
     elif pa.types.is_struct(kind):
-        kind = pa.struct([_with_time_type(inner, time_type) for inner in kind])
+        kind = pa.struct([_with_time_type(child, time_type) for child in kind])
     elif pa.types.is_map(kind):
         kind = pa.map_(_with_time_type(kind.key_field, time_type), _with_time_type(kind.item_field, time_type))
     elif pa.types.is_list(kind):
@@ -151,7 +155,7 @@ def _with_time_type(field: pa.Field, time_type: pa.DataType) -> pa.Field:
     return field.with_type(kind)
 
 
-def _columns(frame: DataFrame, call: _Call, declared: pa.Schema, rules: Rules) -> pa.Schema:
+def _columns(frame: DataFrame, call: _Call, declared_columns: pa.Schema, rules: Rules) -> pa.Schema:
     import pyarrow as pa
     from pyspark.sql import functions
 
@@ -159,7 +163,7 @@ def _columns(frame: DataFrame, call: _Call, declared: pa.Schema, rules: Rules) -
 
     decoding = call.decoding
     subject = call.subject
-    reader = _decoder(call, infers=True)
+    reader = _cached_decoder(call, infers=True)
     # Protobuf's versions show which fields were renamed, so they matter even if the columns are declared.
     has_versions = decoding.format == "protobuf" and decoding.registry is not None
     if subject is not None and not has_versions and (call.has_schema or decoding.format != "avro"):
@@ -171,33 +175,37 @@ def _columns(frame: DataFrame, call: _Call, declared: pa.Schema, rules: Rules) -
             stacklevel=3,
         )
     if subject is not None:
-        found = reader.subject_columns(subject, declared)
+        inferred_columns = reader.subject_columns(subject, declared_columns)
     elif call.has_schema and (frame.isStreaming or not has_versions):
-        return declared
+        return declared_columns
     elif decoding.proto is not None:
-        found = reader.prefix_columns([b""], pa.nulls(1, pa.string()))
+        inferred_columns = reader.prefix_columns([b""], pa.nulls(1, pa.string()))
     elif frame.isStreaming:
         raise InvalidArgument("a stream's columns are fixed when it starts; pass schema, or a subject in the registry")
     elif decoding.format != "json":
         topic = (functions.col("_topic") if "_topic" in frame.columns else functions.lit(None)).cast("string")
         headers = {"_headers"} & set(frame.columns)
-        filled = frame.where("value is not null")
+        non_null_rows = frame.where("value is not null")
         if headers or has_versions:
-            prefixes = filled.select("value", topic.alias("topic"), *headers)
-            prefixes = prefixes.mapInArrow(functools.partial(_prefixes, call), "prefix binary, topic string")
+            prefixes = non_null_rows.select("value", topic.alias("topic"), *headers)
+            prefixes = prefixes.mapInArrow(functools.partial(_extract_prefixes, call), "prefix binary, topic string")
         else:
-            prefixes = filled.select(functions.substring("value", 1, 5), topic)
+            prefixes = non_null_rows.select(functions.substring("value", 1, 5), topic)
         rows = sorted(prefixes.distinct().limit(10_000).collect(), key=lambda row: (row[0], row[1] or ""))
         topics = pa.array([row[1] for row in rows], pa.string())
-        found = reader.prefix_columns([bytes(row[0]) for row in rows], topics, declared)
+        inferred_columns = reader.prefix_columns([bytes(row[0]) for row in rows], topics, declared_columns)
     else:
-        parts = frame.select("value").mapInArrow(functools.partial(_infer, call, rules), "schema binary").collect()
-        found = reader.common_columns([pa.ipc.read_schema(pa.py_buffer(bytes(row[0]))) for row in parts])
-    if not len(found):
+        task_schemas = (
+            frame.select("value").mapInArrow(functools.partial(_infer_schema, call, rules), "schema binary").collect()
+        )
+        inferred_columns = reader.common_columns(
+            [pa.ipc.read_schema(pa.py_buffer(bytes(row[0]))) for row in task_schemas]
+        )
+    if not len(inferred_columns):
         raise InvalidArgument(f"the frame has no {decoding.format} values to infer columns from; pass schema")
     for change in reader.history.changes:
         warnings.warn(change, stacklevel=3)
-    return declared if call.has_schema else found
+    return declared_columns if call.has_schema else inferred_columns
 
 
 def _headers(batch: pa.RecordBatch) -> pa.Array | None:
@@ -206,25 +214,25 @@ def _headers(batch: pa.RecordBatch) -> pa.Array | None:
 
     if "_headers" not in batch.schema.names:
         return None
-    item = getattr(batch["_headers"].type, "value_type", None)
-    if not isinstance(item, pa.StructType) or item.names != ["key", "value"]:
+    header_type = getattr(batch["_headers"].type, "value_type", None)
+    if not isinstance(header_type, pa.StructType) or header_type.names != ["key", "value"]:
         return None
-    is_binary = item["value"].type in (pa.binary(), pa.large_binary())
+    is_binary = header_type["value"].type in (pa.binary(), pa.large_binary())
     return batch["_headers"] if is_binary else None
 
 
-def _prefixes(call: _Call, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _extract_prefixes(call: _Call, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     import pyarrow as pa
 
     for batch in batches:
-        prefixes = _decoder(call, infers=True).prefixes(batch["value"].cast(pa.binary()), _headers(batch))
+        prefixes = _cached_decoder(call, infers=True).prefixes(batch["value"].cast(pa.binary()), _headers(batch))
         yield pa.record_batch({"prefix": prefixes, "topic": batch["topic"]})
 
 
-def _infer(call: _Call, rules: Rules, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _infer_schema(call: _Call, rules: Rules, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     import pyarrow as pa
 
-    reader = _decoder(call, infers=True)
+    reader = _cached_decoder(call, infers=True)
     schema = pa.schema([])
     for batch in batches:
         schema = reader.infer(batch["value"].cast(pa.binary()), schema, rules)
@@ -235,7 +243,7 @@ def _decode_batches(
     call: _Call,
     columns: pa.Schema,
     rules: Rules,
-    kept: list[str],
+    passed_names: list[str],
     batches: Iterator[pa.RecordBatch],
     retyped: Sequence[pa.Field] = (),
 ) -> Iterator[pa.RecordBatch]:
@@ -244,37 +252,39 @@ def _decode_batches(
     from jjq import SchemaMismatch
     from jjq.integration import DELETED, compute
 
-    reader = _decoder(call, infers=False)
+    reader = _cached_decoder(call, infers=False)
     key = rules.key
     keep_errors = call.on_error == "keep"
     for batch in batches:
         with message_first():
             values, keys = batch["value"].cast(pa.binary()), batch["_key"].cast(pa.binary()) if key else None
-            topics = batch["_topic"].cast(pa.string()) if "_topic" in kept else None
-            reported = len(reader.history.changes)
-            found = reader.decode(values, columns, rules, keys, topics=topics, headers=_headers(batch))
+            topics = batch["_topic"].cast(pa.string()) if "_topic" in passed_names else None
+            reported_count = len(reader.history.changes)
+            decoded_batch = reader.decode(values, columns, rules, keys, topics=topics, headers=_headers(batch))
             reader.end_batch()
-            for change in reader.history.changes[reported:]:
+            for change in reader.history.changes[reported_count:]:
                 log.warning("%s", change)
-            if found.rejected and not keep_errors:
-                index = min(found.rejected)
-                where = [
-                    f"{name[1:]} {batch[name][index]}" for name in ("_topic", "_partition", "_offset") if name in kept
+            if decoded_batch.rejected and not keep_errors:
+                index = min(decoded_batch.rejected)
+                location = [
+                    f"{name[1:]} {batch[name][index]}"
+                    for name in ("_topic", "_partition", "_offset")
+                    if name in passed_names
                 ]
                 raise SchemaMismatch(
-                    f"cannot decode a record{' of ' * bool(where)}{', '.join(where)}: {found.rejected[index]}; "
+                    f"cannot decode a record{' of ' * bool(location)}{', '.join(location)}: {decoded_batch.rejected[index]}; "
                     "pass on_error='keep' to get such records as rows"
                 )
-        result = dict(zip(columns.names, found.columns, strict=True))
+        arrays_by_name = dict(zip(columns.names, decoded_batch.columns, strict=True))
         for field in retyped:
-            result[field.name] = result[field.name].cast(field.type)
+            arrays_by_name[field.name] = arrays_by_name[field.name].cast(field.type)
         if key:
-            result[DELETED] = result[DELETED].fill_null(False)
-        rows = compute.index_in(compute.arange(0, len(batch)), found.indices)
-        if found.rejected:
-            result = {name: each.take(rows) for name, each in result.items()}
-        result |= {name: batch[name] for name in kept}
+            arrays_by_name[DELETED] = arrays_by_name[DELETED].fill_null(False)
+        rows = compute.index_in(compute.arange(0, len(batch)), decoded_batch.indices)
+        if decoded_batch.rejected:
+            arrays_by_name = {name: column.take(rows) for name, column in arrays_by_name.items()}
+        arrays_by_name |= {name: batch[name] for name in passed_names}
         if keep_errors:
-            result["_error"] = pa.array(map(found.rejected.get, range(len(batch))), pa.string())
-            result["_value"] = compute.if_else(rows.is_null(), values, None)
-        yield pa.record_batch(result)
+            arrays_by_name["_error"] = pa.array(map(decoded_batch.rejected.get, range(len(batch))), pa.string())
+            arrays_by_name["_value"] = compute.if_else(rows.is_null(), values, None)
+        yield pa.record_batch(arrays_by_name)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pyspark_jjq.write.identity import ConnectCaller, Run
 
 # By query ID: the run and number of its current micro-batch, and the last write of each topic in it.
-_written: dict[str, tuple[tuple[str, int], Counter[str]]] = {}
+_current_writes: dict[str, tuple[tuple[str, int], Counter[str]]] = {}
 _first_batches: dict[str, tuple[str, int]] = {}  # by query ID: its current run, and that run's first micro-batch
 
 
@@ -31,13 +31,13 @@ def write_batches(**options: Any) -> BatchFunction:
     from jjq import InvalidArgument
 
     require_spark_4()
-    given = {name.lower(): value for name, value in options.items() if value is not None}
+    sink_options = {name.lower(): value for name, value in options.items() if value is not None}
     for name in ("writerId", "batchId", "txnAppId", "txnVersion"):
-        if name.lower() in given:
+        if name.lower() in sink_options:
             raise InvalidArgument(f"write_batches chooses {name} itself; remove the option")
-    if "checkpointlocation" in given:
+    if "checkpointlocation" in sink_options:
         raise InvalidArgument('write_batches has no checkpoint; set .option("checkpointLocation", …) on the query')
-    return BatchFunction(given)
+    return BatchFunction(sink_options)
 
 
 class BatchFunction:
@@ -60,27 +60,30 @@ class BatchFunction:
 
         if number is not None and (type(number) is not int or number < 1):
             raise InvalidArgument(f"number must be an integer from 1, not {number!r}")
-        run = self._run(frame)
+        run = self._current_run(frame)
         topic = str(self._options.get("topic", "")).strip()
         batch = run.run_id, batch_id
-        if run.query_id not in _written or _written[run.query_id][0] != batch:
-            _written[run.query_id] = batch, Counter()
+        if run.query_id not in _current_writes or _current_writes[run.query_id][0] != batch:
+            _current_writes[run.query_id] = batch, Counter()
         if _first_batches.get(run.query_id, ("", 0))[0] != run.run_id:
             _first_batches[run.query_id] = batch
-        counts = _written[run.query_id][1]
-        logged = LoggedBatch() if _is_connect(frame) else read_in_session(frame.sparkSession, run.query_id, batch_id)
+        write_counts = _current_writes[run.query_id][1]
+        logged_batch = (
+            LoggedBatch() if _is_connect(frame) else read_in_session(frame.sparkSession, run.query_id, batch_id)
+        )
         is_first = _first_batches[run.query_id] == batch
-        run_id = str(RunId(run.run_id, is_micro_batch=True, source=logged.digest, is_first=is_first))
+        run_id = str(RunId(run.run_id, is_micro_batch=True, source=logged_batch.digest, is_first=is_first))
         if number is None:
-            number = counts[topic] + 1
+            number = write_counts[topic] + 1
             run_id = run_with_call(run_id, name_of_call(frame))
         writer = numbered_writer(run.query_id, topic, number)
         options = self._options | {"writerId": writer, "batchId": batch_id, RUN_OPTION: f"{run.query_id} {run_id}"}
-        options[SOURCE_OPTION] = logged.to_option()
+        options[SOURCE_OPTION] = logged_batch.to_option()
         frame.write.format("jjq").mode("append").options(**options).save()
-        counts[topic] = max(counts[topic], number)  # only now, so that a retry of a failed write has the same IDs
+        # Count the write only now, so that a retry of a failed write has the same IDs.
+        write_counts[topic] = max(write_counts[topic], number)
 
-    def _run(self, frame: DataFrame) -> Run:
+    def _current_run(self, frame: DataFrame) -> Run:
         from jjq import InvalidArgument
         from pyspark_jjq.write.identity import run_of_thread
 

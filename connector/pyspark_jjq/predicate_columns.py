@@ -31,13 +31,14 @@ class ArrowFields(Mapping[str, pa.Field]):
 
 
 def _arrow_field(field: StructField) -> pa.Field:
-    kind = field.dataType
-    if isinstance(kind, StructType):
-        return pa.field(field.name, pa.struct([_arrow_field(each) for each in kind]))
-    declared = field.metadata.get("__CHAR_VARCHAR_TYPE_STRING", kind.simpleString())
-    is_special = declared.startswith("char") or (isinstance(kind, StringType) and kind != StringType())  # or collated
-    metadata = {filter_columns.INCOMPARABLE: declared} if is_special else None
-    return pa.field(field.name, versions.arrow_type(kind), metadata=metadata)
+    spark_type = field.dataType
+    if isinstance(spark_type, StructType):
+        return pa.field(field.name, pa.struct([_arrow_field(child) for child in spark_type]))
+    declared_type = field.metadata.get("__CHAR_VARCHAR_TYPE_STRING", spark_type.simpleString())
+    is_collated = isinstance(spark_type, StringType) and spark_type != StringType()
+    is_special = declared_type.startswith("char") or is_collated
+    metadata = {filter_columns.INCOMPARABLE: declared_type} if is_special else None
+    return pa.field(field.name, versions.arrow_type(spark_type), metadata=metadata)
 
 
 def resolve(names: Iterable[str], fields: Fields) -> tuple[Column, StructField]:

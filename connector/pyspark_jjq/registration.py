@@ -83,7 +83,7 @@ def _register_locally(spark: SparkSession) -> None:
     with _using_task_python(spark) as context:
         sources = spark._jsparkSession.sessionState().dataSourceManager()
         if name := next(filter(sources.dataSourceExists, ("jjq", "jjq_python")), None):
-            _configure(sources.lookupDataSource(name).dataSourceCls(), context)
+            _configure_source(sources.lookupDataSource(name).dataSourceCls(), context)
         else:
             _register_source(spark)
     spark.conf.set(_INTERPRETER_SETTING, "")
@@ -94,7 +94,7 @@ def _using_task_python(spark: SparkSession) -> Iterator[SparkContext]:
     """Also passes on this process's current credentials, because the JVM has only the variables of its start."""
     context = spark.sparkContext
     environment = context.environment
-    with _activated(spark), using_task_interpreter(spark):
+    with _as_active_session(spark), using_task_interpreter(spark):
         context.environment = context.environment | _current_credentials(spark)
         try:
             yield context
@@ -107,12 +107,12 @@ def using_task_interpreter(spark: SparkSession) -> Iterator[None]:
     """Run the Python functions that the block gives to Spark with an interpreter that has jjq."""
     context = spark.sparkContext
     with _interpreter_lock:
-        configured = context.pythonExec
+        configured_python = context.pythonExec
         context.pythonExec = _task_python(spark)
         try:
             yield
         finally:
-            context.pythonExec = configured
+            context.pythonExec = configured_python
 
 
 def _current_credentials(spark: SparkSession) -> dict[str, str]:
@@ -131,7 +131,7 @@ def _current_credentials(spark: SparkSession) -> dict[str, str]:
     return credentials
 
 
-def _configure(function: Any, context: SparkContext) -> None:
+def _configure_source(function: Any, context: SparkContext) -> None:
     """Give a source that Spark already has the settings that registering it would give it.
 
     Spark 4.0 refuses to replace a source that it has discovered. Later versions warn again in every copy of the session.
@@ -167,11 +167,11 @@ def _task_python(spark: SparkSession) -> str:
     Spark's default may lack jjq, so use the driver's in local mode, or if only the driver's was configured.
     """
     context = spark.sparkContext
-    driver = shutil.which(os.environ.get("PYSPARK_DRIVER_PYTHON", ""))
+    driver_python = shutil.which(os.environ.get("PYSPARK_DRIVER_PYTHON", ""))
     is_local = str(context.master).partition("[")[0] == "local"
     if context.pythonExec == "python3" and is_local:
         return sys.executable
-    if "PYSPARK_PYTHON" not in os.environ and driver == sys.executable:
+    if "PYSPARK_PYTHON" not in os.environ and driver_python == sys.executable:
         return os.environ["PYSPARK_DRIVER_PYTHON"]
     return context.pythonExec
 
@@ -195,53 +195,61 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
 
     if not re.fullmatch(r"\w+", name, re.ASCII) or name.lower() == "spark_catalog":
         raise InvalidArgument(f"a catalog's name is letters, digits and underscores, and not spark_catalog: {name!r}")
-    given = with_named_address({key.lower(): str(value) for key, value in options.items() if value is not None})
-    Connection(given).location()
+    store_options = with_named_address({key.lower(): str(value) for key, value in options.items() if value is not None})
+    Connection(store_options).location()
     setting = f"spark.sql.catalog.{name}"
-    known = spark.conf.get(setting, None)
-    if known not in (None, CATALOG_CLASS):
+    existing_class = spark.conf.get(setting, None)
+    if existing_class not in (None, CATALOG_CLASS):
         raise InvalidArgument(f"the session already has another catalog named {name!r}; choose another name")
-    remote = is_remote(spark)
-    if given.get("path") and not remote:
-        given["path"] = os.path.abspath(local(given["path"]))
-    public = f"{setting}."
-    secret = f"{_SECRET_PREFIX}.{name}."
-    settings = {(secret if key in _SECRET_OPTIONS else public) + key: value for key, value in given.items()}
-    earlier = {key: spark.conf.get(key) for key in spark.conf.getAll if key.startswith((public, secret))}
-    if remote and known and {key.removeprefix(public).removeprefix(secret): earlier[key] for key in earlier} != given:
+    is_connect = is_remote(spark)
+    if store_options.get("path") and not is_connect:
+        store_options["path"] = os.path.abspath(local(store_options["path"]))
+    public_prefix = f"{setting}."
+    secret_prefix = f"{_SECRET_PREFIX}.{name}."
+    settings = {
+        (secret_prefix if key in _SECRET_OPTIONS else public_prefix) + key: value
+        for key, value in store_options.items()
+    }
+    old_settings = {
+        key: spark.conf.get(key) for key in spark.conf.getAll if key.startswith((public_prefix, secret_prefix))
+    }
+    old_options = {
+        key.removeprefix(public_prefix).removeprefix(secret_prefix): old_settings[key] for key in old_settings
+    }
+    if is_connect and existing_class and old_options != store_options:
         raise InvalidArgument(
             f"on Spark Connect, catalog {name!r} keeps the options that it has; choose another name, or start a new session"
         )
-    if not remote:
+    if not is_connect:
         _start_adapter(spark)
-    for key in earlier.keys() - settings.keys():
+    for key in old_settings.keys() - settings.keys():
         spark.conf.unset(key)
     for key, value in {**settings, setting: CATALOG_CLASS}.items():
         spark.conf.set(key, value)
-    if not remote:
-        _initialize(spark, name, given)
+    if not is_connect:
+        _initialize_catalog(spark, name, store_options)
 
 
-def _initialize(spark: SparkSession, name: str, options: dict[str, str]) -> None:
+def _initialize_catalog(spark: SparkSession, name: str, options: dict[str, str]) -> None:
     """Give the catalog its options. A session keeps the catalogs that it has used, with their first options."""
     jvm: Any = spark._jvm
-    with _activated(spark):
+    with _as_active_session(spark):
         catalog = spark._jsparkSession.sessionState().catalogManager().catalog(name)
         catalog.initialize(name, jvm.org.apache.spark.sql.util.CaseInsensitiveStringMap(options))
 
 
 @contextlib.contextmanager
-def _activated(spark: SparkSession) -> Iterator[None]:
+def _as_active_session(spark: SparkSession) -> Iterator[None]:
     """Spark looks for catalogs and data sources in the thread's active session."""
     jvm: Any = spark._jvm
     sessions = jvm.org.apache.spark.sql.classic.SparkSession
-    active = sessions.getActiveSession()
+    previous_session = sessions.getActiveSession()
     sessions.setActiveSession(spark._jsparkSession)
     try:
         yield
     finally:
-        if active.isDefined():
-            sessions.setActiveSession(active.get())
+        if previous_session.isDefined():
+            sessions.setActiveSession(previous_session.get())
         else:
             sessions.clearActiveSession()
 
@@ -254,22 +262,22 @@ def _add_jar(spark: SparkSession) -> bool:
 
     jvm: Any = spark._jvm
     loader = jvm.java.lang.Thread.currentThread().getContextClassLoader()
-    outermost = None
+    root_loader = None
     if loader.getResource(CATALOG_ENTRY) and not loader.getResource("jjq/spark/Host.class"):
         from jjq import InvalidArgument
 
         raise InvalidArgument(OLD_JAR)  # its classes would be mixed with the new ones
     jar = cached_jar(spark.version, spark.sparkContext._gateway)
-    if (outdated := outdated_jar(jvm)) and outdated != jar:
+    if (outdated_path := outdated_jar(jvm)) and outdated_path != jar:
         log.warning(
             "Spark uses the adapter in %s, which is for another version of jjq or Spark and may lack fixes; "
             "remove that jar or write it again with `jjq spark-jar`, and then restart Spark",
-            outdated,
+            outdated_path,
         )
     while loader is not None and is_instance_of(spark.sparkContext._gateway, loader, "java.net.URLClassLoader"):
-        loader, outermost = loader.getParent(), loader
-    if outermost is not None and is_instance_of(spark.sparkContext._gateway, outermost, _MUTABLE_LOADER):
-        outermost.addURL(jvm.java.io.File(str(jar)).toURI().toURL())
+        loader, root_loader = loader.getParent(), loader
+    if root_loader is not None and is_instance_of(spark.sparkContext._gateway, root_loader, _MUTABLE_LOADER):
+        root_loader.addURL(jvm.java.io.File(str(jar)).toURI().toURL())
         if not (context := spark.sparkContext._jsc).isLocal():  # tasks need it too
             context.addJar(jar.as_uri())
         return True

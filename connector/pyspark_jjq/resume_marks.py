@@ -33,12 +33,12 @@ class ResumeMark(NamedTuple):
         """Return the mark in a source's offsets, if they have one. Raises InvalidArgument."""
         if RESUME not in offsets:
             return None
-        mark = offsets[RESUME]
+        fields = offsets[RESUME]
         try:
-            return cls(mark["writer"], mark["store"], mark["start"])
+            return cls(fields["writer"], fields["store"], fields["start"])
         except (KeyError, TypeError):
             raise InvalidArgument(
-                f"the checkpoint's offsets have an invalid start: {short_repr(mark)}; use a new checkpoint"
+                f"the checkpoint's offsets have an invalid start: {short_repr(fields)}; use a new checkpoint"
             ) from None
 
     def added_to(self, offsets: Mapping[str, Any]) -> dict[str, Any]:
@@ -56,32 +56,34 @@ class JobOptions(NamedTuple):
         return {**offsets, JOB: self._asdict()}
 
 
-def job_options_in(logged: str) -> JobOptions | None:
+def job_options_in(log_line: str) -> JobOptions | None:
     """Return the options in a line of the offset log. A line of release 0.13.0 has at most a mark."""
-    if topics_in(logged) is None:
+    if topics_in(log_line) is None:
         return None
-    offsets = json.loads(logged)
+    offsets = json.loads(log_line)
     options = offsets.get(JOB) or offsets.get(RESUME)
     if options is None:
         return None
     return JobOptions(options["writer"], options["store"], options.get("subscribers", []))
 
 
-def mark_in(logged: str) -> ResumeMark | None:
+def mark_in(log_line: str) -> ResumeMark | None:
     """Return the mark in a line of the offset log, which may belong to any kind of source."""
-    if f'"{RESUME}"' not in logged or topics_in(logged) is None:
+    if f'"{RESUME}"' not in log_line or topics_in(log_line) is None:
         return None
-    return ResumeMark.of(json.loads(logged))
+    return ResumeMark.of(json.loads(log_line))
 
 
-def position_in(logged: str) -> str:
+def position_in(log_line: str) -> str:
     """Return a line of the offset log without what only a repeat of that micro-batch needs."""
-    if topics_in(logged) is None:
-        return logged
-    offsets = json.loads(logged)
+    if topics_in(log_line) is None:
+        return log_line
+    offsets = json.loads(log_line)
     position = {key: offsets[key] for key in _POSITION_KEYS if key in offsets}
     # A change feed must still know of which topics it has read nothing.
-    unread = {name: start for name, start in offsets.get("since", {}).items() if offsets["topics"].get(name) == start}
-    if unread:
-        position["since"] = unread
+    unread_starts = {
+        name: start for name, start in offsets.get("since", {}).items() if offsets["topics"].get(name) == start
+    }
+    if unread_starts:
+        position["since"] = unread_starts
     return json.dumps(position, separators=(",", ":"))

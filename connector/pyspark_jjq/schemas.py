@@ -24,7 +24,7 @@ log = logging.getLogger("jjq.spark")
 TIMESTAMP_TYPES = {"producer": 0, "broker": 1}  # Kafka's codes for CreateTime and LogAppendTime
 DETAILS = b"jjq.spark"  # JSON with any of "type", "collation", "udt" and "metadata"
 # Column metadata that describes one query or table rather than the data.
-_TRANSIENT = (
+_TRANSIENT_KEYS = (
     "jjq.options",
     "jjq.table",
     "identity.step",
@@ -41,33 +41,33 @@ _TRANSIENT = (
 
 def topic_schema(schema: StructType) -> pa.Schema:
     """Convert a frame's schema. Raises SchemaMismatch for types that Spark's Python API cannot carry."""
-    return pa.schema([_arrow_field(each.name, each.dataType, each.name, each.metadata) for each in schema])
+    return pa.schema([_arrow_field(field.name, field.dataType, field.name, field.metadata) for field in schema])
 
 
 def _arrow_field(name: str, kind: DataType, column: str, metadata: dict[str, Any] | None = None) -> pa.Field:
-    kept = {key: value for key, value in (metadata or {}).items() if not key.startswith(_TRANSIENT)}
-    details: dict[str, Any] = {"metadata": kept} if kept else {}
+    lasting_metadata = {key: value for key, value in (metadata or {}).items() if not key.startswith(_TRANSIENT_KEYS)}
+    details: dict[str, Any] = {"metadata": lasting_metadata} if lasting_metadata else {}
     if isinstance(kind, UserDefinedType):
         # Only the name: Spark's JSON form includes a pickle, which readers must never load from a topic.
         details["udt"] = f"{kind.module()}:{type(kind).__name__}"
         kind = kind.sqlType()
     if isinstance(kind, StructType):
-        arrow = pa.struct([_arrow_field(each.name, each.dataType, column, each.metadata) for each in kind])
+        arrow_type = pa.struct([_arrow_field(child.name, child.dataType, column, child.metadata) for child in kind])
     elif isinstance(kind, ArrayType):
-        arrow = pa.list_(_arrow_field("element", kind.elementType, column))
+        arrow_type = pa.list_(_arrow_field("element", kind.elementType, column))
     elif isinstance(kind, MapType):
         key = _arrow_field("key", kind.keyType, column).with_nullable(False)
-        arrow = pa.map_(key, _arrow_field("value", kind.valueType, column))
+        arrow_type = pa.map_(key, _arrow_field("value", kind.valueType, column))
     else:
         try:
-            arrow = versions.arrow_type(kind)
+            arrow_type = versions.arrow_type(kind)
         except PySparkException:
             raise SchemaMismatch(
                 f"column {column!r} has the type {kind.simpleString()}, which Spark's Python API cannot carry; cast it to string"
             ) from None
-        if pa.types.is_struct(arrow) or from_arrow_type(arrow, prefer_timestamp_ntz=True) != kind:
+        if pa.types.is_struct(arrow_type) or from_arrow_type(arrow_type, prefer_timestamp_ntz=True) != kind:
             details |= {"collation": kind.collation} if isinstance(kind, StringType) else {"type": kind.jsonValue()}
-    return pa.field(name, arrow, metadata={DETAILS: json.dumps(details)} if details else None)
+    return pa.field(name, arrow_type, metadata={DETAILS: json.dumps(details)} if details else None)
 
 
 def spark_field(field: pa.Field) -> StructField:
@@ -80,13 +80,13 @@ def spark_field(field: pa.Field) -> StructField:
         ) from None
 
 
-def _details(field: pa.Field) -> dict[str, Any]:
+def _spark_details(field: pa.Field) -> dict[str, Any]:
     return dict(json.loads((field.metadata or {}).get(DETAILS, b"{}")))
 
 
 def _spark_field(field: pa.Field) -> StructField:
-    details = _details(field)
-    arrow = field.type
+    details = _spark_details(field)
+    arrow_type = field.type
     kind: DataType
     if "udt" in details and (udt := _user_defined_type(field.name, details["udt"])) is not None:
         kind = udt
@@ -94,24 +94,24 @@ def _spark_field(field: pa.Field) -> StructField:
         kind = StringType(details["collation"])
     elif "type" in details:
         kind = StructField.fromJson({"name": field.name, "type": str(details["type"])}).dataType
-    elif pa.types.is_struct(arrow):
-        kind = StructType([_spark_field(each) for each in arrow])
-    elif pa.types.is_map(arrow):
-        kind = MapType(_spark_field(arrow.key_field).dataType, _spark_field(arrow.item_field).dataType)
-    elif pa.types.is_list(arrow):
-        kind = ArrayType(_spark_field(arrow.value_field).dataType)
+    elif pa.types.is_struct(arrow_type):
+        kind = StructType([_spark_field(child) for child in arrow_type])
+    elif pa.types.is_map(arrow_type):
+        kind = MapType(_spark_field(arrow_type.key_field).dataType, _spark_field(arrow_type.item_field).dataType)
+    elif pa.types.is_list(arrow_type):
+        kind = ArrayType(_spark_field(arrow_type.value_field).dataType)
     else:
-        kind = from_arrow_type(arrow, prefer_timestamp_ntz=True)
+        kind = from_arrow_type(arrow_type, prefer_timestamp_ntz=True)
     return StructField(field.name, kind, metadata=details.get("metadata"))
 
 
 def _user_defined_type(column: str, name: str) -> UserDefinedType | None:
     try:
-        found = pkgutil.resolve_name(name)
+        udt_class = pkgutil.resolve_name(name)
     except (ImportError, AttributeError):
-        found = None
-    if isinstance(found, type) and issubclass(found, UserDefinedType):
-        return found()
+        udt_class = None
+    if isinstance(udt_class, type) and issubclass(udt_class, UserDefinedType):
+        return udt_class()
     log.warning("reading %r as its storage type because the user-defined type %r cannot be imported", column, name)
     return None
 
@@ -123,34 +123,37 @@ def check_details(given: pa.Field, stored: pa.Field) -> None:
     """
     if pa.types.is_null(given.type):
         return
-    ours, theirs = (_details(each).get("udt") or _details(each).get("type") for each in (given, stored))
-    finer_time = pa.types.is_time(given.type) and ours and theirs and ours < theirs  # time(3) fits time(6)
-    if theirs is not None and ours != theirs and not finer_time:
+    given_type, stored_type = (
+        _spark_details(field).get("udt") or _spark_details(field).get("type") for field in (given, stored)
+    )
+    # A time(3) fits a time(6).
+    finer_time = pa.types.is_time(given.type) and given_type and stored_type and given_type < stored_type
+    if stored_type is not None and given_type != stored_type and not finer_time:
         raise SchemaMismatch(
-            f"{given.name!r} is {ours or spark_field(given).dataType.simpleString()}, but the topic has it as {theirs}; convert it to that type"
+            f"{given.name!r} is {given_type or spark_field(given).dataType.simpleString()}, but the topic has it as {stored_type}; convert it to that type"
         )
     # A variant is stored as a struct, but its fields are not data.
-    if ours and not theirs and pa.types.is_struct(given.type) and given.type != stored.type:
+    if given_type and not stored_type and pa.types.is_struct(given.type) and given.type != stored.type:
         raise SchemaMismatch(
-            f"{given.name!r} is {ours}, but the topic has it as {spark_field(stored).dataType.simpleString()}; convert it to that type"
+            f"{given.name!r} is {given_type}, but the topic has it as {spark_field(stored).dataType.simpleString()}; convert it to that type"
         )
-    known = _children(stored.type)
-    for name, child in _children(given.type).items():
-        if name in known:
-            check_details(child, known[name])
+    stored_children = _child_fields(stored.type)
+    for name, child in _child_fields(given.type).items():
+        if name in stored_children:
+            check_details(child, stored_children[name])
 
 
-def _children(kind: pa.DataType) -> dict[str, pa.Field]:
+def _child_fields(kind: pa.DataType) -> dict[str, pa.Field]:
     if pa.types.is_struct(kind):
-        return {each.name.lower(): each for each in kind}
+        return {child.name.lower(): child for child in kind}
     return {"": kind.field(0)} if kind.num_fields else {}
 
 
 def inexact_type(field: pa.Field) -> str | None:
     """Describe a type, at any depth of a field, whose equal values can have different bytes."""
-    details = _details(field)
+    details = _spark_details(field)
     if details.get("collation", "UTF8_BINARY") != "UTF8_BINARY":
         return f"the collation {details['collation']}"
     if details.get("type") == "variant":
         return "the type variant"
-    return next(filter(None, map(inexact_type, _children(field.type).values())), None)
+    return next(filter(None, map(inexact_type, _child_fields(field.type).values())), None)

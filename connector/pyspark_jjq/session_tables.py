@@ -30,7 +30,7 @@ OPTIONS_KEY = "jjq.options"
 _MARKERS = {"__file_source_constant_metadata_col": True, "identity.step": 1}
 _NEEDS_MARKERS_KEY = "jjq.options.marked"  # absent in the tables of jjq 0.1 and 0.2
 # A table property called `key` is the user's own.
-_KNOWN = frozenset(option.name.lower() for option in (*SOURCE_OPTIONS, *SINK_OPTIONS)) - {"key"}
+_OPTION_NAMES = frozenset(option.name.lower() for option in (*SOURCE_OPTIONS, *SINK_OPTIONS)) - {"key"}
 _TABLE_ADVICE = 'A table keeps its options only if it is created without columns, saveAsTable, toTable or AS SELECT; drop it, which keeps the topic, and run CREATE TABLE flights USING jjq OPTIONS (path "/data/jjq", topic "flights")'
 
 
@@ -41,52 +41,54 @@ def is_definition(options: Mapping[str, str]) -> bool:
 
 def defined(options: Mapping[str, str]) -> dict[str, str]:
     """Extract the options from a table's OPTIONS, LOCATION and TBLPROPERTIES."""
-    given = {name.removeprefix("option."): value for name, value in options.items() if name.startswith("option.")}
-    given |= {name: value for name, value in options.items() if name.lower() in _KNOWN}
-    location = local(given.get("path", ""))
+    table_options = {
+        name.removeprefix("option."): value for name, value in options.items() if name.startswith("option.")
+    }
+    table_options |= {name: value for name, value in options.items() if name.lower() in _OPTION_NAMES}
+    location = local(table_options.get("path", ""))
     if location:  # absolute, because the table may be read from another working directory
-        given["path"] = location if "://" in location else os.path.abspath(location)
-    if any(name.lower() == "token" for name in given):
+        table_options["path"] = location if "://" in location else os.path.abspath(location)
+    if any(name.lower() == "token" for name in table_options):
         raise InvalidArgument(
             'token is not for tables, because Spark\'s catalog would expose it; read a DataFrame with .option("token", …) instead'
         )
-    if any(name.lower() == "url" and value != without_password(value) for name, value in given.items()):
+    if any(name.lower() == "url" and value != without_password(value) for name, value in table_options.items()):
         raise InvalidArgument("Spark's catalog would expose the password in url; use PGPASSWORD or a password file")
-    if any(name.lower() == "pushdownpredicate" for name in given):
+    if any(name.lower() == "pushdownpredicate" for name in table_options):
         raise InvalidArgument(
             "pushDownPredicate is not for tables: a query that reads a table twice would get the rows of one filter both times; use the option where instead"
         )
-    return given
+    return table_options
 
 
 def with_options(schema: StructType, options: Mapping[str, str]) -> StructType:
     """Return the schema with the table's options saved in its first column."""
-    first, *others = schema.fields
+    first_field, *other_fields = schema.fields
     text = json.dumps(dict(options), sort_keys=True)
     return StructType(
         [
             StructField(
-                first.name,
-                first.dataType,
-                first.nullable,
-                {**first.metadata, OPTIONS_KEY: text, _NEEDS_MARKERS_KEY: True, **_MARKERS},
+                first_field.name,
+                first_field.dataType,
+                first_field.nullable,
+                {**first_field.metadata, OPTIONS_KEY: text, _NEEDS_MARKERS_KEY: True, **_MARKERS},
             ),
-            *others,
+            *other_fields,
         ]
     )
 
 
-def _metadata(schema: StructType) -> Mapping[str, Any]:
+def _options_metadata(schema: StructType) -> Mapping[str, Any]:
     return next((field.metadata for field in schema.fields if OPTIONS_KEY in field.metadata), {})
 
 
 def _saved_options(schema: StructType) -> dict[str, str]:
-    return dict(json.loads(_metadata(schema).get(OPTIONS_KEY, "{}")))
+    return dict(json.loads(_options_metadata(schema).get(OPTIONS_KEY, "{}")))
 
 
 def is_table(schema: StructType) -> bool:
     """Return whether a schema has saved options that a read would use."""
-    metadata = _metadata(schema)
+    metadata = _options_metadata(schema)
     return bool(metadata) and (_MARKERS.keys() <= metadata.keys() or _NEEDS_MARKERS_KEY not in metadata)
 
 
@@ -101,13 +103,13 @@ def widening_advice(column: str, kind: DataType) -> str:
 
 def warn_about_read(options: Mapping[str, str], schema: StructType) -> None:
     """Warn about the batch reads of a table that can be wrong in ways that a source cannot detect."""
-    if options and _metadata(schema):
+    if options and _options_metadata(schema):
         log.warning(
             "a table is read with its own options (%s). Spark applies one WITH clause to every reference to a table "
             "in a statement, including those in views; if there are several, create a table for each set of options",
             ", ".join(sorted(options)),
         )
-    elif is_table(schema) and _NEEDS_MARKERS_KEY not in _metadata(schema):
+    elif is_table(schema) and _NEEDS_MARKERS_KEY not in _options_metadata(schema):
         log.warning(
             "this table has the options of an older jjq and reads %s. If saveAsTable or toTable created it, that is "
             "its source's topic; drop it and run CREATE TABLE … USING jjq OPTIONS (…)",
@@ -121,27 +123,27 @@ def to_read(options: Mapping[str, str], schema: StructType) -> Mapping[str, str]
         return options
     if not is_table(schema):
         raise InvalidArgument(f'no store specified: set .option("path", "/data/jjq") and a topic. {_TABLE_ADVICE}')
-    saved = _saved_options(schema)
+    saved_options = _saved_options(schema)
     # The schema decides the columns, because some may have been added since the table was created.
-    dropped = {name.lower() for name in COLUMN_OPTIONS}
-    selection = {name.lower() for name in SELECTION_OPTIONS}
-    if any(name.lower() in selection for name in options):
-        dropped |= selection
-    return {name: value for name, value in saved.items() if name.lower() not in dropped} | dict(options)
+    dropped_names = {name.lower() for name in COLUMN_OPTIONS}
+    selection_names = {name.lower() for name in SELECTION_OPTIONS}
+    if any(name.lower() in selection_names for name in options):
+        dropped_names |= selection_names
+    return {name: value for name, value in saved_options.items() if name.lower() not in dropped_names} | dict(options)
 
 
 def to_write(options: Mapping[str, str], schema: StructType) -> Mapping[str, str]:
     """Return a write's options. Raises InvalidArgument, with advice for tables, if they name no destination."""
     if any(name.lower() in ("path", "broker", "url", "topic") or name.lower().startswith("kafka.") for name in options):
         return options  # parse_sink reports anything that is still missing
-    saved = _saved_options(schema)
-    path = _quoted(saved.get("path", "/data/jjq"))
-    topic = _quoted(saved.get("topic", "flights"))
+    saved_options = _saved_options(schema)
+    path = _quote_string(saved_options.get("path", "/data/jjq"))
+    topic = _quote_string(saved_options.get("topic", "flights"))
     raise InvalidArgument(
         "no store specified, and Spark does not pass a table's options to a write. In SQL, use INSERT INTO … "
         f'WITH (path {path}, topic {topic}) …; with a DataFrame, use .format("jjq").option("topic", {topic}) and .mode("append").save({path}) or .start({path}), or set .option("path", {path})'
     )
 
 
-def _quoted(text: str) -> str:
+def _quote_string(text: str) -> str:
     return "'" + text.replace("\\", "\\\\").replace("'", "\\'") + "'"

@@ -48,11 +48,11 @@ class DefaultSource(DataSource):
         from pyspark_jjq.stores import open_topics
 
         self._refuse_old_jar()
-        table = defined(self.options) if is_definition(self.options) else None
-        options = self._parsed(self.options if table is None else table)
+        table_options = defined(self.options) if is_definition(self.options) else None
+        options = self._parse_options(self.options if table_options is None else table_options)
         schema = spark_schema(open_topics(options.path, options.selection), options)
         self._inferred = True
-        return schema if table is None else with_options(schema, table)
+        return schema if table_options is None else with_options(schema, table_options)
 
     @message_first()
     def reader(self, schema: StructType) -> DataSourceReader:
@@ -62,7 +62,7 @@ class DefaultSource(DataSource):
         from pyspark_jjq.session_tables import to_read, warn_about_read
         from pyspark_jjq.stores import open_topics
 
-        options = self._parsed(to_read(self.options, schema))
+        options = self._parse_options(to_read(self.options, schema))
         warn_about_read(self.options, schema)
         rows = Rows.of(open_topics(options.path, options.selection), schema, options)
         if not options.push_down_predicate:  # Spark rejects a reader with pushFilters unless its own setting is on
@@ -91,7 +91,7 @@ class DefaultSource(DataSource):
         from pyspark_jjq.session_tables import to_read
         from pyspark_jjq.stores import open_topics
 
-        options = self._parsed(to_read(self.options, schema))
+        options = self._parse_options(to_read(self.options, schema))
         topics = open_topics(options.path, options.selection)
         if options.latest_by_key:
             # Spark asks for the schema without saying that it is for a stream, so it cannot gain `_deleted` by itself.
@@ -125,10 +125,10 @@ class DefaultSource(DataSource):
         if _OLD_REQUEST_OPTION in self.options:
             raise InvalidArgument(OLD_JAR)
 
-    def _parsed(self, given: Mapping[str, str]) -> SourceOptions:
+    def _parse_options(self, raw_options: Mapping[str, str]) -> SourceOptions:
         from pyspark_jjq.options.parse import parse_source, warn_ignored
 
-        options = parse_source(given)
+        options = parse_source(raw_options)
         if not self._warned:
             warn_ignored(options.ignored)
             self._warned = True

@@ -28,27 +28,27 @@ class Entry:
 
 _lock = threading.RLock()
 _entries: dict[tuple[int, Hashable], Entry] = {}  # by process too, as a forked child must not use its parent's handles
-_held: dict[int, set[Entry]] = {}  # by thread
+_in_use_by_thread: dict[int, set[Entry]] = {}  # by thread
 
 
 def find(key: Hashable) -> Entry | None:
     """Return the entry, and hold it. A thread without a link, such as one that reads ahead, holds it for every link."""
     with _lock:
         if (entry := _entries.get((os.getpid(), key))) is not None:
-            entry.used_at, own = time.monotonic(), _held.get(threading.get_ident())
-            for held in _held.values() if own is None else [own]:
-                held.add(entry)
+            entry.used_at, thread_entries = time.monotonic(), _in_use_by_thread.get(threading.get_ident())
+            for entries in _in_use_by_thread.values() if thread_entries is None else [thread_entries]:
+                entries.add(entry)
         return entry
 
 
 def add(key: Hashable, identity: object, store: Store) -> Store:
     """Cache a store and return it. If another thread has opened it meanwhile, return that thread's instead."""
     with _lock:
-        kept = _entries.setdefault((os.getpid(), key), Entry(store, identity)).store
+        cached_store = _entries.setdefault((os.getpid(), key), Entry(store, identity)).store
         find(key)
-    if kept is not store:
+    if cached_store is not store:
         store.close()
-    return kept
+    return cached_store
 
 
 def retire(key: Hashable, entry: Entry, *, close: bool) -> None:
@@ -59,32 +59,36 @@ def retire(key: Hashable, entry: Entry, *, close: bool) -> None:
             if not close:
                 _entries[os.getpid(), entry] = entry
     if close:
-        _close(entry)
+        _close_store(entry)
 
 
 @contextlib.contextmanager
 def holding() -> Iterator[None]:
     """Keep the stores that this thread uses open, until the block ends."""
     with _lock:
-        _held[threading.get_ident()] = set()
+        _in_use_by_thread[threading.get_ident()] = set()
     try:
         yield
     finally:
         with _lock:
-            for entry in _held.pop(threading.get_ident()):
+            for entry in _in_use_by_thread.pop(threading.get_ident()):
                 entry.used_at = time.monotonic()
 
 
 def close_unused() -> None:
     with _lock:
-        held = set().union(*_held.values())
-        oldest = time.monotonic() - UNUSED_S
-        keys = sorted((key for key in _entries if _entries[key] not in held), key=lambda key: -_entries[key].used_at)
-        due = [_entries.pop(key) for n, key in enumerate(keys) if n >= MAX_UNUSED or _entries[key].used_at < oldest]
-    for entry in due:
-        _close(entry)
+        entries_in_use = set().union(*_in_use_by_thread.values())
+        idle_cutoff = time.monotonic() - UNUSED_S
+        keys = sorted(
+            (key for key in _entries if _entries[key] not in entries_in_use), key=lambda key: -_entries[key].used_at
+        )
+        evicted_entries = [
+            _entries.pop(key) for n, key in enumerate(keys) if n >= MAX_UNUSED or _entries[key].used_at < idle_cutoff
+        ]
+    for entry in evicted_entries:
+        _close_store(entry)
 
 
-def _close(entry: Entry) -> None:
+def _close_store(entry: Entry) -> None:
     with contextlib.suppress(JjqError, OSError):  # its files may be gone
         entry.store.close()

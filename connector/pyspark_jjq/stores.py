@@ -68,27 +68,26 @@ def open_store(path: str, *, create: bool = False) -> Store:
         return _connect(path)
     if isinstance(path, SharedUrl):
         return _open_shared(path, create)
-    # a recreated directory is a different store
     key = os.path.abspath(path)
-    identity = store_identity(path)
-    known = store_cache.find(key)
-    if known is not None and known.identity == identity and identity is not None:
-        return known.store
+    identity = store_identity(path)  # a recreated directory is a different store
+    cache_entry = store_cache.find(key)
+    if cache_entry is not None and cache_entry.identity == identity and identity is not None:
+        return cache_entry.store
     if (advice := _path_advice(path)) is not None:
         raise InvalidArgument(advice, option="path") if create else StoreNotFound(advice)
     # Driver-side processes live as long as the query, so they run maintenance. Tasks do not.
     store = jjq.open(path, create=create, maintenance=TaskContext.get() is None)
     maintain_while_present(store)  # Spark's workers outlive a temporary store
-    if known is not None:
-        store_cache.retire(key, known, close=True)
-    return _keep(key, store_identity(path), store)
+    if cache_entry is not None:
+        store_cache.retire(key, cache_entry, close=True)
+    return _cache_store(key, store_identity(path), store)
 
 
-def _keep(key: Hashable, identity: object, store: Store) -> Store:
-    kept = store_cache.add(key, identity, store)
+def _cache_store(key: Hashable, identity: object, store: Store) -> Store:
+    cached_store = store_cache.add(key, identity, store)
     freeze_gc.cache_clear()  # opening a store imports its backend
     freeze_gc()
-    return kept
+    return cached_store
 
 
 def check_new_store(path: str) -> None:
@@ -121,8 +120,8 @@ def _path_advice(path: str) -> str | None:
 @functools.cache
 def freeze_gc() -> None:
     """Exempt long-lived objects from the collection that Spark runs after each task, which outlasts a small task."""
-    main = getattr(sys.modules.get("__main__"), "__spec__", None)
-    if main is not None and main.name == "pyspark.daemon":
+    main_spec = getattr(sys.modules.get("__main__"), "__spec__", None)
+    if main_spec is not None and main_spec.name == "pyspark.daemon":
         gc.collect()
         gc.freeze()
 
@@ -143,10 +142,10 @@ class DriverPath:
         """Identify `path`. Return None for a URL."""
         if isinstance(path, BrokerUrl | SharedUrl):
             return None
-        absolute = directory = os.path.abspath(path)
-        while (found := file_identity(directory)) is None and directory != os.path.dirname(directory):
+        absolute_path = directory = os.path.abspath(path)
+        while (identity := file_identity(directory)) is None and directory != os.path.dirname(directory):
             directory = os.path.dirname(directory)
-        return cls(absolute, directory, found)
+        return cls(absolute_path, directory, identity)
 
     def check_visible(self, path: str) -> None:
         """Raise StoreNotFound if `path` leads to a different directory in this process."""
@@ -163,67 +162,67 @@ def not_visible_error(path: str) -> StoreNotFound:
 
 def polled_store(path: str) -> Store:
     """Like `open_store`, without the round trip that checks whether a shared store was replaced."""
-    known = store_cache.find(path.full) if isinstance(path, SharedUrl) else None
-    return open_store(path) if known is None else known.store
+    cache_entry = store_cache.find(path.full) if isinstance(path, SharedUrl) else None
+    return open_store(path) if cache_entry is None else cache_entry.store
 
 
 def _open_shared(url: SharedUrl, create: bool) -> Store:
     key = url.full
-    if (known := store_cache.find(key)) is not None:
-        store = known.store
+    if (cache_entry := store_cache.find(key)) is not None:
+        store = cache_entry.store
         try:
             store.engine.probe()
             return store
         except JjqError as error:
             if error.retryable:  # the store's calls wait for the server
                 return store
-            store_cache.retire(key, known, close=True)
+            store_cache.retire(key, cache_entry, close=True)
     # A worker needs the database only for moments, so it gives up its one connection when that is idle.
     in_task = TaskContext.get() is not None
     limits = f"{'&' if '?' in url.full else '?'}pool_size=1&idle_s=1" if in_task else ""
     store = jjq.open(url.full + limits, data=url.data, create=create, maintenance=not in_task)
-    return _keep(key, None, store)
+    return _cache_store(key, None, store)
 
 
 def _connect(broker: BrokerUrl) -> Store:
     access = broker.access
-    files = tuple(_file_version(path) for path in (access.tls_ca, access.tls_cert, access.tls_key) if path)
-    known = store_cache.find(_connection_key(broker))
-    if known is not None and known.identity == files:
-        return known.store
+    file_versions = tuple(_file_version(path) for path in (access.tls_ca, access.tls_cert, access.tls_key) if path)
+    cache_entry = store_cache.find(_connection_key(broker))
+    if cache_entry is not None and cache_entry.identity == file_versions:
+        return cache_entry.store
     authorities = trust.read_authorities(access.tls_ca)
     try:
         store = _new_connection(broker, access.tls_ca)
     except JjqError:  # a renewal changes several files and the broker, one at a time
-        interim = _interim_connection(broker, known, files, authorities)
-        if interim is None:
+        interim_store = _interim_connection(broker, cache_entry, file_versions, authorities)
+        if interim_store is None:
             raise
-        _warn_of_unusable_files(str(broker), files)
-        return interim
+        _warn_of_unusable_files(str(broker), file_versions)
+        return interim_store
     trust.remember(broker, access.tls_ca, authorities)
-    return _keep_connection(broker, known, files, store)
+    return _cache_connection(broker, cache_entry, file_versions, store)
 
 
 def _interim_connection(
-    broker: BrokerUrl, known: store_cache.Entry | None, files: Hashable, authorities: bytes
+    broker: BrokerUrl, cache_entry: store_cache.Entry | None, file_versions: Hashable, authorities: bytes
 ) -> Store | None:
     """Return a connection for the time in which the TLS files do not work, or None.
 
     If possible, it trusts both the earlier and the new authorities, so that its calls outlast the broker's renewal.
     """
-    identity = ("interim", files)
-    if known is not None and known.identity == identity:
-        return known.store
-    earlier = broker.authorities
-    if not earlier and known is not None:
-        earlier = trust.last_working(broker, broker.access.tls_ca)
-    if earlier and earlier != authorities:
-        with contextlib.suppress(JjqError, OSError), trust.combined_file(earlier, authorities) as both:
-            return _keep_connection(broker, known, identity, _new_connection(broker, both))
-    if known is None:
+    identity = ("interim", file_versions)
+    if cache_entry is not None and cache_entry.identity == identity:
+        return cache_entry.store
+    old_authorities = broker.authorities
+    if not old_authorities and cache_entry is not None:
+        old_authorities = trust.last_working(broker, broker.access.tls_ca)
+    if old_authorities and old_authorities != authorities:
+        with contextlib.suppress(JjqError, OSError), trust.combined_file(old_authorities, authorities) as ca_file:
+            return _cache_connection(broker, cache_entry, identity, _new_connection(broker, ca_file))
+    if cache_entry is None:
         return None
-    known.identity = identity
-    return known.store
+    cache_entry.identity = identity
+    return cache_entry.store
 
 
 def _new_connection(broker: BrokerUrl, tls_ca: str | None) -> Store:
@@ -243,11 +242,11 @@ def _new_connection(broker: BrokerUrl, tls_ca: str | None) -> Store:
     return store
 
 
-def _keep_connection(broker: BrokerUrl, replaced: store_cache.Entry | None, identity: object, store: Store) -> Store:
+def _cache_connection(broker: BrokerUrl, old_entry: store_cache.Entry | None, identity: object, store: Store) -> Store:
     key = _connection_key(broker)
-    if replaced is not None:
-        store_cache.retire(key, replaced, close=False)
-    return _keep(key, identity, store)
+    if old_entry is not None:
+        store_cache.retire(key, old_entry, close=False)
+    return _cache_store(key, identity, store)
 
 
 def _connection_key(broker: BrokerUrl) -> Hashable:
@@ -257,14 +256,14 @@ def _connection_key(broker: BrokerUrl) -> Hashable:
 
 def _file_version(path: str) -> tuple[int, int, int] | None:
     try:
-        found = os.stat(path)
+        file_stat = os.stat(path)
     except (OSError, ValueError):  # connecting reports it
         return None
-    return found.st_ino, found.st_size, found.st_mtime_ns
+    return file_stat.st_ino, file_stat.st_size, file_stat.st_mtime_ns
 
 
 @functools.lru_cache(16)
-def _warn_of_unusable_files(broker: str, files: Hashable) -> None:
+def _warn_of_unusable_files(broker: str, file_versions: Hashable) -> None:
     log.warning("cannot connect to %s with the changed TLS files; using the earlier ones until they work", broker)
 
 
@@ -274,17 +273,17 @@ def open_topics(path: str, selection: Selection) -> list[Topic]:
     if selection.version is not None:
         return [version_of(store.topic(name), selection.version).topic for name in selection.names]
     if selection.pattern is None:
-        found = [store.topic(name) for name in selection.names]
+        selected_topics = [store.topic(name) for name in selection.names]
     else:
         topics = store.topics()
-        found = [topic for topic in topics if selection.wants(topic.name)]
-        if not found:
+        selected_topics = [topic for topic in topics if selection.wants(topic.name)]
+        if not selected_topics:
             selection.check_no_glob([topic.name for topic in topics])
     if selection.ending_time is None:
-        return found
+        return selected_topics
     end_us = Instant(selection.ending_time).at_us(store_time_us(store))
     is_pattern = selection.pattern is not None  # it may match topics that were created later
-    return [topic_to_read_at(topic, end_us - 1, may_be_newer=is_pattern) for topic in found]
+    return [topic_to_read_at(topic, end_us - 1, may_be_newer=is_pattern) for topic in selected_topics]
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,61 +309,66 @@ def snapshot(path: str, selection: Selection, *, must_exist: bool = False) -> di
     """Snapshot the selected topics in one request. With `must_exist`, a missing topic raises TopicNotFound."""
     if selection.version is not None:
         [name] = selection.names
-        past = version_of(open_store(path).topic(name), selection.version)
-        return {name: view_of(past.topic, (past.offsets[p] for p in selection.partitions(name, len(past.offsets))))}
+        version = version_of(open_store(path).topic(name), selection.version)
+        return {
+            name: view_of(version.topic, (version.offsets[p] for p in selection.partitions(name, len(version.offsets))))
+        }
     if selection.ending_time is not None:
         tables = ((topic, topic.offsets()) for topic in map(Topic.pinned, open_topics(path, selection)))
         return {
-            topic.name: view_of(topic, (found[p] for p in selection.partitions(topic.name, len(found))))
-            for topic, found in tables
+            topic.name: view_of(topic, (offsets[p] for p in selection.partitions(topic.name, len(offsets))))
+            for topic, offsets in tables
         }
-    store, offsets = _offsets(path, selection)
+    store, offsets = _fetch_offsets(path, selection)
     for name in selection.names:
         if must_exist and name not in offsets:
             store.topic(name)
     return {
-        name: _view(store, topic, selection.partitions(name, len(topic.partitions))) for name, topic in offsets.items()
+        name: _build_view(store, topic, selection.partitions(name, len(topic.partitions)))
+        for name, topic in offsets.items()
     }
 
 
-def _offsets(path: str, selection: Selection) -> tuple[Store, dict[str, TopicOffsets]]:
+def _fetch_offsets(path: str, selection: Selection) -> tuple[Store, dict[str, TopicOffsets]]:
     """Return the current store at a path, and the offsets of its selected topics by name."""
 
-    def read(store: Store) -> dict[str, TopicOffsets]:
+    def read_offsets(store: Store) -> dict[str, TopicOffsets]:
         return store.offsets(selection.names) if selection.pattern is None else store.offsets(matching=selection.wants)
 
     if not isinstance(path, SharedUrl):
         store = open_store(path)
-        return store, read(store)
+        return store, read_offsets(store)
     # A shared store that still has the topics of the last poll cannot have been replaced.
-    polled = polled_store(path)
+    cached_store = polled_store(path)
     key = (selection.names, selection.pattern)
-    known = store_cache.find(path.full)
-    polled_ids = known.polled_ids if known else {}
+    cache_entry = store_cache.find(path.full)
+    polled_ids = cache_entry.polled_ids if cache_entry else {}
     try:
-        offsets = read(polled)
+        offsets = read_offsets(cached_store)
         ids = {topic.id for topic in offsets.values()}
         if ids <= polled_ids.get(key, set()):
-            return polled, offsets
+            return cached_store, offsets
     except JjqError:
         store = open_store(path)
-        if store is polled:
+        if store is cached_store:
             raise
-        return store, read(store)
+        return store, read_offsets(store)
     store = open_store(path)
     polled_ids[key] = ids
-    if store is not polled:
-        offsets = read(store)
+    if store is not cached_store:
+        offsets = read_offsets(store)
     return store, offsets
 
 
 def snapshot_named(path: str, names: Sequence[str]) -> dict[str, TopicView]:
     """Snapshot all partitions of the named topics that exist."""
     store = open_store(path)
-    return {name: _view(store, topic, range(len(topic.partitions))) for name, topic in store.offsets(names).items()}
+    return {
+        name: _build_view(store, topic, range(len(topic.partitions))) for name, topic in store.offsets(names).items()
+    }
 
 
-def _view(store: Store, topic: TopicOffsets, partitions: Iterable[int]) -> TopicView:
+def _build_view(store: Store, topic: TopicOffsets, partitions: Iterable[int]) -> TopicView:
     offsets = {p: topic.partitions[p] for p in partitions}
     return TopicView(topic.id, topic.name, offsets, store.reader(topic.id, topic.name))
 
@@ -376,9 +380,9 @@ KEPT_OPEN = 64
 
 def release_readers(views: Iterable[TopicView]) -> None:
     """Close the readers' files if they cover more than KEPT_OPEN partitions."""
-    found = {view.id: view for view in views}
-    if sum(len(view.offsets) for view in found.values()) > KEPT_OPEN:
-        for view in found.values():
+    views_by_id = {view.id: view for view in views}
+    if sum(len(view.offsets) for view in views_by_id.values()) > KEPT_OPEN:
+        for view in views_by_id.values():
             view.reader.close()
 
 

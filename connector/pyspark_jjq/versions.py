@@ -16,7 +16,7 @@ from jjq import InvalidArgument
 
 __all__ = ["DataSourceStreamArrowWriter"]
 
-SPARK = tuple(int(part) for part in pyspark.__version__.split(".")[:2])
+SPARK = tuple(int(number) for number in pyspark.__version__.split(".")[:2])
 FILTER_PUSHDOWN = hasattr(datasource, "Filter")  # 4.1
 ADMISSION_CONTROL = importlib.util.find_spec("pyspark.sql.streaming.datasource") is not None  # 4.2
 

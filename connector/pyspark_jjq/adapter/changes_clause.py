@@ -10,14 +10,14 @@ from pyspark_jjq.options.parse import parse_version
 from pyspark_jjq.read.feed_ranges import time_of
 
 # Spark has parsed these into the clause, but passes them to the scan too.
-_PARSED = frozenset(
+_CLAUSE_OPTIONS = frozenset(
     {"deduplicationmode", "computeupdates"}
     | {side + name for side in ("starting", "ending") for name in ("version", "timestamp", "boundinclusive")}
 )
 
 
 def without_parsed(options: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in options.items() if name not in _PARSED}
+    return {name: value for name, value in options.items() if name not in _CLAUSE_OPTIONS}
 
 
 def range_options(clause: Mapping[str, Any]) -> dict[str, str]:
@@ -35,10 +35,11 @@ def range_options(clause: Mapping[str, Any]) -> dict[str, str]:
         times = {"startingtimestamp": start + (not clause["includes_start"])}
         times |= {} if end is None else {"endingtimestamp": end + clause["includes_end"]}
         return {name: time_of(us).isoformat() for name, us in times.items()}
-    first = parse_version(start) + (not clause["includes_start"])
+    first_version = parse_version(start) + (not clause["includes_start"])
     if end is None:
-        return {"startingversion": str(first)}
-    last = parse_version(end) - (not clause["includes_end"])
-    if last < first and parse_version(start) <= parse_version(end):  # the exclusive bounds leave no version
+        return {"startingversion": str(first_version)}
+    last_version = parse_version(end) - (not clause["includes_end"])
+    # Exclusive bounds can leave no version.
+    if last_version < first_version and parse_version(start) <= parse_version(end):
         return {"startingversion": "latest"}
-    return {"startingversion": str(first), "endingversion": str(max(0, last))}
+    return {"startingversion": str(first_version), "endingversion": str(max(0, last_version))}

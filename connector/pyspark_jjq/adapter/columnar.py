@@ -20,11 +20,11 @@ def is_used(setting: str, schema: StructType) -> bool:
     return setting.lower() == "true" and _is_supported(schema)
 
 
-def _is_supported(kind: DataType) -> bool:
-    if isinstance(kind, StructType):
-        return all(_is_supported(each.dataType) for each in kind)
-    if isinstance(kind, ArrayType):
-        return _is_supported(kind.elementType)
-    if isinstance(kind, MapType):
-        return _is_supported(kind.keyType) and _is_supported(kind.valueType)
-    return kind.typeName() in _SCALARS
+def _is_supported(spark_type: DataType) -> bool:
+    if isinstance(spark_type, StructType):
+        return all(_is_supported(field.dataType) for field in spark_type)
+    if isinstance(spark_type, ArrayType):
+        return _is_supported(spark_type.elementType)
+    if isinstance(spark_type, MapType):
+        return _is_supported(spark_type.keyType) and _is_supported(spark_type.valueType)
+    return spark_type.typeName() in _SCALARS

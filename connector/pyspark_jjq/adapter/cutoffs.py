@@ -66,119 +66,137 @@ class _Candidate(NamedTuple):
 def cutoff(
     topic: Topic,
     rows: Rows,
-    wanted: Sequence[FirstRows],
-    planned: Sequence[Sequence[Slice]],
-    divided: Sequence[Divided],
+    orders: Sequence[FirstRows],
+    slice_groups: Sequence[Sequence[Slice]],
+    table_scans: Sequence[Divided],
 ) -> Predicate | None:
     """Return a filter that keeps all the wanted rows of a plan, or None if none is cheap to find."""
     # Without a snapshot, finding any current row means reading all later keys.
-    if any(own.part.log is not None or own.part.rows.keys is not None for own in divided):
+    if any(scan.part.log is not None or scan.part.rows.keys is not None for scan in table_scans):
         return None
-    if len(wanted) > _MAX_ORDERS or not all(0 < first.limit <= _MAX_ROWS for first in wanted):
+    if len(orders) > _MAX_ORDERS or not all(0 < order.limit <= _MAX_ROWS for order in orders):
         return None
-    parts = [*divided, *(Divided(Part.of_records(own), own) for own in planned if own)]
+    scans = [*table_scans, *(Divided(Part.of_records(slices), slices) for slices in slice_groups if slices)]
     try:
-        found = list(overlapped(lambda first: _Search(topic, rows, first, parts).cutoff(), wanted))
+        cutoffs = list(overlapped(lambda order: _CutoffSearch(topic, rows, order, scans).cutoff(), orders))
     except (JjqError, ValueError, OverflowError):  # the scan reports a loss; Python cannot compare every value
         return None
-    return None if None in found else Junction(False, tuple(filter(None, found)))
+    return None if None in cutoffs else Junction(False, tuple(filter(None, cutoffs)))
 
 
-class _Search:
+class _CutoffSearch:
     """Finds the cutoff of one order."""
 
-    def __init__(self, topic: Topic, rows: Rows, first: FirstRows, parts: Sequence[Divided]) -> None:
+    def __init__(self, topic: Topic, rows: Rows, order: FirstRows, scans: Sequence[Divided]) -> None:
         self._topic = topic
-        self._first = first
-        self._parts = {own.part.rows.partition: own for own in parts if own.pieces}
-        self._column = comparable(first.column, {field.name: field for field in rows.schema})
-        top, *nested = self._column.path
-        self._name = name_of((rows.stored_names(topic).get(top, top), *nested))
-        self._rows = _only(rows, self._column)
+        self._order = order
+        self._scans = {scan.part.rows.partition: scan for scan in scans if scan.pieces}
+        self._column = comparable(order.column, {field.name: field for field in rows.schema})
+        top_name, *nested_names = self._column.path
+        self._name = name_of((rows.stored_names(topic).get(top_name, top_name), *nested_names))
+        self._rows = _select_column(rows, self._column)
 
     def cutoff(self) -> Predicate | None:
-        first = self._first
+        order = self._order
         by_partition = dict[int, list[tuple[int, int]]]()
-        for batch in self._best(self._batches()):
+        for batch in self._choose_best(self._candidate_batches()):
             by_partition.setdefault(batch.partition, []).append((batch.start, batch.end))
-        found = itertools.chain(*overlapped(lambda item: self._read(*item), by_partition.items()))
-        values = self._leading(pa.chunked_array(found, self._column.type).combine_chunks())
-        if len(values) < first.limit:
+        arrays = itertools.chain(
+            *overlapped(lambda partition_ranges: self._read_first_values(*partition_ranges), by_partition.items())
+        )
+        values = self._first_values(pa.chunked_array(arrays, self._column.type).combine_chunks())
+        if len(values) < order.limit:
             return None
-        last = pc.min_max(values)["min" if first.descending else "max"].as_py()
-        function = "greater_equal" if first.descending else "less_equal"
-        reached = Compare(self._column, function, last.encode() if isinstance(last, str) else last)
-        has_nulls = first.nulls_first and self._name not in ("_offset", "_timestamp")
-        return Junction(False, (reached, IsNull(self._column))) if has_nulls else reached
+        cutoff_value = pc.min_max(values)["min" if order.descending else "max"].as_py()
+        function = "greater_equal" if order.descending else "less_equal"
+        within_cutoff = Compare(
+            self._column, function, cutoff_value.encode() if isinstance(cutoff_value, str) else cutoff_value
+        )
+        has_nulls = order.nulls_first and self._name not in ("_offset", "_timestamp")
+        return Junction(False, (within_cutoff, IsNull(self._column))) if has_nulls else within_cutoff
 
-    def _batches(self) -> Iterator[_Candidate]:
+    def _candidate_batches(self) -> Iterator[_Candidate]:
         """Yield the batches of the snapshots, and those of the most promising files of the log."""
         if self._name == "_offset":
-            for partition, own in self._parts.items():
-                start = own.pieces[0].start
-                end = own.pieces[-1].end
-                limit = self._first.limit
+            for partition, scan in self._scans.items():
+                start = scan.pieces[0].start
+                end = scan.pieces[-1].end
+                limit = self._order.limit
                 start, end = (
-                    (max(start, end - limit), end) if self._first.descending else (start, min(end, start + limit))
+                    (max(start, end - limit), end) if self._order.descending else (start, min(end, start + limit))
                 )
                 yield _Candidate(partition, start, end, Bounds(start, end - 1, 0, end - start))
         elif self._name == "_timestamp" or self._name not in METADATA_TYPES:
-            log = [piece for own in self._parts.values() for piece in own.pieces if piece.start >= own.log_start]
-            files = sorted(file[:3] for file in self._best(self._of_log(log, batches=False)))
-            chosen = [piece for p, start, end in files for piece in intersect(self._parts[p].pieces, [(start, end)])]
-            yield from self._of_log(chosen, batches=True)
-            yield from self._of_snapshots()
+            log_slices = [
+                block for scan in self._scans.values() for block in scan.pieces if block.start >= scan.log_start
+            ]
+            files = sorted(file[:3] for file in self._choose_best(self._log_candidates(log_slices, batches=False)))
+            best_slices = [
+                block for p, start, end in files for block in intersect(self._scans[p].pieces, [(start, end)])
+            ]
+            yield from self._log_candidates(best_slices, batches=True)
+            yield from self._snapshot_candidates()
 
-    def _of_log(self, slices: Sequence[Slice], *, batches: bool) -> Iterator[_Candidate]:
-        found = self._topic.reader.bounds(slices, [self._name], batches=batches) if slices else ()
-        return (_Candidate(partition, start, end, bounds) for partition, start, end, (bounds,) in found if bounds)
+    def _log_candidates(self, slices: Sequence[Slice], *, batches: bool) -> Iterator[_Candidate]:
+        statistics = self._topic.reader.bounds(slices, [self._name], batches=batches) if slices else ()
+        return (_Candidate(partition, start, end, bounds) for partition, start, end, (bounds,) in statistics if bounds)
 
-    def _of_snapshots(self) -> Iterator[_Candidate]:
-        ends = {(partition, own.log_start) for partition, own in self._parts.items() if own.log_start}
-        used = [file for file in (self._topic.table_snapshots() if ends else ()) if (file.partition, file.end) in ends]
-        outlines = self._topic.snapshot_outlines([file.uuid for file in used], [self._name]) if used else {}
-        for file in used:
+    def _snapshot_candidates(self) -> Iterator[_Candidate]:
+        snapshot_ends = {(partition, scan.log_start) for partition, scan in self._scans.items() if scan.log_start}
+        snapshots = [
+            file
+            for file in (self._topic.table_snapshots() if snapshot_ends else ())
+            if (file.partition, file.end) in snapshot_ends
+        ]
+        outlines = self._topic.snapshot_outlines([file.uuid for file in snapshots], [self._name]) if snapshots else {}
+        for file in snapshots:
             outline = outlines.get(file.uuid) or []
             edges = itertools.pairwise([*(start for start, _, _ in outline), file.end])
             for (start, end), (_, _, (bounds,)) in zip(edges, outline, strict=True):
                 if bounds is not None:
                     yield _Candidate(file.partition, start, end, bounds)
 
-    def _best(self, candidates: Iterable[_Candidate]) -> list[_Candidate]:
+    def _choose_best(self, candidates: Iterable[_Candidate]) -> list[_Candidate]:
         """Take the first candidates until they have enough rows, and then a few whose values overlap theirs."""
-        descending = self._first.descending
-        limit = self._first.limit
-        known = [one for one in candidates if one.bounds.low is not None and one.bounds.high is not None]
-        known.sort(key=lambda one: one.bounds.high if descending else one.bounds.low, reverse=descending)
-        chosen = list[_Candidate]()
-        rows = 0
-        for candidate in known[:_MAX_BATCHES]:
-            low, high, nulls, count = candidate.bounds
-            overlaps = any(other.bounds.low < high and low < other.bounds.high for other in chosen)
-            if rows >= limit and not (overlaps and len(chosen) < min(limit, _OVERLAPPING_BATCHES)):
-                break
-            chosen.append(candidate)
-            rows += min(count - nulls, candidate.end - candidate.start)
-        return chosen
-
-    def _read(self, partition: int, spans: Sequence[tuple[int, int]]) -> list[pa.Array]:
-        own = self._parts[partition]
-        converter = Converter(self._rows, self._topic)
-        parts = [own.only(pieces)] if (pieces := intersect(own.pieces, spans)) else []
-        stored = read_parts(
-            LogAccess(self._topic, False), parts, converter.user, converter.metadata, SEALED_BATCH_BYTES
+        descending = self._order.descending
+        limit = self._order.limit
+        ranked_candidates = [
+            candidate
+            for candidate in candidates
+            if candidate.bounds.low is not None and candidate.bounds.high is not None
+        ]
+        ranked_candidates.sort(
+            key=lambda candidate: candidate.bounds.high if descending else candidate.bounds.low, reverse=descending
         )
-        return [self._leading(self._column.values(converter.convert(batch))) for batch in stored]
+        best_candidates = list[_Candidate]()
+        rows = 0
+        for candidate in ranked_candidates[:_MAX_BATCHES]:
+            low, high, nulls, count = candidate.bounds
+            overlaps = any(other.bounds.low < high and low < other.bounds.high for other in best_candidates)
+            if rows >= limit and not (overlaps and len(best_candidates) < min(limit, _OVERLAPPING_BATCHES)):
+                break
+            best_candidates.append(candidate)
+            rows += min(count - nulls, candidate.end - candidate.start)
+        return best_candidates
 
-    def _leading(self, values: pa.Array) -> pa.Array:
+    def _read_first_values(self, partition: int, offset_ranges: Sequence[tuple[int, int]]) -> list[pa.Array]:
+        scan = self._scans[partition]
+        converter = Converter(self._rows, self._topic)
+        scans = [scan.only(slices)] if (slices := intersect(scan.pieces, offset_ranges)) else []
+        stored_batches = read_parts(
+            LogAccess(self._topic, False), scans, converter.user, converter.metadata, SEALED_BATCH_BYTES
+        )
+        return [self._first_values(self._column.values(converter.convert(batch))) for batch in stored_batches]
+
+    def _first_values(self, values: pa.Array) -> pa.Array:
         """The first `limit` values, without nulls and NaN."""
         values = values.filter(pc.equal(values, values))
-        order = pc.array_sort_indices(values, order="descending" if self._first.descending else "ascending")
-        return values.take(order[: self._first.limit])
+        order = pc.array_sort_indices(values, order="descending" if self._order.descending else "ascending")
+        return values.take(order[: self._order.limit])
 
 
-def _only(rows: Rows, column: Column) -> Rows:
+def _select_column(rows: Rows, column: Column) -> Rows:
     """The same rows with one column."""
-    needed = {column.path[0], *(path[0] for path in paths(rows.where or Junction(True)))}
-    arrow_schema = pa.schema([field for field in rows.arrow_schema if field.name in needed])
+    needed_names = {column.path[0], *(path[0] for path in paths(rows.where or Junction(True)))}
+    arrow_schema = pa.schema([field for field in rows.arrow_schema if field.name in needed_names])
     return replace(rows, schema=StructType([rows.schema[column.path[0]]]), arrow_schema=arrow_schema)

@@ -41,13 +41,13 @@ from pyspark_jjq.write.stream_targets import check_no_format_stream
 
 log = logging.getLogger("jjq.spark")
 
-_REWRITE = (
+_REWRITE_ADVICE = (
     "In SQL, rewrite it with CREATE OR REPLACE TABLE … TBLPROPERTIES (…) AS SELECT from the same table. "
     "That starts a new history, and keeps only the key and settings that you repeat from SHOW TBLPROPERTIES"
 )
 
 
-def _schema(request: CatalogRequest) -> StructType:
+def _parse_schema(request: CatalogRequest) -> StructType:
     schema = json.loads(request["schema"])
     for column in schema["fields"]:  # PySpark would drop these collations
         collation = column["metadata"].get("__COLLATIONS", {}).get(column["name"], "").rpartition(".")[2]
@@ -58,25 +58,25 @@ def _schema(request: CatalogRequest) -> StructType:
     return StructType.fromJson(schema)
 
 
-def _arguments(request: CatalogRequest) -> dict[str, Any]:
+def _creation_arguments(request: CatalogRequest) -> dict[str, Any]:
     changes = is_changes(request["namespace"])
-    arguments = topic_arguments(_schema(request), request["properties"], request["options"], changes=changes)
+    arguments = topic_arguments(_parse_schema(request), request["properties"], request["options"], changes=changes)
     properties = arguments.get("properties", {})
     options = {name.lower(): value for name, value in request["options"].items()}
-    declared = _partition_clause(request) or declared_in(properties) or options.get("partitionedby", "")
-    if columns := resolve_columns(declared, arguments["schema"]):
+    partitioning = _partition_clause(request) or declared_in(properties) or options.get("partitionedby", "")
+    if columns := resolve_columns(partitioning, arguments["schema"]):
         arguments["properties"] = properties | {PARTITIONED_BY: property_text(columns)}
     return arguments
 
 
-def _provider(request: CatalogRequest) -> dict[str, str]:
+def _provider_property(request: CatalogRequest) -> dict[str, str]:
     """The property that makes a table report the format that it was created as."""
     name = accepted_format(request["properties"], Connection(request["store"]).formats)
     return {} if name is None else {PROVIDER: name}
 
 
-def _with_properties(arguments: dict[str, Any], added: dict[str, str]) -> dict[str, Any]:
-    return arguments | {"properties": arguments.get("properties", {}) | added} if added else arguments
+def _with_properties(arguments: dict[str, Any], additions: dict[str, str]) -> dict[str, Any]:
+    return arguments | {"properties": arguments.get("properties", {}) | additions} if additions else arguments
 
 
 def _partition_clause(request: CatalogRequest) -> str:
@@ -106,14 +106,14 @@ def _partition_term(transform: dict[str, Any]) -> str:
 
 def create(request: CatalogRequest) -> dict[str, Any] | None:
     name = name_of(request)
-    arguments = _with_properties(_arguments(request), _provider(request))
+    arguments = _with_properties(_creation_arguments(request), _provider_property(request))
     if view_of(request, None) is not None:
         return None
     try:
         topic = store_of(request, create=True).create_topic(name, **arguments)
     except TopicExists:
         return None
-    if request.get("for_stream") and not topic.key and looks_like_kafka(_schema(request)):
+    if request.get("for_stream") and not topic.key and looks_like_kafka(_parse_schema(request)):
         log.warning(
             "toTable has created topic %r with a schema, so Kafka's consumers get no key, and each row as JSON. For "
             'plain keys and values, write with format("jjq"), or first create the topic with `jjq topic create`',
@@ -124,31 +124,34 @@ def create(request: CatalogRequest) -> dict[str, Any] | None:
 
 def prepare(request: CatalogRequest) -> dict[str, Any]:
     """Describe the table that AS SELECT fills, with further arguments for that write."""
-    arguments = _arguments(request)
-    provider = _provider(request)
-    old = topic_of(request)
-    check_no_view(request, old)
+    arguments = _creation_arguments(request)
+    provider = _provider_property(request)
+    old_topic = topic_of(request)
+    check_no_view(request, old_topic)
     mode = "replace" if request.get("replace") else "create"
     options = {name.lower(): value.strip().lower() for name, value in request["options"].items()}
-    if mode == "replace" and old is not None:
+    if mode == "replace" and old_topic is not None:
         is_save = _is_save_as_table(request)
-        of_session = request.get("session", {}).get(SESSION_MODE) if request["loaded"] else None
-        dynamic = is_dynamic(options.get("partitionoverwritemode", of_session))
-        declared = declared_in(arguments.get("properties", {}))
-        if options.get("overwriteschema") == "true" and not declared and "partitionoverwritemode" not in options:
+        session_mode = request.get("session", {}).get(SESSION_MODE) if request["loaded"] else None
+        dynamic = is_dynamic(options.get("partitionoverwritemode", session_mode))
+        partitioning = declared_in(arguments.get("properties", {}))
+        if options.get("overwriteschema") == "true" and not partitioning and "partitionoverwritemode" not in options:
             dynamic = False  # as in Delta Lake, where such a write defines a table without partitions
-        is_partial = "replacewhere" in options or (dynamic and (declared or is_partitioned(old)))
+        is_partial = "replacewhere" in options or (dynamic and (partitioning or is_partitioned(old_topic)))
         if is_partial or (
-            is_save and (options.get("overwriteschema") == "false" or _has_definition(old, request, arguments))
+            is_save and (options.get("overwriteschema") == "false" or _has_definition(old_topic, request, arguments))
         ):
-            of_jar = {"dynamic": dynamic} if "session" in request else {}  # an older jar does not send the session
-            return describe(request, old) | {"write": {"overwrite": True, "partitioned_by": declared, **of_jar}}
+            # An older jar does not send the session.
+            mode_argument = {"dynamic": dynamic} if "session" in request else {}
+            return describe(request, old_topic) | {
+                "write": {"overwrite": True, "partitioned_by": partitioning, **mode_argument}
+            }
         if is_dynamic(options.get("partitionoverwritemode")):
-            check_no_format_stream(store_of(request), old)
+            check_no_format_stream(store_of(request), old_topic)
         if is_save:
-            resolve_columns(declared or declared_in(dict(old.config.properties)), arguments["schema"])
+            resolve_columns(partitioning or declared_in(dict(old_topic.config.properties)), arguments["schema"])
             mode = "overwrite"
-    name = name_of(request) if old is None else old.name
+    name = name_of(request) if old_topic is None else old_topic.name
     store = store_of(request, create=True)
     plan = Swap.begin(store, name, mode, **_with_properties(arguments, provider))
     return describe(request, store.topic(plan.draft), name) | {"write": {"draft": plan.draft}}
@@ -162,12 +165,12 @@ def _is_save_as_table(request: CatalogRequest) -> bool:
 def _has_definition(topic: Topic, request: CatalogRequest, arguments: dict[str, Any]) -> bool:
     """Return whether an overwrite changes only the rows, so that a keyed topic keeps its history and its readers."""
     settings = {name: value for name, value in arguments.items() if name not in ("schema", "partitions")}
-    old, new = (
-        {each.name: each.dataType for each in schema.toNullable()}
+    old_types, new_types = (
+        {field.name: field.dataType for field in schema.toNullable()}
         for schema in (Table.of(topic, changes=False).schema, StructType(list(map(spark_field, arguments["schema"]))))
     )
     return (
-        (old == new if topic.schema is not None else looks_like_kafka(_schema(request)))
+        (old_types == new_types if topic.schema is not None else looks_like_kafka(_parse_schema(request)))
         and arguments.get("partitions", topic.partitions) == topic.partitions
         and topic.config.changed(settings) == topic.config
     )
@@ -175,8 +178,8 @@ def _has_definition(topic: Topic, request: CatalogRequest, arguments: dict[str, 
 
 def replace(request: CatalogRequest) -> dict[str, Any]:
     """REPLACE TABLE without a query."""
-    prepared = prepare({**request, "loaded": False})
-    return _swap_in_empty(request, Swap(prepared["write"]["draft"]), prepared["table"]["topic"])
+    draft_table = prepare({**request, "loaded": False})
+    return _swap_in_empty(request, Swap(draft_table["write"]["draft"]), draft_table["table"]["topic"])
 
 
 def _swap_in_empty(request: CatalogRequest, plan: Swap, name: str) -> dict[str, Any]:
@@ -197,39 +200,47 @@ def alter(request: CatalogRequest) -> dict[str, Any]:
     topic = store.topic(table.topic)
     settings = settings_of(own_properties(request["properties"]))
     table.check_same(topic.id)
-    required = [name for name in (*(topic.key or ()), topic.config.sequence_by) if name]
-    wanted = _schema(request)
-    for column in wanted:
+    required_names = [name for name in (*(topic.key or ()), topic.config.sequence_by) if name]
+    new_schema = _parse_schema(request)
+    for column in new_schema:
         if [column.name] in request.get("retyped", ()):  # Spark leaves the length of the old type
             column.metadata.pop(LENGTH_KEY, None)
-    old = stored_columns(table.schema, required)
-    new = stored_columns(wanted, required)
-    declared = declared_in(dict(topic.config.properties) | settings.get("properties", {}))
-    resolve_columns(declared, new if table.typed else None)
+    old_columns = stored_columns(table.schema, required_names)
+    new_columns = stored_columns(new_schema, required_names)
+    partitioning = declared_in(dict(topic.config.properties) | settings.get("properties", {}))
+    resolve_columns(partitioning, new_columns if table.typed else None)
     try:
-        return describe(request, store.alter_topic(topic.name, **_column_changes(old, new), **settings))
+        return describe(request, store.alter_topic(topic.name, **_column_changes(old_columns, new_columns), **settings))
     except SchemaMismatch as error:
         point = ReadPoint.of(topic)
         if not table.typed or any(point.ends.values()):
-            raise SchemaMismatch(f"{error.message}. {_REWRITE}") from None
+            raise SchemaMismatch(f"{error.message}. {_REWRITE_ADVICE}") from None
     # A table without records can take any columns. Declarative pipelines truncate a table and then alter it.
-    plan = Swap.begin(store, topic.name, "overwrite", point, schema=new, **settings)
+    plan = Swap.begin(store, topic.name, "overwrite", point, schema=new_columns, **settings)
     return _swap_in_empty(request, plan, topic.name)
 
 
-def _column_changes(old: pa.Schema, new: pa.Schema) -> dict[str, Any]:
-    if new.names[: len(old)] != old.names:
+def _column_changes(old_columns: pa.Schema, new_columns: pa.Schema) -> dict[str, Any]:
+    if new_columns.names[: len(old_columns)] != old_columns.names:
         raise SchemaMismatch("ALTER TABLE can only add columns at the end, widen their types and set their comments")
-    changed = [after for before, after in zip(old, new, strict=False) if not after.equals(before, check_metadata=True)]
-    for each in changed:
-        check_details(old.field(each.name), each)
-        kept, wanted = (spark_field(one).dataType for one in (merge_schemas(old, new).field(each.name), each))
-        if pa.types.is_nested(each.type) and kept != wanted:
+    changed_fields = [
+        new_field
+        for old_field, new_field in zip(old_columns, new_columns, strict=False)
+        if not new_field.equals(old_field, check_metadata=True)
+    ]
+    for field in changed_fields:
+        check_details(old_columns.field(field.name), field)
+        merged_type, new_type = (
+            spark_field(column).dataType
+            for column in (merge_schemas(old_columns, new_columns).field(field.name), field)
+        )
+        if pa.types.is_nested(field.type) and merged_type != new_type:
             raise SchemaMismatch(
-                f"within column {each.name!r}, ALTER TABLE can only add fields at the end and widen them"
+                f"within column {field.name!r}, ALTER TABLE can only add fields at the end and widen them"
             )
-    changed = [each.with_metadata(each.metadata or {DETAILS: b"{}"}) for each in changed]  # none would keep the old
-    changes = {"add_columns": list(new)[len(old) :], "change_columns": changed}
+    # A field without metadata would keep its old metadata.
+    changed_fields = [field.with_metadata(field.metadata or {DETAILS: b"{}"}) for field in changed_fields]
+    changes = {"add_columns": list(new_columns)[len(old_columns) :], "change_columns": changed_fields}
     return {name: pa.schema(fields) for name, fields in changes.items() if fields}
 
 
@@ -238,12 +249,12 @@ def rename(request: CatalogRequest) -> dict[str, Any]:
     store = store_of(request)
     target = renamed(request)
     topic = topic_of(request) or store.topic(name_of(request))
-    before = describe(request, topic)
-    if (other := topic_of(target)) is not None and other.id != topic.id:
-        raise TopicExists(f"table {other.name!r} already exists; choose another name")
-    check_no_view(target, other)
+    old_description = describe(request, topic)
+    if (other_topic := topic_of(target)) is not None and other_topic.id != topic.id:
+        raise TopicExists(f"table {other_topic.name!r} already exists; choose another name")
+    check_no_view(target, other_topic)
     store.rename_topic(topic.name, name_of(target))
-    return before
+    return old_description
 
 
 def drop(request: CatalogRequest) -> dict[str, Any]:

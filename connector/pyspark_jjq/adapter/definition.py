@@ -20,7 +20,7 @@ DEFAULT_KEY = "CURRENT_DEFAULT"  # the metadata with a column's default, as SQL
 
 _AUTO_CDC = "__spark_autocdc"  # begins the names of the columns that Auto CDC declares NOT NULL and always fills
 _PROVIDERS = ("jjq", "parquet")  # saveAsTable and toTable name Spark's default format unless they are given one
-_FROM_SPARK = ("provider", "owner", "table_type")
+_SPARK_PROPERTIES = ("provider", "owner", "table_type")
 _CLAUSES = {
     "location": "LOCATION or path, because the catalog names the store",
     "external": "EXTERNAL, because every topic of the store is already a table",
@@ -35,28 +35,32 @@ def topic_arguments(
     if not schema.fields:
         raise InvalidArgument("a new table needs a column list or AS SELECT; an existing topic is already a table")
     options = {name.lower(): value for name, value in options.items()}
-    given = own_properties(properties) | {name: value for name, value in options.items() if setting_name(name)}
-    settings = settings_of(given)
+    table_properties = own_properties(properties) | {
+        name: value for name, value in options.items() if setting_name(name)
+    }
+    settings = settings_of(table_properties)
     if changes and DELETED in schema.names and "key" not in settings:
-        settings = _inherited(schema) | settings
+        settings = _inherited_settings(schema) | settings
     if settings.get("key") and "__END_AT" in schema.names and any(name.startswith(_AUTO_CDC) for name in schema.names):
         raise InvalidArgument(
             "a table of SCD type 2 has several rows for each key, and a keyed topic would keep only one; remove the "
             "table property key"
         )
-    not_stored = {options.get("deletecolumn", "").lower()}
+    omitted_names = {options.get("deletecolumn", "").lower()}
     if "timestampcolumn" in options:
         settings["timestamps"] = "producer"
-        not_stored |= {options["timestampcolumn"].lower()} & {"_timestamp"}
-    columns = StructType([each for each in schema if each.name.lower() not in not_stored])
-    required = [*(settings.get("key") or ()), settings.get("sequence_by") or ""]
-    return {"schema": stored_columns(columns, required), **settings}
+        omitted_names |= {options["timestampcolumn"].lower()} & {"_timestamp"}
+    columns = StructType([field for field in schema if field.name.lower() not in omitted_names])
+    required_names = [*(settings.get("key") or ()), settings.get("sequence_by") or ""]
+    return {"schema": stored_columns(columns, required_names), **settings}
 
 
-def stored_columns(schema: StructType, required: Collection[str]) -> pa.Schema:
-    """Convert a table's columns, of which only the `required` ones may be NOT NULL."""
+def stored_columns(schema: StructType, required_names: Collection[str]) -> pa.Schema:
+    """Convert a table's columns, of which only those in `required_names` may be NOT NULL."""
     check_names(schema.names)
-    return topic_schema(StructType([_column(each, [name.lower() for name in required]) for each in schema]))
+    return topic_schema(
+        StructType([_convert_column(field, [name.lower() for name in required_names]) for field in schema])
+    )
 
 
 def accepted_format(properties: Mapping[str, str], formats: Collection[str]) -> str | None:
@@ -74,10 +78,10 @@ def own_properties(properties: Mapping[str, str]) -> dict[str, str]:
     for name, clause in _CLAUSES.items():
         if name in properties:
             raise InvalidArgument(f"remove {clause}")
-    return {name: value for name, value in properties.items() if name not in _FROM_SPARK}
+    return {name: value for name, value in properties.items() if name not in _SPARK_PROPERTIES}
 
 
-def _inherited(schema: StructType) -> dict[str, Any]:
+def _inherited_settings(schema: StructType) -> dict[str, Any]:
     """Return the settings of the keyed topic that the column `_deleted` was read from."""
     settings = settings_of(json.loads(schema[DELETED].metadata.get(INHERITED_KEY, "{}")))
     if "key" not in settings or not set(settings["key"]) <= set(schema.names):
@@ -87,20 +91,20 @@ def _inherited(schema: StructType) -> dict[str, Any]:
     return settings
 
 
-def _column(field: StructField, key: Collection[str]) -> StructField:
+def _convert_column(field: StructField, key: Collection[str]) -> StructField:
     if field.name.startswith(_AUTO_CDC):
         return StructType([field]).toNullable()[0]
     if _forbids_nulls(field.dataType) or not (field.nullable or field.name.lower() in key):
         raise InvalidArgument(f"column {field.name!r} has NOT NULL, which a topic enforces only for its key; remove it")
     if isinstance(field.dataType, CharType | VarcharType):  # Spark enforces the length that this metadata declares
-        declared = {LENGTH_KEY: field.dataType.simpleString()}
-        return StructField(field.name, StringType(), metadata=field.metadata | declared)
+        length_metadata = {LENGTH_KEY: field.dataType.simpleString()}
+        return StructField(field.name, StringType(), metadata=field.metadata | length_metadata)
     return field
 
 
-def _forbids_nulls(kind: DataType) -> bool:
-    if isinstance(kind, StructType):
-        return any(not each.nullable or _forbids_nulls(each.dataType) for each in kind)
-    if isinstance(kind, MapType):
-        return _forbids_nulls(kind.valueType)
-    return isinstance(kind, ArrayType) and _forbids_nulls(kind.elementType)
+def _forbids_nulls(spark_type: DataType) -> bool:
+    if isinstance(spark_type, StructType):
+        return any(not field.nullable or _forbids_nulls(field.dataType) for field in spark_type)
+    if isinstance(spark_type, MapType):
+        return _forbids_nulls(spark_type.valueType)
+    return isinstance(spark_type, ArrayType) and _forbids_nulls(spark_type.elementType)

@@ -28,25 +28,25 @@ def delete(request: WriteRequest) -> None:
     table = Table.from_json(request["table"])
     correction = Correction(store_of(request), target_of(request, table))
     check_columns(table, correction.topic)
-    if (where := _condition(request)) is None:
+    if (where := _exact_filter(request)) is None:
         raise InvalidArgument(NOT_EXACT)
     correction.delete(where, batch=batch_of(request))
 
 
 def can_delete(request: WriteRequest) -> bool:
-    return _condition(request) is not None
+    return _exact_filter(request) is not None
 
 
-def _condition(request: WriteRequest) -> Filter | None:
+def _exact_filter(request: WriteRequest) -> Filter | None:
     """Return a delete's condition as a filter, or None if only Spark can evaluate it exactly."""
     table = Table.from_json(request["table"])
     predicate = translate_exactly(request["where"], {field.name: field for field in (*table.schema, *table.metadata)})
     columns = table.schema.names if table.typed else ["value"]
-    stored = {name: name for name in columns}
-    stored |= {table.metadata_name(name): name for name in METADATA_TYPES}
+    stored_names = {name: name for name in columns}
+    stored_names |= {table.metadata_name(name): name for name in METADATA_TYPES}
     if predicate is None:
         return None
-    used = {path[0] for path in paths(predicate)}
-    if not used <= stored.keys():
+    used_names = {path[0] for path in paths(predicate)}
+    if not used_names <= stored_names.keys():
         return None
-    return Filter(predicate, {name: stored[name] for name in used})
+    return Filter(predicate, {name: stored_names[name] for name in used_names})

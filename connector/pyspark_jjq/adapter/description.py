@@ -36,15 +36,15 @@ def describe(request: CatalogRequest, topic: Topic, future_name: str | None = No
     version = parse_version(request["version"]) if "version" in request else None
     if version is not None or "timestamp" in request:
         topic = topic_as_of(topic, request.get("timestamp"), version)
-    feed = not request.get("privileges") and reads_change_feed(request.get("options", {}))
+    is_feed = not request.get("privileges") and reads_change_feed(request.get("options", {}))
     changes = is_changes(request["namespace"])
-    by_version = feed and (has_feed_versions(request["options"]) or "changes_clause" in request)
-    table = Table.of(topic, changes=changes, as_of_us=request.get("timestamp"), feed=feed, by_version=by_version)
+    by_version = is_feed and (has_feed_versions(request["options"]) or "changes_clause" in request)
+    table = Table.of(topic, changes=changes, as_of_us=request.get("timestamp"), feed=is_feed, by_version=by_version)
     table = replace(table, topic=future_name or topic.name, version=version)
     name = table.topic if table.topic.isidentifier() else f"`{table.topic}`"
     privileges = set(request.get("privileges", ()))
     columns = copy.deepcopy(table.schema)
-    row_changes = _row_changes(table, topic) if table.latest else None
+    row_changes = _describe_row_changes(table, topic) if table.latest else None
     if row_changes is not None and privileges & {"UPDATE", "DELETE"}:
         for index in row_changes["row_id"]:  # Spark refuses a nullable row ID
             columns[index].nullable = False
@@ -57,8 +57,8 @@ def describe(request: CatalogRequest, topic: Topic, future_name: str | None = No
         row_id = {field.name: StructField(field.name, field.dataType, nullable=False) for field in ROW_ID}
         metadata = StructType(list(({field.name: field for field in metadata} | row_id).values()))
     properties = properties_of(topic)
-    stored = properties.pop(PROVIDER, None)
-    properties["provider"] = stored if stored in Connection(request["store"]).formats else "jjq"
+    stored_format = properties.pop(PROVIDER, None)
+    properties["provider"] = stored_format if stored_format in Connection(request["store"]).formats else "jjq"
     partitioning = _partitioning(topic)
     return {
         "name": ".".join([request["catalog"], *([CHANGES] if table.changes else []), name]),
@@ -79,9 +79,9 @@ def describe(request: CatalogRequest, topic: Topic, future_name: str | None = No
 
 def _fit_default(column: StructField) -> None:
     """Pad or trim a default to its column's length, which Spark does not do if a MERGE's INSERT omits the column."""
-    declared = re.match(r"(char|varchar)\((\d+)\)", column.metadata.get(LENGTH_KEY, ""))
-    if declared and DEFAULT_KEY in column.metadata:
-        kind, length = declared.groups()
+    length_match = re.match(r"(char|varchar)\((\d+)\)", column.metadata.get(LENGTH_KEY, ""))
+    if length_match and DEFAULT_KEY in column.metadata:
+        kind, length = length_match.groups()
         text = f"CAST(({column.metadata[DEFAULT_KEY]}) AS STRING)"
         width = f"greatest({length}, length(rtrim({text})))"  # only spaces may be cut off
         column.metadata[DEFAULT_KEY] = f"rpad({text}, {width})" if kind == "char" else f"substr({text}, 1, {width})"
@@ -94,14 +94,18 @@ def _partitioning(topic: Topic) -> list[PartitionColumn]:
         return []
 
 
-def _row_changes(table: Table, topic: Topic) -> dict[str, Any]:
+def _describe_row_changes(table: Table, topic: Topic) -> dict[str, Any]:
     """How DELETE, UPDATE and MERGE become records. A delete carries its row's sequence value, so that it wins."""
     key = topic.key or ()
-    (headers, inserted) = CHANGE_COLUMNS
-    added = StructField(DELETED, BooleanType()), table.metadata[headers], StructField(inserted, BooleanType())
+    (headers_name, flag_name) = CHANGE_COLUMNS
+    extra_fields = (
+        StructField(DELETED, BooleanType()),
+        table.metadata[headers_name],
+        StructField(flag_name, BooleanType()),
+    )
     return {
-        "columns": StructType([*table.schema, *added]).jsonValue(),
-        "schema": StructType([*table.schema, added[0]]).jsonValue(),  # for the jar of 0.5.0
+        "columns": StructType([*table.schema, *extra_fields]).jsonValue(),
+        "schema": StructType([*table.schema, extra_fields[0]]).jsonValue(),  # for the jar of 0.5.0
         "row_id": [table.schema.names.index(name) for name in (*key, topic.config.sequence_by) if name is not None],
         "key_length": len(key),
         "changed_key_error": f"an update cannot change the key ({', '.join(key)}) of table {table.topic!r}; "

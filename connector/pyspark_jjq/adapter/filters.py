@@ -32,63 +32,67 @@ _MATCHES = {"STARTS_WITH": "starts_with", "ENDS_WITH": "ends_with", "CONTAINS": 
 
 def translate(filters: Sequence[Node], fields: Fields) -> Predicate:
     """Return a predicate that is true at least wherever all the filters are."""
-    return all_of(_predicate(each, False, fields) for each in filters)
+    return all_of(_translate_node(node, False, fields) for node in filters)
 
 
 def translate_exactly(filters: Sequence[Node], fields: Fields) -> Predicate | None:
     """Return a predicate that is true exactly where all the filters are, if there is one."""
     if len(filters) == 1 and filters[0].get("type") == '"boolean"':
         return ALWAYS if filters[0]["value"] == "true" else NEVER
-    if any(translate([each], fields) == ALWAYS for each in _comparisons(filters)):
+    if any(translate([node], fields) == ALWAYS for node in _leaf_nodes(filters)):
         return None
     return translate(filters, fields)
 
 
-def _comparisons(nodes: Sequence[Node]) -> Iterator[Node]:
-    for each in nodes:
-        yield from _comparisons(each["children"]) if each.get("name") in ("AND", "OR", "NOT") else [each]
+def _leaf_nodes(nodes: Sequence[Node]) -> Iterator[Node]:
+    for node in nodes:
+        yield from _leaf_nodes(node["children"]) if node.get("name") in ("AND", "OR", "NOT") else [node]
 
 
 def all_of(predicates: Iterable[Predicate]) -> Predicate:
     """Return a flat conjunction, without the IS NOT NULL that Spark adds for each compared column."""
-    parts = [
-        part for each in predicates for part in (each.parts if isinstance(each, Junction) and each.every else [each])
+    terms = [
+        term
+        for predicate in predicates
+        for term in (predicate.parts if isinstance(predicate, Junction) and predicate.every else [predicate])
     ]
-    implied = [IsNull(each.column, True) for each in parts if isinstance(each, Compare | OneOf | Matches)]
-    parts = [each for each in parts if each not in implied]
-    return parts[0] if len(parts) == 1 else Junction(True, tuple(parts))
+    implied_checks = [IsNull(term.column, True) for term in terms if isinstance(term, Compare | OneOf | Matches)]
+    terms = [term for term in terms if term not in implied_checks]
+    return terms[0] if len(terms) == 1 else Junction(True, tuple(terms))
 
 
-def _predicate(node: Node, negated: bool, fields: Fields) -> Predicate:
+def _translate_node(node: Node, negated: bool, fields: Fields) -> Predicate:
     name = node.get("name", "")
     children = node.get("children", ())
     if name == "NOT":
-        return _predicate(children[0], not negated, fields)
+        return _translate_node(children[0], not negated, fields)
     if name in ("AND", "OR"):
-        parts = tuple(_predicate(each, negated, fields) for each in children)
+        terms = tuple(_translate_node(child, negated, fields) for child in children)
         if (name == "AND") != negated:
-            return all_of(parts)
-        return ALWAYS if ALWAYS in parts else Junction(False, parts)
+            return all_of(terms)
+        return ALWAYS if ALWAYS in terms else Junction(False, terms)
     if not children or "column" not in children[0]:
         return ALWAYS
     try:
-        return _comparison(name, children[0]["column"], children[1:], negated, fields)
+        return _translate_comparison(name, children[0]["column"], children[1:], negated, fields)
     except (ValueError, OverflowError, pa.ArrowException):
         return ALWAYS
 
 
-def _comparison(name: str, path: Sequence[str], literals: Sequence[Node], negated: bool, fields: Fields) -> Predicate:
-    nested, field = resolve(path, fields)
+def _translate_comparison(
+    name: str, path: Sequence[str], literals: Sequence[Node], negated: bool, fields: Fields
+) -> Predicate:
+    path_column, field = resolve(path, fields)
     if name in ("IS_NULL", "IS_NOT_NULL"):
-        return IsNull(nested, negated ^ (name == "IS_NOT_NULL"))
+        return IsNull(path_column, negated ^ (name == "IS_NOT_NULL"))
     if name not in ("=", "<>", "<=>", "IN", *_ORDERINGS, *_MATCHES):
         return ALWAYS
-    if any(json.loads(each.get("type", "null")) != field.dataType.jsonValue() for each in literals):
+    if any(json.loads(literal.get("type", "null")) != field.dataType.jsonValue() for literal in literals):
         return ALWAYS  # an operand is not a literal of the column's own type
     column = comparable(path, fields)
-    constants = tuple(_constant(each["value"], column) for each in literals if each["value"] is not None)
+    constants = tuple(_parse_constant(literal["value"], column) for literal in literals if literal["value"] is not None)
     if name == "<=>" and not constants:
-        return IsNull(nested, negated)
+        return IsNull(path_column, negated)
     negated ^= name == "<>"
     if not literals:
         return ALWAYS  # the result of an empty IN depends on the session's settings
@@ -98,11 +102,11 @@ def _comparison(name: str, path: Sequence[str], literals: Sequence[Node], negate
         return Compare(column, _ORDERINGS[name][negated], constants[0])
     if name in _MATCHES:
         return Matches(column, _MATCHES[name], constants[0], negated)
-    equal = OneOf(column, constants, negated)
-    return Junction(False, (equal, IsNull(column))) if name == "<=>" and negated else equal
+    equality = OneOf(column, constants, negated)
+    return Junction(False, (equality, IsNull(column))) if name == "<=>" and negated else equality
 
 
-def _constant(text: str, column: Column) -> Any:
+def _parse_constant(text: str, column: Column) -> Any:
     """Return a value in the form of the column's statistics. Raises ValueError or OverflowError if it has none."""
     kind = column.type
     if pa.types.is_string(kind):

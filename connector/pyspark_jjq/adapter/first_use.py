@@ -25,9 +25,11 @@ class FixedTopic:
     is_past: bool  # an earlier version, with which an overwrite is meant to undo the later ones
 
     def point(self) -> ReadPoint:
-        places = tuple((at.end, at.lineage) for at in self.offsets)
-        removed = sum(at.start for at in self.offsets)
-        return ReadPoint(self.id, self.name, places, self.emptied_at, removed=removed, redacted_at=self.redacted_at)
+        end_positions = tuple((offsets.end, offsets.lineage) for offsets in self.offsets)
+        start_sum = sum(offsets.start for offsets in self.offsets)
+        return ReadPoint(
+            self.id, self.name, end_positions, self.emptied_at, removed=start_sum, redacted_at=self.redacted_at
+        )
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,7 @@ class FirstUse:
     @classmethod
     def from_json(cls, moment: Mapping[str, Any]) -> FirstUse:
         topics = [
-            FixedTopic(**topic | {"offsets": [PartitionOffsets(**at) for at in topic["offsets"]]})
+            FixedTopic(**topic | {"offsets": [PartitionOffsets(**fields) for fields in topic["offsets"]]})
             for topic in moment.get("topics", ())
         ]
         layout = [[Run(*run) for run in task] for task in moment.get("layout", ())]
@@ -55,5 +57,5 @@ class FirstUse:
         """Return where the DataFrame has read a topic, or None if that is not known."""
         if topic.row.origin in self.without_point:
             return [None]
-        own = (fixed for fixed in self.topics if fixed.origin == topic.row.origin)
-        return [ReadPoint.of(topic) if fixed.is_past else fixed.point() for fixed in own]
+        table_reads = (read for read in self.topics if read.origin == topic.row.origin)
+        return [ReadPoint.of(topic) if read.is_past else read.point() for read in table_reads]

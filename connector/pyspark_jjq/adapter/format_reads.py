@@ -48,8 +48,8 @@ class FormatRead:
 
     @classmethod
     def of(cls, request: ReadRequest) -> FormatRead:
-        described = request["format"]
-        return cls(options_of(request), StructType.fromJson(json.loads(described["schema"])), described["inferred"])
+        format_info = request["format"]
+        return cls(options_of(request), StructType.fromJson(json.loads(format_info["schema"])), format_info["inferred"])
 
     def options(self) -> SourceOptions:
         return parse_source(to_read(self.given, self.schema))
@@ -79,19 +79,19 @@ class _FixedReader(BatchReader):
         if self.options.live_read:
             return super()._views()
         views = {}
-        for fixed in self.first_use.topics:
+        for fixed_topic in self.first_use.topics:
             with contextlib.suppress(TopicDeleted):  # `_fixed_topics` has reported it
-                view = view_of(pinned_topic(self.options.path, fixed.id), fixed.offsets)
-                views[fixed.name] = replace(view, name=fixed.name)
+                view = view_of(pinned_topic(self.options.path, fixed_topic.id), fixed_topic.offsets)
+                views[fixed_topic.name] = replace(view, name=fixed_topic.name)
         return views
 
     def _ranges(self, views: Mapping[str, TopicView]) -> list[tuple[TopicView, TopicPositions, TopicPositions]]:
         if self.options.live_read:
             return super()._ranges(views)
         return [
-            (view, _positions(view, fixed.start), _positions(view, fixed.end))
-            for fixed in self.first_use.topics
-            if (view := views.get(fixed.name)) is not None
+            (view, _topic_positions(view, fixed_topic.start), _topic_positions(view, fixed_topic.end))
+            for fixed_topic in self.first_use.topics
+            if (view := views.get(fixed_topic.name)) is not None
         ]
 
 
@@ -109,82 +109,90 @@ class FormatReader(_FixedReader, QueryReader):
         if not request["moment"]:
             warn_ignored(() if read.inferred else options.ignored)
             warn_about_read(read.given, read.schema)
-            whole = Rows.of(topics, read.schema, options)
-            self.first_use = with_retries(lambda: _fix(options, topics, whole))
+            unpruned_rows = Rows.of(topics, read.schema, options)
+            self.first_use = with_retries(lambda: _fix_first_use(options, topics, unpruned_rows))
         starting = Instant(self.first_use.starting) if self.first_use.starting else None
         ending = Instant(self.first_use.ending) if self.first_use.ending else None
         options = replace(options, starting=starting or options.starting, ending=ending or options.ending)
         rows = _pruned_rows(request, read, topics, options)
-        pushed = translate(request.get("filters", ()), {field.name: field for field in rows.schema})
-        where = all_of([rows.where or ALWAYS, pushed])
-        names = {fixed.id: fixed.name for fixed in self.first_use.topics} if topics else {}
+        pushed_filter = translate(request.get("filters", ()), {field.name: field for field in rows.schema})
+        where = all_of([rows.where or ALWAYS, pushed_filter])
+        names = {fixed_topic.id: fixed_topic.name for fixed_topic in self.first_use.topics} if topics else {}
         rows = replace(rows, where=None if where == ALWAYS else where, topic_names=names)
         QueryReader.__init__(self, options, rows, list(names), topics)
-        self._pushed = pushed if options.push_down_predicate else None
+        self._pushed = pushed_filter if options.push_down_predicate else None
         if options.live_read:
             self._declared = Rows.of(topics, read.schema, without_column_options(options), pruned=True)
             self._read_share = 1.0
 
     def _tasks(
-        self, options: SourceOptions, slices: Sequence[Sequence[Slice]], divided: Sequence[Divided]
+        self, options: SourceOptions, slices: Sequence[Sequence[Slice]], table_scans: Sequence[Divided]
     ) -> list[InputPartition]:
         if options.live_read:
-            return super()._tasks(options, slices, divided)
+            return super()._tasks(options, slices, table_scans)
         layout = self.first_use.layout
         if not (self.exact_tasks or self.numbered_tasks):  # only the order of rows must stay
-            layout = layouts.in_order(of_sizes(options, slices, divided, self._read_share), like=layout)
-        return [*filled_tasks(options, layout, slices, divided, exact=self.exact_tasks)]
+            layout = layouts.in_order(of_sizes(options, slices, table_scans, self._read_share), like=layout)
+        return [*filled_tasks(options, layout, slices, table_scans, exact=self.exact_tasks)]
 
     def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
         """A scan begins with what the topic has now, so it would not notice a loss since the first use."""
-        divided = super()._scan(view, partitions, policy)
+        table_scans = super()._scan(view, partitions, policy)
         if not self.options.live_read and self.options.selection.version is None:
-            fixed = next(topic for topic in self.first_use.topics if topic.name == view.name)
-            if _has_lost_rows(self.options, fixed, view):
-                what = f"records of topic {view.name!r} were removed after the DataFrame's first use; call load() again"
-                policy.lost(what, topic=view.name)
-        return divided
+            fixed_topic = next(topic for topic in self.first_use.topics if topic.name == view.name)
+            if _has_lost_rows(self.options, fixed_topic, view):
+                message = (
+                    f"records of topic {view.name!r} were removed after the DataFrame's first use; call load() again"
+                )
+                policy.lost(message, topic=view.name)
+        return table_scans
 
 
-def _has_lost_rows(options: SourceOptions, fixed: FixedTopic, view: TopicView) -> bool:
+def _has_lost_rows(options: SourceOptions, fixed_topic: FixedTopic, view: TopicView) -> bool:
     """A table survives when its records are merged into a base, but their changes do not."""
     topic = pinned_topic(options.path, view.id)
-    bounds = zip(view.offsets, fixed.start, fixed.end, strict=True)
+    bounds = zip(view.offsets, fixed_topic.start, fixed_topic.end, strict=True)
     starts = {partition: start for partition, start, end in bounds if start < end}
-    if last_emptied(topic.row) > fixed.emptied_at:
-        return bool(starts) or (has_bases(topic.row.config) and any(fixed.end))
-    return options.change_feed and any(now.start > starts.get(now.partition, now.start) for now in topic.offsets())
+    if last_emptied(topic.row) > fixed_topic.emptied_at:
+        return bool(starts) or (has_bases(topic.row.config) and any(fixed_topic.end))
+    return options.change_feed and any(
+        offsets.start > starts.get(offsets.partition, offsets.start) for offsets in topic.offsets()
+    )
 
 
 def _pruned_rows(request: ReadRequest, read: FormatRead, topics: Sequence[Topic], options: SourceOptions) -> Rows:
-    narrowed = {field.name: field for field in StructType.fromJson(json.loads(request.get("structs", _NO_COLUMNS)))}
+    pruned_structs = {
+        field.name: field for field in StructType.fromJson(json.loads(request.get("structs", _NO_COLUMNS)))
+    }
     names = request.get("columns", read.schema.names)
     if not topics:  # only the whole schema says what the later topics of a pattern must have
         names = [*names, *read.schema.names]
-    fields = [narrowed.get(field.name, field) for field in read.select(names)]
+    fields = [pruned_structs.get(field.name, field) for field in read.select(names)]
     if not fields:  # a batch needs a column to have rows
         fields = [StructField("partition" if topics[0].schema is None else "_partition", IntegerType())]
     return Rows.of(topics, StructType(fields), without_column_options(options), pruned=True)
 
 
-def _fix(options: SourceOptions, topics: Sequence[Topic], whole: Rows) -> FirstUse:
+def _fix_first_use(options: SourceOptions, topics: Sequence[Topic], unpruned_rows: Rows) -> FirstUse:
     """Fix a read's topics, times and offsets at its first use, so that later uses get the same rows."""
-    origins = [topic.row.origin for topic in topics]
+    table_ids = [topic.row.origin for topic in topics]
     if options.live_read:
-        return FirstUse(without_point=origins)
-    starting = _absolute(options, options.starting)
-    ending = _absolute(options, options.ending)
+        return FirstUse(without_point=table_ids)
+    starting = _absolute_time(options, options.starting)
+    ending = _absolute_time(options, options.ending)
     options = replace(options, starting=starting or options.starting, ending=ending or options.ending)
     if ending and options.selection.ending_time:
         options = replace(options, selection=replace(options.selection, ending_time=ending.text))
     scans.await_ending(options)
-    rows = {topic.id: topic.row for topic in topics}
-    replaced: set[str] = set()
+    topic_rows = {topic.id: topic.row for topic in topics}
+    replaced_ids: set[str] = set()
     if options.selection.ending_time:
-        replaced = {topic_id for topic_id in rows if is_hidden(open_store(options.path).topic_by_id(topic_id).row.name)}
-    fixed = []
+        replaced_ids = {
+            topic_id for topic_id in topic_rows if is_hidden(open_store(options.path).topic_by_id(topic_id).row.name)
+        }
+    fixed_topics = []
     for view, start, end in ranges.batch_ranges(options, snapshot(options.path, options.selection, must_exist=True)):
-        row = rows.get(view.id) or pinned_topic(options.path, view.id).row
+        row = topic_rows.get(view.id) or pinned_topic(options.path, view.id).row
         fixed_topic = FixedTopic(
             id=view.id,
             name=view.name,
@@ -194,65 +202,65 @@ def _fix(options: SourceOptions, topics: Sequence[Topic], whole: Rows) -> FirstU
             offsets=list(view.offsets.values()),
             start=[start.partitions[partition].offset for partition in view.offsets],
             end=[end.partitions[partition].offset for partition in view.offsets],
-            is_past=view.id in replaced or options.selection.version is not None,
+            is_past=view.id in replaced_ids or options.selection.version is not None,
         )
-        fixed.append(fixed_topic)
+        fixed_topics.append(fixed_topic)
     first_use = FirstUse(
-        topics=fixed,
-        without_point=origins if options.selection.assigned else (),
+        topics=fixed_topics,
+        without_point=table_ids if options.selection.assigned else (),
         starting=starting.text if starting else None,
         ending=ending.text if ending else None,
     )
-    return _with_layout(first_use, options, whole)
+    return _with_layout(first_use, options, unpruned_rows)
 
 
-def _with_layout(use: FirstUse, options: SourceOptions, whole: Rows) -> FirstUse:
+def _with_layout(first_use: FirstUse, options: SourceOptions, unpruned_rows: Rows) -> FirstUse:
     """Add the tasks that the DataFrame would have without the adapter."""
-    reader = _FixedReader(options, whole)
-    reader.first_use = use
+    reader = _FixedReader(options, unpruned_rows)
+    reader.first_use = first_use
     try:
         tasks = [task.value for task in reader.partitions()]
     except (DataLoss, DamagedSegment):  # the query reports it, unless its filters avoid those records
         bounds = [
-            Slice(topic.id, topic.name, at.partition, start, end, at.lineage, 0)
-            for topic in use.topics
-            for at, start, end in zip(topic.offsets, topic.start, topic.end, strict=True)
+            Slice(topic.id, topic.name, offsets.partition, start, end, offsets.lineage, 0)
+            for topic in first_use.topics
+            for offsets, start, end in zip(topic.offsets, topic.start, topic.end, strict=True)
         ]
-        return replace(use, layout=layouts.by_offsets(options, bounds, ()))
-    pieces = [piece for task in tasks for piece in task]
-    size = sum(piece.bytes for piece in pieces)
-    count = sum(piece.end - piece.start for piece in pieces)
+        return replace(first_use, layout=layouts.by_offsets(options, bounds, ()))
+    slices = [task_slice for task in tasks for task_slice in task]
+    size = sum(task_slice.bytes for task_slice in slices)
+    count = sum(task_slice.end - task_slice.start for task_slice in slices)
     is_small = size <= _SMALL_BYTES and count <= _SMALL_ROWS and not options.push_down_predicate
-    return replace(use, layout=layout_of(tasks), is_small=is_small)
+    return replace(first_use, layout=layout_of(tasks), is_small=is_small)
 
 
-def _absolute(options: SourceOptions, boundary: Boundary | None) -> Instant | None:
+def _absolute_time(options: SourceOptions, boundary: Boundary | None) -> Instant | None:
     """Return the time that a boundary such as `-10 minutes` means now, or None if it does not move."""
     if not isinstance(boundary, Instant):
         return None
-    now = store_time_us(open_store(options.path))
-    if boundary.at_us(now) == boundary.at_us(now + 1_000_000):
+    offsets = store_time_us(open_store(options.path))
+    if boundary.at_us(offsets) == boundary.at_us(offsets + 1_000_000):
         return None
     try:
-        return Instant((_EPOCH + timedelta(microseconds=boundary.at_us(now))).isoformat())
+        return Instant((_EPOCH + timedelta(microseconds=boundary.at_us(offsets))).isoformat())
     except OverflowError:  # it is before or after all records
         return None
 
 
-def _positions(view: TopicView, offsets: Sequence[int]) -> TopicPositions:
-    both = zip(view.offsets.values(), offsets, strict=True)
-    return TopicPositions(view.id, {at.partition: Position(offset, at.lineage) for at, offset in both})
+def _topic_positions(view: TopicView, offsets: Sequence[int]) -> TopicPositions:
+    pairs = zip(view.offsets.values(), offsets, strict=True)
+    return TopicPositions(view.id, {offsets.partition: Position(offset, offsets.lineage) for offsets, offset in pairs})
 
 
-def _fixed_topics(options: SourceOptions, use: FirstUse) -> list[Topic]:
+def _fixed_topics(options: SourceOptions, first_use: FirstUse) -> list[Topic]:
     """The topics of the first use, even if they have been renamed or replaced. Raises DataLoss for a deleted one."""
     topics = []
     names = options.selection.names
-    for fixed in sorted(use.topics, key=lambda topic: (names.index(topic.name) if names else 0, topic.name)):
+    for read in sorted(first_use.topics, key=lambda topic: (names.index(topic.name) if names else 0, topic.name)):
         try:
-            topics.append(pinned_topic(options.path, fixed.id))
+            topics.append(pinned_topic(options.path, read.id))
         except TopicDeleted:
-            ranges.LossPolicy(options.fail_on_data_loss).lost(f"topic {fixed.name!r} was deleted", topic=fixed.name)
+            ranges.LossPolicy(options.fail_on_data_loss).lost(f"topic {read.name!r} was deleted", topic=read.name)
     return topics
 
 

@@ -29,7 +29,7 @@ from pyspark_jjq.minimum_spark import require_spark_4
 
 # `register` imports this module before it starts the host, so it imports neither jjq nor `versions`, which load Arrow.
 SPARK = tuple(map(int, pyspark.__version__.split(".")[:2]))
-_VERSIONED = re.compile(rb"// since Spark (\d+)\.(\d+).*?// end", re.DOTALL)
+_VERSIONED_BLOCK = re.compile(rb"// since Spark (\d+)\.(\d+).*?// end", re.DOTALL)
 CATALOG_ENTRY = "jjq/spark/Catalog.class"  # the jar of every version has it
 # Calls of static interface methods need the class files of Java 8.
 _JANINO = (
@@ -44,18 +44,18 @@ _DRIVER_VARIABLES = ("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS")
 def sources() -> dict[str, bytes]:
     """The Java files by name, without the parts for later versions of Spark. The package may be inside a zip file."""
 
-    def keep(part: re.Match[bytes]) -> bytes:
-        return part[0] if (int(part[1]), int(part[2])) <= SPARK else b"\n" * part[0].count(b"\n")
+    def blank_if_newer(block: re.Match[bytes]) -> bytes:
+        return block[0] if (int(block[1]), int(block[2])) <= SPARK else b"\n" * block[0].count(b"\n")
 
     files = (resources.files("pyspark_jjq.adapter") / "java").iterdir()
-    return {each.name: _VERSIONED.sub(keep, each.read_bytes()) for each in files}
+    return {file.name: _VERSIONED_BLOCK.sub(blank_if_newer, file.read_bytes()) for file in files}
 
 
 def _digest(spark_version: str) -> str:
     return hashlib.sha256(repr((spark_version, sorted(sources().items()))).encode()).hexdigest()[:16]
 
 
-def _marker() -> str:
+def _marker_name() -> str:
     """The name of the empty entry that identifies a jar's sources and Spark version."""
     return f"jjq/spark/{_digest(pyspark.__version__)}"
 
@@ -63,12 +63,12 @@ def _marker() -> str:
 def write_jar(target: Path, gateway: Any = None) -> None:
     """Compile the adapter in the JVM of a Py4J gateway, or else in a new one, and replace `target` atomically."""
     require_spark_4()
-    marker = _marker()
+    marker = _marker_name()
     with tempfile.TemporaryDirectory(prefix=".jjq-", dir=target.parent) as scratch:
         classes = Path(scratch, "classes")
         jar = Path(scratch, "new.jar")
-        if gateway and (installed := _jar_with(marker, gateway.jvm)):
-            shutil.copyfile(installed, jar).replace(target)
+        if gateway and (installed_jar := _jar_with(marker, gateway.jvm)):
+            shutil.copyfile(installed_jar, jar).replace(target)
             return
         for name, text in sources().items():
             Path(scratch, name).write_bytes(text)
@@ -79,8 +79,8 @@ def write_jar(target: Path, gateway: Any = None) -> None:
             _compile_in_new_jvm(files, classes)
         with zipfile.ZipFile(jar, "w", zipfile.ZIP_DEFLATED) as archive:
             archive.writestr(marker, b"")
-            for each in sorted(classes.rglob("*.class")):
-                archive.write(each, each.relative_to(classes))
+            for class_file in sorted(classes.rglob("*.class")):
+                archive.write(class_file, class_file.relative_to(classes))
             # Spark matches the name of a format in any case, but not the name of a class.
             entry = (classes / "jjq" / "DefaultSource.class").read_bytes()
             for letters in list(itertools.product("jJ", "jJ", "qQ"))[1:]:
@@ -94,19 +94,19 @@ def _jar_with(resource: str, jvm: Any) -> Path | None:
     url = jvm.java.lang.Thread.currentThread().getContextClassLoader().getResource(resource)
     if not url:
         return None
-    found = re.fullmatch(r"jar:file:(?P<path>.*)!/.*", url.toString())
-    if not found:
+    match = re.fullmatch(r"jar:file:(?P<path>.*)!/.*", url.toString())
+    if not match:
         return None
-    path = Path(unquote(found["path"]))
+    path = Path(unquote(match["path"]))
     return path if zipfile.is_zipfile(path) else None
 
 
 def outdated_jar(jvm: Any) -> Path | None:
     """Return the driver's adapter jar if it was built for another version of jjq or Spark, and otherwise None."""
-    if (installed := _jar_with(CATALOG_ENTRY, jvm)) is None:
+    if (installed_jar := _jar_with(CATALOG_ENTRY, jvm)) is None:
         return None
-    with zipfile.ZipFile(installed) as archive:
-        return None if _marker() in archive.namelist() else installed
+    with zipfile.ZipFile(installed_jar) as archive:
+        return None if _marker_name() in archive.namelist() else installed_jar
 
 
 def _class_path_without_adapter(paths: Iterable[Path]) -> str:
@@ -126,25 +126,25 @@ def _compile_in_driver(files: list[str], classes: Path, gateway: Any) -> None:
     janino = gateway.jvm.org.codehaus.janino
     file = gateway.jvm.java.io.File
     compiler = janino.Compiler()
-    given = gateway.new_array(file, len(files))
-    given[:] = [file(name) for name in files]
+    java_files = gateway.new_array(file, len(files))
+    java_files[:] = [file(name) for name in files]
     # Read Spark's class files, because reflection fails on a class whose methods name a library that is not installed.
     finders = gateway.jvm.org.codehaus.commons.compiler.util.resource
     loader = compiler.getClass().getClassLoader()
     if loader.getResource(CATALOG_ENTRY):
         paths = gateway.jvm.java.lang.System.getProperty("java.class.path").split(os.pathsep)
-        spark = finders.PathResourceFinder(_class_path_without_adapter(map(Path, paths)))
+        spark_finder = finders.PathResourceFinder(_class_path_without_adapter(map(Path, paths)))
     else:
-        spark = finders.ResourceFinders.fromClassLoader(loader)
-    java = janino.ClassLoaderIClassLoader(gateway.jvm.java.lang.ClassLoader.getPlatformClassLoader())
-    compiler.setIClassLoader(janino.ResourceFinderIClassLoader(spark, java))
+        spark_finder = finders.ResourceFinders.fromClassLoader(loader)
+    platform_loader = janino.ClassLoaderIClassLoader(gateway.jvm.java.lang.ClassLoader.getPlatformClassLoader())
+    compiler.setIClassLoader(janino.ResourceFinderIClassLoader(spark_finder, platform_loader))
     compiler.setTargetVersion(8)
     compiler.setCharacterEncoding("UTF-8")
     compiler.setDebugSource(True)
     compiler.setDebugLines(True)
     compiler.setDestinationDirectory(file(str(classes)), True)
     try:
-        compiler.compile(given)
+        compiler.compile(java_files)
     except Py4JJavaError as error:
         raise _compile_error(error.java_exception.toString()) from None
 
@@ -154,17 +154,21 @@ def _compile_in_new_jvm(files: list[str], classes: Path) -> None:
     java = os.path.join(home, "bin", "java") if (home := os.environ.get("JAVA_HOME")) else "java"
     class_path = _class_path_without_adapter(sorted(Path(_find_spark_home(), "jars").glob("*.jar")))
     arguments = ["-cp", class_path, *_JANINO, "-classpath", class_path, "-d", str(classes), *files]
-    listed = classes.with_name("arguments")  # a class path can be too long for a command line
-    listed.write_bytes(os.fsencode("\n".join(json.dumps(each, ensure_ascii=False) for each in arguments)))
-    command = [java, f"@{listed}"]
+    argument_file = classes.with_name("arguments")  # a class path can be too long for a command line
+    argument_file.write_bytes(
+        os.fsencode("\n".join(json.dumps(argument, ensure_ascii=False) for argument in arguments))
+    )
+    command = [java, f"@{argument_file}"]
     env = {name: value for name, value in os.environ.items() if name not in _DRIVER_VARIABLES}
     try:
-        done = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        process = subprocess.run(
+            command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+        )
     except OSError as error:
         reason = f"cannot run {java}: {error.strerror}; install Java 17 or later, or set JAVA_HOME"
         raise _compile_error(reason) from None
-    if done.returncode:
-        raise _compile_error(done.stdout + done.stderr)
+    if process.returncode:
+        raise _compile_error(process.stdout + process.stderr)
 
 
 def _compile_error(reason: str) -> Exception:
@@ -195,15 +199,15 @@ def _private_directory() -> Path:
 
 def _create_private(directory: Path, *, follow_symlinks: bool) -> bool:
     directory.mkdir(0o700, parents=True, exist_ok=True)
-    found = directory.stat(follow_symlinks=follow_symlinks)
-    return found.st_uid == os.getuid() and not found.st_mode & 0o022 and os.access(directory, os.W_OK)
+    directory_stat = directory.stat(follow_symlinks=follow_symlinks)
+    return directory_stat.st_uid == os.getuid() and not directory_stat.st_mode & 0o022 and os.access(directory, os.W_OK)
 
 
 @functools.cache
 def _process_directory() -> Path:
-    temporary = tempfile.mkdtemp(prefix="jjq-catalog-")
-    atexit.register(shutil.rmtree, temporary, ignore_errors=True)
-    return Path(temporary)
+    directory = tempfile.mkdtemp(prefix="jjq-catalog-")
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    return Path(directory)
 
 
 if __name__ == "__main__":  # run by `jjq spark-jar FILE`

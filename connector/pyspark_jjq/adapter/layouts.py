@@ -25,19 +25,21 @@ def in_order(layout: Layout, like: Layout = ()) -> Layout:
     """
     rank = {partition_of(run): index for index, run in enumerate(itertools.chain(*like))}
     task_of = {run: index for index, task in enumerate(layout) for run in task}
-    ordered = sorted(task_of, key=lambda run: (rank.get(partition_of(run), math.inf), run))
-    return [list(runs) for _, runs in itertools.groupby(ordered, task_of.get)]
+    sorted_runs = sorted(task_of, key=lambda run: (rank.get(partition_of(run), math.inf), run))
+    return [list(runs) for _, runs in itertools.groupby(sorted_runs, task_of.get)]
 
 
-def by_offsets(options: SourceOptions, ranges: Sequence[Slice], divided: Sequence[Divided]) -> Layout:
+def by_offsets(options: SourceOptions, ranges: Sequence[Slice], table_scans: Sequence[Divided]) -> Layout:
     """Return a layout that depends only on each partition's range, and so is the same in every application."""
     is_split = options.min_partitions or options.max_records_per_partition
-    if not is_split and any(own.part.changes or own.part.base_end is not None for own in divided):
-        return layout_of([whole] for whole in ranges)  # see `table_tasks._stays_whole`
+    if not is_split and any(scan.part.changes or scan.part.base_end is not None for scan in table_scans):
+        return layout_of([bounds] for bounds in ranges)  # see `table_tasks._stays_whole`
     # Count a record as one byte, because sizes on disk change with compaction.
-    sized = [[replace(whole, bytes=whole.end - whole.start)] for whole in ranges if whole.start < whole.end]
+    slice_groups = [
+        [replace(bounds, bytes=bounds.end - bounds.start)] for bounds in ranges if bounds.start < bounds.end
+    ]
     divisor = TABLE_DIVISOR if options.latest_by_key else _RECORDS_DIVISOR
-    records = sum(whole.bytes for (whole,) in sized)
-    task_count = max(options.min_partitions or 1, math.ceil(math.sqrt(records) / divisor))
-    planned = tasks(sized, lambda _: 0, task_count, options.max_records_per_partition)
-    return in_order(layout_of(planned))
+    record_count = sum(bounds.bytes for (bounds,) in slice_groups)
+    task_count = max(options.min_partitions or 1, math.ceil(math.sqrt(record_count) / divisor))
+    planned_tasks = tasks(slice_groups, lambda _: 0, task_count, options.max_records_per_partition)
+    return in_order(layout_of(planned_tasks))

@@ -18,13 +18,13 @@ class _TableEnds(TypedDict):
     removed: int  # the sum of the start offsets
 
 
-Moment = dict[str, _TableEnds]  # by `_key`
+Moment = dict[str, _TableEnds]  # by `_moment_key`
 
 
 def topic_in(request: Request, table: Table, options: SourceOptions) -> Topic:
     """Return the topic that the statement reads. It stays the same if the table is replaced between two scans."""
-    if (known := request.get("moment", {}).get(_key(table, options))) is not None:
-        return pinned_topic(options.path, ReadPoint.from_json(known["point"]).topic_id)
+    if (table_ends := request.get("moment", {}).get(_moment_key(table, options))) is not None:
+        return pinned_topic(options.path, ReadPoint.from_json(table_ends["point"]).topic_id)
     return topic_as_of(open_store(options.path).topic(table.topic), table.as_of_us, table.version)
 
 
@@ -32,12 +32,12 @@ def point_in(request: Request, table: Table, topic: Topic, options: SourceOption
     """Return where the statement reads the table, and the request's moment with that in it. Raises TopicDeleted."""
     # A past time has its own ends, as it waits for the commits that it includes.
     moment = Moment(request["moment"])
-    key = _key(table, options)
+    key = _moment_key(table, options)
     if key not in moment:
         offsets = current_offsets(table, topic)
-        places = tuple((each.end, each.lineage) for each in offsets)
-        point = ReadPoint(topic.id, topic.name, places, last_emptied(topic.row))
-        moment[key] = {"point": point.to_json(), "removed": sum(each.start for each in offsets)}
+        end_positions = tuple((bounds.end, bounds.lineage) for bounds in offsets)
+        point = ReadPoint(topic.id, topic.name, end_positions, last_emptied(topic.row))
+        moment[key] = {"point": point.to_json(), "removed": sum(bounds.start for bounds in offsets)}
     point = ReadPoint.from_json(moment[key]["point"])
     table.check_same(point.topic_id)
     return point, moment
@@ -45,8 +45,8 @@ def point_in(request: Request, table: Table, topic: Topic, options: SourceOption
 
 def removed_in(moment: Moment, table: Table, options: SourceOptions) -> int:
     """Return the sum of the table's start offsets in a moment that `point_in` has returned."""
-    return moment[_key(table, options)]["removed"]
+    return moment[_moment_key(table, options)]["removed"]
 
 
-def _key(table: Table, options: SourceOptions) -> str:
+def _moment_key(table: Table, options: SourceOptions) -> str:
     return f"{table.topic} {table.as_of_us} {table.version} {options.path}"

@@ -42,5 +42,5 @@ def topic_of(request: CatalogRequest) -> Topic | None:
         return None
     if (topic := find_topic(store, name)) is not None:
         return topic
-    other = table_names.in_other_case(store.offsets, name)
-    return None if other is None else find_topic(store, other)
+    other_spelling = table_names.in_other_case(store.offsets, name)
+    return None if other_spelling is None else find_topic(store, other_spelling)

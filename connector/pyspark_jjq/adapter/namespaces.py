@@ -11,7 +11,7 @@ from pyspark_jjq.adapter.messages import CatalogRequest
 from pyspark_jjq.adapter.names import CHANGES, DEFAULT, is_changes, prefix_of, store_of
 
 
-def _below(prefix: str, names: Iterable[str]) -> list[str]:
+def _names_below(prefix: str, names: Iterable[str]) -> list[str]:
     return [name[len(prefix) :] for name in names if name.lower().startswith(prefix.lower())]
 
 
@@ -21,14 +21,14 @@ def children(request: CatalogRequest) -> list[str] | None:
     names = []
     with contextlib.suppress(StoreNotFound):
         store = store_of(request)
-        names = _below(
-            prefix, [*(topic.name for topic in store.topics()), *(f"{each}." for each in store.namespaces())]
+        names = _names_below(
+            prefix, [*(topic.name for topic in store.topics()), *(f"{namespace}." for namespace in store.namespaces())]
         )
-        names += _below(prefix, stored_views(store).names())
+        names += _names_below(prefix, stored_views(store).names())
     if prefix and not names:
         return None
-    found = {name.partition(".")[0] for name in names if "." in name} - {""}
-    return sorted(found if request["namespace"] else found | {CHANGES, DEFAULT})
+    child_names = {name.partition(".")[0] for name in names if "." in name} - {""}
+    return sorted(child_names if request["namespace"] else child_names | {CHANGES, DEFAULT})
 
 
 def exists(request: CatalogRequest) -> bool:
@@ -39,21 +39,21 @@ def tables(request: CatalogRequest) -> list[str] | None:
     if not exists(request):
         return None
     names = [topic.name for topic in store_of(request).topics() if topic.key or not is_changes(request["namespace"])]
-    return _below(prefix_of(request["namespace"]), names)
+    return _names_below(prefix_of(request["namespace"]), names)
 
 
 def views(request: CatalogRequest) -> list[str] | None:
     if not exists(request):
         return None
     names = [] if is_changes(request["namespace"]) else stored_views(store_of(request)).names()
-    return _below(prefix_of(request["namespace"]), names)
+    return _names_below(prefix_of(request["namespace"]), names)
 
 
 def create(request: CatalogRequest) -> bool:
     if exists(request):
         return False
-    if extra := sorted(request["properties"].keys() - {"owner"}):
-        raise InvalidArgument(f"a schema is only a prefix of topic names; remove its {', '.join(extra)}")
+    if extra_properties := sorted(request["properties"].keys() - {"owner"}):
+        raise InvalidArgument(f"a schema is only a prefix of topic names; remove its {', '.join(extra_properties)}")
     return store_of(request, create=True).create_namespace(prefix_of(request["namespace"])[:-1])
 
 
@@ -62,18 +62,19 @@ def drop(request: CatalogRequest) -> list[str]:
     if not (prefix := prefix_of(request["namespace"])) or is_changes(request["namespace"]):
         raise InvalidArgument(f"the schemas {DEFAULT} and {CHANGES} are built in, and cannot be dropped")
     store = store_of(request)
-    names = [topic.name for topic in store.topics() if _below(prefix, [topic.name])]
-    own_views = [name for name in stored_views(store).names() if _below(prefix, [name])]
-    if (both := names + own_views) and not (request["cascade"] and all(name.startswith(prefix) for name in both)):
+    names = [topic.name for topic in store.topics() if _names_below(prefix, [topic.name])]
+    view_names = [name for name in stored_views(store).names() if _names_below(prefix, [name])]
+    members = names + view_names
+    if members and not (request["cascade"] and all(name.startswith(prefix) for name in members)):
         raise InvalidArgument(
-            f"schema {prefix[:-1]!r} has {', '.join(both)}; to delete them with all their records, "
+            f"schema {prefix[:-1]!r} has {', '.join(members)}; to delete them with all their records, "
             "subscribers and channels, use CASCADE with the schema's exact name"
         )
-    for name in own_views:
+    for name in view_names:
         stored_views(store).delete(name)
     for name in names:
         store.delete_topic(name)
     for name in store.namespaces():
-        if _below(prefix, [f"{name}."]):
+        if _names_below(prefix, [f"{name}."]):
             store.delete_namespace(name)
     return names

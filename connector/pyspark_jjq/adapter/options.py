@@ -11,22 +11,22 @@ from pyspark_jjq.options.parse import BROKER_OPTIONS, COLUMN_OPTIONS, parse_sink
 from pyspark_jjq.options.selection import OPTIONS as SELECTION_OPTIONS
 from pyspark_jjq.options.values import suggest_name
 
-CONNECTION = ("path", "url", "data", *(each.name for each in BROKER_OPTIONS))
+CONNECTION = ("path", "url", "data", *(option.name for option in BROKER_OPTIONS))
 CLAUSE = "$changes"  # an option with the JSON of those that a CHANGES clause stands for, which suit every Spark version
 
 # The options that a table decides, and what to use instead.
-_DECIDED = {
+_FIXED_OPTIONS = {
     **dict.fromkeys(CONNECTION, "set it in register_catalog"),
     **dict.fromkeys((*SELECTION_OPTIONS, "createTopic"), "the table's name selects the topic"),
 }
-_DECIDED_READ = {
-    **_DECIDED,
+_FIXED_READ_OPTIONS = {
+    **_FIXED_OPTIONS,
     **dict.fromkeys(COLUMN_OPTIONS, "select the columns, such as _offset and _headers"),
     "liveRead": "every query and micro-batch reads the current rows",
     "pushDownPredicate": "filters are always pushed down",
 }
-_DECIDED_BATCH = {
-    **_DECIDED_READ,
+_FIXED_BATCH_OPTIONS = {
+    **_FIXED_READ_OPTIONS,
     "latestByKey": "a keyed topic's table already has the latest rows",
     "includeDeletes": "deletes are in the table changes.NAME",
 }
@@ -38,13 +38,13 @@ _TIME_TRAVEL = ("timestampasof", "versionasof")  # Spark has already loaded the 
 class Connection:
     """A catalog's options, which name its store and the formats that it accepts."""
 
-    def __init__(self, given: Mapping[str, str]) -> None:
-        self._options = {name.lower(): value for name, value in given.items()}
-        listed = self._options.pop("acceptformats", "")
-        self.formats = {name.strip().lower() for name in listed.split(",")} - {""}  # other names for USING jjq
+    def __init__(self, raw_options: Mapping[str, str]) -> None:
+        self._options = {name.lower(): value for name, value in raw_options.items()}
+        format_list = self._options.pop("acceptformats", "")
+        self.formats = {name.strip().lower() for name in format_list.split(",")} - {""}  # other names for USING jjq
         if not all(name.replace(".", "_").isidentifier() for name in self.formats):
             raise InvalidArgument(
-                f"acceptFormats takes names with commas between them, such as 'delta,iceberg', not {listed!r}"
+                f"acceptFormats takes names with commas between them, such as 'delta,iceberg', not {format_list!r}"
             )
         for name in self._options.keys() - map(str.lower, CONNECTION):
             raise InvalidArgument(
@@ -55,60 +55,66 @@ class Connection:
 
     def location(self) -> str:
         """The argument of `open_store`. Raises InvalidArgument."""
-        parse_source(self._source("any"))
-        return parse_sink(self._sink("any")).path
+        parse_source(self._source_options("any"))
+        return parse_sink(self._sink_options("any")).path
 
-    def batch(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
+    def batch(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
         """The source options of a batch read. Raises InvalidArgument."""
-        own = _checked(given, _DECIDED_BATCH, ignored=_TIME_TRAVEL)
-        if versions.SPARK < (4, 3) and (changing := sorted(own.keys() - _SAME_ROWS)):
+        options = _check_options(raw_options, _FIXED_BATCH_OPTIONS, ignored=_TIME_TRAVEL)
+        if versions.SPARK < (4, 3) and (row_options := sorted(options.keys() - _SAME_ROWS)):
             raise InvalidArgument(
-                f"{changing[0]} needs Spark 4.3 in a batch read of a table, because earlier versions apply it to every "
+                f"{row_options[0]} needs Spark 4.3 in a batch read of a table, because earlier versions apply it to every "
                 'reference to the table; filter by columns such as _offset and _timestamp, or use format("jjq")',
-                option=changing[0],
+                option=row_options[0],
             )
-        return _with_clause(own) | self._source(topic)
+        return _with_clause(options) | self._source_options(topic)
 
-    def stream(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
+    def stream(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
         """The source options of a stream, which by default starts with the rows that the table already has."""
-        own = _with_clause(_checked(given, _DECIDED_READ))
-        return ({} if "startingversion" in own else {"startingoffsets": "earliest"}) | own | self._source(topic)
+        options = _with_clause(_check_options(raw_options, _FIXED_READ_OPTIONS))
+        return (
+            ({} if "startingversion" in options else {"startingoffsets": "earliest"})
+            | options
+            | self._source_options(topic)
+        )
 
-    def write(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
+    def write(self, topic: str, raw_options: Mapping[str, str]) -> dict[str, str]:
         """The sink options of a write. Raises InvalidArgument."""
-        own = _checked(given, _DECIDED)
-        if own.pop("asyncprogresstrackingenabled", "false").lower() != "false":  # real-time mode needs it to be off
+        options = _check_options(raw_options, _FIXED_OPTIONS)
+        if options.pop("asyncprogresstrackingenabled", "false").lower() != "false":  # real-time mode needs it to be off
             raise InvalidArgument("a write to a table needs asyncProgressTrackingEnabled to be false")
-        return own | self._sink(topic) | {"createtopic": "false"}
+        return options | self._sink_options(topic) | {"createtopic": "false"}
 
-    def _source(self, topic: str) -> dict[str, str]:
+    def _source_options(self, topic: str) -> dict[str, str]:
         return {name: value for name, value in self._options.items() if name != "data"} | {"topic": topic}
 
-    def _sink(self, topic: str) -> dict[str, str]:
-        unused = "path" if "broker" in self._options else None  # only reads use a broker's files directly
-        return {name: value for name, value in self._options.items() if name != unused} | {"topic": topic}
+    def _sink_options(self, topic: str) -> dict[str, str]:
+        unused_option = "path" if "broker" in self._options else None  # only reads use a broker's files directly
+        return {name: value for name, value in self._options.items() if name != unused_option} | {"topic": topic}
 
 
-def merges_schema(given: Mapping[str, str]) -> bool:
-    own = {name.lower(): value for name, value in given.items() if name.lower() == "mergeschema"}
-    return bool(own) and parse_sink(own | {"path": "any"}).merge_schema
+def merges_schema(raw_options: Mapping[str, str]) -> bool:
+    option = {name.lower(): value for name, value in raw_options.items() if name.lower() == "mergeschema"}
+    return bool(option) and parse_sink(option | {"path": "any"}).merge_schema
 
 
-def reads_change_feed(given: Mapping[str, str]) -> bool:
-    own = {name.lower(): value for name, value in given.items() if name.lower() == "readchangefeed"}
-    return bool(own) and parse_source(own | {"path": "any", "topic": "any"}).change_feed
+def reads_change_feed(raw_options: Mapping[str, str]) -> bool:
+    option = {name.lower(): value for name, value in raw_options.items() if name.lower() == "readchangefeed"}
+    return bool(option) and parse_source(option | {"path": "any", "topic": "any"}).change_feed
 
 
-def _with_clause(own: dict[str, str]) -> dict[str, str]:
-    bounds: dict[str, str] = json.loads(own.pop(CLAUSE, "{}"))
-    return own | bounds
+def _with_clause(options: dict[str, str]) -> dict[str, str]:
+    bounds: dict[str, str] = json.loads(options.pop(CLAUSE, "{}"))
+    return options | bounds
 
 
-def _checked(given: Mapping[str, str], decided: Mapping[str, str], ignored: Collection[str] = ()) -> dict[str, str]:
-    own = {name.lower(): value for name, value in given.items() if name.lower() not in ignored}
-    for name, instead in decided.items():
-        if name.lower() in own:
+def _check_options(
+    raw_options: Mapping[str, str], advice_by_option: Mapping[str, str], ignored: Collection[str] = ()
+) -> dict[str, str]:
+    options = {name.lower(): value for name, value in raw_options.items() if name.lower() not in ignored}
+    for name, advice in advice_by_option.items():
+        if name.lower() in options:
             raise InvalidArgument(
-                f"remove the option {name}, which is not for a catalog's table; {instead}", option=name
+                f"remove the option {name}, which is not for a catalog's table; {advice}", option=name
             )
-    return own
+    return options

@@ -17,21 +17,23 @@ INHERITED_KEY = "jjq.table"  # the metadata of the column `_deleted` that carrie
 PROVIDER = "jjq.provider"  # the property with the format that a table was created as, by acceptFormats
 
 # An ephemeral topic would not outlive the statement, and kafka_settings apply nothing.
-_LEFT_OUT = ("ephemeral", "max_records", "when_full", "boot_id", "kafka_settings", "properties")
+_OMITTED_SETTINGS = ("ephemeral", "max_records", "when_full", "boot_id", "kafka_settings", "properties")
 # Names that would seem to take effect, or would store a credential, if they were accepted as a user's own.
-_RESERVED = (*_LEFT_OUT, *CONNECTION, "topic")
+_RESERVED_NAMES = (*_OMITTED_SETTINGS, *CONNECTION, "topic")
 _KEY_SYNONYMS = ("primarykey", "primarykeys", "keycolumn", "keycolumns", "uniquekey", "pk")
 # The annotation of each setting. Durations are stored in microseconds, but given as text with a unit.
-_TYPES = {"partitions": "int"} | {
-    each.name.removesuffix("_us"): "str | None" if each.name.endswith("_us") else str(each.type)
-    for each in fields(TopicConfig)
-    if each.name not in _LEFT_OUT
+_SETTING_TYPES = {"partitions": "int"} | {
+    field.name.removesuffix("_us"): "str | None" if field.name.endswith("_us") else str(field.type)
+    for field in fields(TopicConfig)
+    if field.name not in _OMITTED_SETTINGS
 }
 
 
 def setting_name(name: str) -> str | None:
     """Return the setting that a property or sink option names, as `retention_bytes` or `retentionBytes` does."""
-    return next((each for each in _TYPES if each.replace("_", "") == name.lower().replace("_", "")), None)
+    return next(
+        (setting for setting in _SETTING_TYPES if setting.replace("_", "") == name.lower().replace("_", "")), None
+    )
 
 
 def settings_of(properties: Mapping[str, str | None]) -> dict[str, Any]:
@@ -40,43 +42,43 @@ def settings_of(properties: Mapping[str, str | None]) -> dict[str, Any]:
     Of two names for a setting, the later counts.
     """
     settings: dict[str, Any] = {}
-    for given, text in properties.items():
-        if (name := setting_name(given.removeprefix("option."))) is None:
+    for property_name, text in properties.items():
+        if (name := setting_name(property_name.removeprefix("option."))) is None:
             if text is not None:
-                _check_own_name(given)
-                if given.lower() == APPEND_ONLY.lower() and text.lower() not in ("true", "false"):
+                _check_own_name(property_name)
+                if property_name.lower() == APPEND_ONLY.lower() and text.lower() not in ("true", "false"):
                     raise InvalidArgument(f"{APPEND_ONLY} must be true or false, not {text!r}")
-            settings.setdefault("properties", {})[given] = text
+            settings.setdefault("properties", {})[property_name] = text
         elif text is None:
             settings[name] = (
                 1 if name == "partitions" else getattr(TopicConfig(compression=DEFAULT_COMPRESSION), name, None)
             )
         else:
-            settings[name] = (text or None) if name == "comment" else _value(text.strip(), _TYPES[name])
+            settings[name] = (text or None) if name == "comment" else _parse_value(text.strip(), _SETTING_TYPES[name])
     return settings
 
 
-def _check_own_name(given: str) -> None:
+def _check_own_name(property_name: str) -> None:
     """Refuse a property that was probably meant as a setting. The clause OPTIONS has only settings."""
-    name = given.removeprefix("option.")
-    means_key = _letters(name) in _KEY_SYNONYMS or sorted(name.lower()) == sorted("key")  # too short to compare
-    suggestion = did_you_mean("key" if means_key else name, list(_TYPES))
-    if (name.startswith("user.") or name == PARTITIONED_BY) and name == given:
+    name = property_name.removeprefix("option.")
+    means_key = _normalize_name(name) in _KEY_SYNONYMS or sorted(name.lower()) == sorted("key")  # too short to compare
+    suggestion = did_you_mean("key" if means_key else name, list(_SETTING_TYPES))
+    if (name.startswith("user.") or name == PARTITIONED_BY) and name == property_name:
         return
-    if suggestion or name != given or _letters(name) in map(_letters, _RESERVED):
+    if suggestion or name != property_name or _normalize_name(name) in map(_normalize_name, _RESERVED_NAMES):
         raise InvalidArgument(
-            f"a table has no setting {name!r}; {suggestion or suggest_name(name, list(_TYPES))} "
+            f"a table has no setting {name!r}; {suggestion or suggest_name(name, list(_SETTING_TYPES))} "
             f"(for a property of your own, put 'user.{name}' in TBLPROPERTIES)"
         )
 
 
-def _letters(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return "".join(filter(str.isalnum, name.lower()))
 
 
-def _value(text: str, annotation: str) -> Any:
+def _parse_value(text: str, annotation: str) -> Any:
     if "tuple" in annotation and not ("bool" in annotation and text.lower() in ("true", "false")):
-        return [each.strip() for each in text.split(",")]
+        return [element.strip() for element in text.split(",")]
     if "bool" in annotation:
         return {"true": True, "false": False}.get(text.lower(), text)
     if "None" in annotation and text.lower() == "none":
@@ -89,7 +91,7 @@ def properties_of(topic: Topic) -> dict[str, str]:
     defaults = TopicConfig().to_dict()
     properties = {"partitions": str(topic.partitions)}
     for name, value in topic.config.to_dict().items():
-        if value != defaults[name] and name not in _LEFT_OUT:
+        if value != defaults[name] and name not in _OMITTED_SETTINGS:
             text = ",".join(value) if isinstance(value, tuple) else str(value)
             properties[name.removesuffix("_us")] = format_duration(value) if name.endswith("_us") else text
     properties["compression"] = topic.config.compression or "none"  # the default depends on the release

@@ -38,27 +38,34 @@ _MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion", "deadLet
 def source(request: ReadRequest) -> tuple[dict[str, Any], Source]:
     if "format" in request:
         read = FormatRead.of(request)
-        given = to_read(read.given, read.schema)
-        whole = read.schema
+        raw_options = to_read(read.given, read.schema)
+        full_schema = read.schema
         inferred = read.inferred
     else:
         table = Table.from_json(request["table"])
-        given = Connection(request["store"]).stream(table.topic, request["options"])
-        whole = table.select([*table.schema.names, *request.get("columns", ())])
+        raw_options = Connection(request["store"]).stream(table.topic, request["options"])
+        full_schema = table.select([*table.schema.names, *request.get("columns", ())])
         inferred = True
-    _refuse(
-        {name.lower(): value for name, value in given.items()}, _MICRO_BATCH_READS, "has no batches of a known size"
+    _refuse_options(
+        {name.lower(): value for name, value in raw_options.items()},
+        _MICRO_BATCH_READS,
+        "has no batches of a known size",
     )
-    options = parse_source(given)
+    options = parse_source(raw_options)
     if len(options.selection.names) != 1:
         raise InvalidArgument(
             f"real-time mode reads one topic by its name, not {options.selection}; use another trigger, or a union of "
             "one read for each topic"
         )
     topic = open_store(options.path).topic(options.selection.names[0])
-    place = {name if topic.schema is not None else name[1:]: METADATA_TYPES[name] for name in ("_partition", "_offset")}
-    fields = {name: StructField(name, kind) for name, kind in place.items()} | {field.name: field for field in whole}
-    schema = StructType([fields[name] for name in dict.fromkeys([*request.get("columns", ()), *whole.names, *place])])
+    position_types = {
+        name if topic.schema is not None else name[1:]: METADATA_TYPES[name] for name in ("_partition", "_offset")
+    }
+    fields = {name: StructField(name, kind) for name, kind in position_types.items()}
+    fields |= {field.name: field for field in full_schema}
+    schema = StructType(
+        [fields[name] for name in dict.fromkeys([*request.get("columns", ()), *full_schema.names, *position_types])]
+    )
     for field in schema:
         if not columnar.is_used("true", StructType([field])):
             raise InvalidArgument(
@@ -66,19 +73,21 @@ def source(request: ReadRequest) -> tuple[dict[str, Any], Source]:
                 "another trigger"
             )
     rows = Rows.of([topic], schema, without_column_options(options), inferred=inferred)
-    sent = rows
+    sent_rows = rows
     if "used" in request:
-        used = {field.name: field for field in StructType.fromJson(json.loads(request["used"]))}
-        sent = pruned(rows, StructType(list((used | {name: schema[name] for name in place}).values())))
-    reply = {"topic": topic.name, "tasks": options.min_partitions or 1, "schema": sent.schema.jsonValue()}
-    return reply, Source(options, rows, topic, sent)
+        used_fields = {field.name: field for field in StructType.fromJson(json.loads(request["used"]))}
+        sent_rows = pruned(
+            rows, StructType(list((used_fields | {name: schema[name] for name in position_types}).values()))
+        )
+    reply = {"topic": topic.name, "tasks": options.min_partitions or 1, "schema": sent_rows.schema.jsonValue()}
+    return reply, Source(options, rows, topic, sent_rows)
 
 
 def sink(request: WriteRequest) -> Sink:
-    given = sink_options_of(request)
-    _refuse(given, _MICRO_BATCH_WRITES, "writes at least once")
+    raw_options = sink_options_of(request)
+    _refuse_options(raw_options, _MICRO_BATCH_WRITES, "writes at least once")
     schema = StructType.fromJson(request["schema"])
-    options = sink_options(given, schema)
+    options = sink_options(raw_options, schema)
     check_defaults(request, schema)
     target = destination(options, schema, streaming=True)
     if "format" in request:
@@ -92,11 +101,11 @@ def sink(request: WriteRequest) -> Sink:
     if request.get("resumes") and "table" in request:
         warn_if_new(open_store(options.path).topic(request["table"]["topic"]))
     if "query_id" in request:
-        _forget_unfinished(open_store(options.path), request["query_id"], request["batch"])
+        _forget_unfinished_batch(open_store(options.path), request["query_id"], request["batch"])
     return Sink(options, schema)
 
 
-def _forget_unfinished(store: Store, query_id: str, batch: int) -> None:
+def _forget_unfinished_batch(store: Store, query_id: str, batch: int) -> None:
     """Reset the query's writer if it has committed the unfinished micro-batch.
 
     Real-time mode discards that micro-batch's offsets, so a later one with the same number is not a repeat.
@@ -107,9 +116,9 @@ def _forget_unfinished(store: Store, query_id: str, batch: int) -> None:
                 store.reset_writer(writer.id)
 
 
-def _refuse(given: Mapping[str, str], names: Iterable[str], reason: str) -> None:
+def _refuse_options(raw_options: Mapping[str, str], names: Iterable[str], reason: str) -> None:
     for name in names:
-        if given.get(name.lower(), "false").strip().lower() != "false":
+        if raw_options.get(name.lower(), "false").strip().lower() != "false":
             raise InvalidArgument(
                 f"{name} is not for real-time mode, which {reason}; remove the option or use another trigger",
                 option=name,

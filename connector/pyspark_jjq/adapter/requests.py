@@ -59,15 +59,15 @@ class Answer:
     attachment: Any = None  # a stream, or the reader or writer that the tasks run
 
 
-def _normalized(request: Request) -> str:
+def _normalize_request(request: Request) -> str:
     if "options" in request:  # some versions of Spark pass on `.option(name, None)`
-        given: Mapping[str, str | None] = request["options"]
-        request = {**request, "options": {name: value for name, value in given.items() if value is not None}}
+        options: Mapping[str, str | None] = request["options"]
+        request = {**request, "options": {name: value for name, value in options.items() if value is not None}}
     return with_feed_option(json.dumps(request))
 
 
 def answer(text: str) -> Answer:
-    request = json.loads(_normalized(json.loads(text)))
+    request = json.loads(_normalize_request(json.loads(text)))
     if version_tables.is_about(request):
         return Answer(*version_tables.answer(request))
     if request["operation"] == "real_time_sink":
@@ -78,16 +78,16 @@ def answer(text: str) -> Answer:
 
 
 def writer(request: WriteRequest) -> BatchWriter | StreamWriter:
-    text = _normalized(request)
+    text = _normalize_request(request)
     schema = StructType.fromJson(json.loads(request["columns"]))
     return writes.stream_writer(text, schema) if request["streaming"] else writes.batch_writer(text, schema)
 
 
-def _refuse(request: CatalogRequest) -> None:
+def _refuse_statement(request: CatalogRequest) -> None:
     raise InvalidArgument(_REFUSALS.get(request.get("statement", ""), OLD_JAR))
 
 
-def _reader(request: ReadRequest) -> tuple[QueryReader, dict[str, Any], Topic | None]:
+def _create_reader(request: ReadRequest) -> tuple[QueryReader, dict[str, Any], Topic | None]:
     """Return the reader, the request's moment with this table in it, and the topic if the catalog has named it."""
     if "format" in request:
         reader = FormatReader(request)
@@ -99,11 +99,11 @@ def _reader(request: ReadRequest) -> tuple[QueryReader, dict[str, Any], Topic | 
     columns = request.get("columns", table.schema.names)
     table = table.switched_to(topic, columns)
     if "structs" in request:  # the columns of which the query uses only some fields
-        narrowed = {field.name: field for field in StructType.fromJson(json.loads(request["structs"]))}
-        table = replace(table, schema=StructType([narrowed.get(field.name, field) for field in table.schema]))
+        pruned_structs = {field.name: field for field in StructType.fromJson(json.loads(request["structs"]))}
+        table = replace(table, schema=StructType([pruned_structs.get(field.name, field) for field in table.schema]))
     point, moment = point_in(request, table, topic, options) if "moment" in request else (None, {})
-    ends = None if point is None else point.places
-    return TableReader(table, topic, options, columns, request.get("filters", ()), ends), moment, topic
+    end_positions = None if point is None else point.places
+    return TableReader(table, topic, options, columns, request.get("filters", ()), end_positions), moment, topic
 
 
 def _read_format(request: ReadRequest, schema: StructType) -> dict[str, Any]:
@@ -111,25 +111,25 @@ def _read_format(request: ReadRequest, schema: StructType) -> dict[str, Any]:
     return {"schema": schema.jsonValue(), "columnar": columnar.is_used(request.get("columnar", "false"), schema)}
 
 
-def _schema(request: ReadRequest) -> Answer:
+def _answer_schema(request: ReadRequest) -> Answer:
     return Answer(DefaultSource(CaseInsensitiveDict(request["options"])).schema().jsonValue())
 
 
-def _scan(request: ReadRequest) -> Answer:
-    reader, moment, _ = _reader(request)
-    reader.first_rows = [FirstRows(**first) for first in request.get("firstRows", ())]
+def _answer_scan(request: ReadRequest) -> Answer:
+    reader, moment, _ = _create_reader(request)
+    reader.first_rows = [FirstRows(**order) for order in request.get("firstRows", ())]
     reader.cores = request.get("cores")
     reader.exact_tasks = request.get("exactTasks", False)
     reader.numbered_tasks = request.get("numberedTasks", False)
     warn_ignored(() if "format" in request else reader.options.ignored)
     reply = _read_format(request, reader.rows.schema)
     filters = zip(request.get("filters", ()), request.get("filterTexts", ()), strict=False)
-    used = ", ".join(text for each, text in filters if reader.uses(each))
-    return Answer(reply | {"moment": moment, "filters": used}, reader)
+    used_filters = ", ".join(text for node, text in filters if reader.uses(node))
+    return Answer(reply | {"moment": moment, "filters": used_filters}, reader)
 
 
-def _count(request: ReadRequest) -> Answer:
-    reader, moment, _ = _reader({**request, "columns": []})
+def _answer_count(request: ReadRequest) -> Answer:
+    reader, moment, _ = _create_reader({**request, "columns": []})
     # A table may have been replaced by a keyed one since Spark loaded it.
     count = (
         reader.count()
@@ -139,10 +139,10 @@ def _count(request: ReadRequest) -> Answer:
     return Answer({"count": count, "moment": moment})
 
 
-def _size(request: ReadRequest) -> Answer:
+def _answer_size(request: ReadRequest) -> Answer:
     # Spark adds a null check for every join key. It is rarely worth the cost of statistics and a sample.
-    filters = [each for each in request.get("filters", ()) if each.get("name") != "IS_NOT_NULL"]
-    reader, moment, topic = _reader({**request, "filters": filters})
+    filters = [node for node in request.get("filters", ()) if node.get("name") != "IS_NOT_NULL"]
+    reader, moment, topic = _create_reader({**request, "filters": filters})
     return Answer({"bytes": reader.size(topic), "moment": moment})
 
 
@@ -163,7 +163,7 @@ def stream_reader(stream: AdapterStream, request: ReadRequest) -> Answer:
     return Answer(_read_format(request, rows.schema), MicroBatchReader(stream.options, rows, stream.policy))
 
 
-def _stream(request: ReadRequest) -> Answer:
+def _answer_stream(request: ReadRequest) -> Answer:
     if "format" in request:
         read = FormatRead.of(request)
         schema = read.select([*request.get("columns", ()), *read.schema.names])
@@ -177,16 +177,16 @@ def _stream(request: ReadRequest) -> Answer:
             f"or `{table.topic}$feed` (readChangeFeed) to get earlier values too"
         )
     # Before 4.2, Spark does not say whether it expects the metadata columns after the others.
-    expected = request.get("columns", [*table.schema.names, *table.metadata.names])
-    return _open_stream(options, table.select([*expected, *table.schema.names]), inferred=True, warned=False)
+    column_names = request.get("columns", [*table.schema.names, *table.metadata.names])
+    return _open_stream(options, table.select([*column_names, *table.schema.names]), inferred=True, warned=False)
 
 
 _READS: dict[str, Callable[[ReadRequest], Answer]] = {
-    "schema": _schema,
-    "scan": _scan,
-    "count": _count,
-    "size": _size,
-    "stream": _stream,
+    "schema": _answer_schema,
+    "scan": _answer_scan,
+    "count": _answer_count,
+    "size": _answer_size,
+    "stream": _answer_stream,
     "real_time_source": lambda request: Answer(*real_time.source(request)),
 }
 _STATEMENTS: dict[str, Callable[[Any], Any]] = {
@@ -212,5 +212,5 @@ _STATEMENTS: dict[str, Callable[[Any], Any]] = {
     "truncate": deletes.truncate,
     "delete": deletes.delete,
     "repeated_scan": lambda request: repeated_scans.warn(request["name"]),
-    "refuse": _refuse,
+    "refuse": _refuse_statement,
 }

@@ -32,24 +32,24 @@ def check_unchanged(request: WriteRequest, topic: Topic) -> None:
     """Compare a table with what its overwrite has read. The plan detects the changes from its own creation on."""
     if "draft" not in request:
         check_columns(Table.from_json(request["table"]), topic)
-    current = _columns(Table.of(topic, changes=False).schema)
-    for read in request.get("own_reads", ()):
-        if read is not None and not current <= _columns(StructType.fromJson(json.loads(read))):
+    columns = _column_signatures(Table.of(topic, changes=False).schema)
+    for text in request.get("own_reads", ()):
+        if text is not None and not columns <= _column_signatures(StructType.fromJson(json.loads(text))):
             raise Precondition.SAME_DEFINITION.failed(topic.name, _LOAD_AGAIN)
 
 
-def _columns(schema: StructType) -> set[str]:
-    return {each.simpleString() for each in schema}
+def _column_signatures(schema: StructType) -> set[str]:
+    return {field.simpleString() for field in schema}
 
 
 def check_evolution(request: WriteRequest, table: Table) -> None:
     """Spark ignores Delta Lake's setting, and before 4.3 also the clause. It has applied any change by now."""
-    known = {name.lower() for name in (*table.schema.names, *table.metadata.names)}
+    table_columns = {name.lower() for name in (*table.schema.names, *table.metadata.names)}
     sql = request.get("sql")
-    extra = [name for name in request.get("merged_columns", ()) if name.lower() not in known]
-    if not extra or (sql is not None and not _STAR.search(sql)):
+    extra_columns = [name for name in request.get("merged_columns", ()) if name.lower() not in table_columns]
+    if not extra_columns or (sql is not None and not _STAR.search(sql)):
         return
-    problem = f"this MERGE does not add the source's columns {', '.join(extra)} to table {table.topic!r}"
+    problem = f"this MERGE does not add the source's columns {', '.join(extra_columns)} to table {table.topic!r}"
     advice = "add them with ALTER TABLE first" if versions.SPARK < (4, 3) else "use MERGE WITH SCHEMA EVOLUTION"
     if request["session"].get(AUTO_MERGE, "").strip().lower() == "true":
         raise InvalidArgument(f"{problem}, although {AUTO_MERGE} is set; {advice}, or unset that to leave them out")

@@ -99,23 +99,23 @@ class QueryReader(BatchReader):
 
     def uses(self, condition: Node) -> bool:
         """Return whether one of the query's filters rules out any rows before they reach Spark."""
-        return translate([condition], {each.name: each for each in self.rows.schema}) != ALWAYS
+        return translate([condition], {field.name: field for field in self.rows.schema}) != ALWAYS
 
     def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
-        planned, divided = super()._plan(share)
+        slice_groups, table_scans = super()._plan(share)
         self._planned_where = self.rows.where
         # A task that skips lost records could skip the rows that gave the cutoff.
         if not self.first_rows or self.exact_tasks or not self.options.fail_on_data_loss or self._with_base:
-            return planned, divided
+            return slice_groups, table_scans
         if len(self._topic_ids) != 1 or self.options.include_deletes:
-            return planned, divided
+            return slice_groups, table_scans
         topic = pinned_topic(self.options.path, self._topic_ids[0])
-        if (reached := cutoff(topic, self.rows, self.first_rows, planned, divided)) is None:
-            return planned, divided
-        self._planned_where = all_of([self.rows.where or ALWAYS, reached])
+        if (within_cutoff := cutoff(topic, self.rows, self.first_rows, slice_groups, table_scans)) is None:
+            return slice_groups, table_scans
+        self._planned_where = all_of([self.rows.where or ALWAYS, within_cutoff])
         where = Filter(self._planned_where, self.rows.prunable_names(topic))
-        parts = [own.part for own in divided]
-        return where.prune_all(planned, topic.reader), divide(topic, parts, where, split_bytes(self.options))
+        scan_ranges = [scan.part for scan in table_scans]
+        return where.prune_all(slice_groups, topic.reader), divide(topic, scan_ranges, where, split_bytes(self.options))
 
     def partitions(self) -> Sequence[InputPartition]:
         if self.options.live_read:
@@ -130,10 +130,10 @@ class QueryReader(BatchReader):
         if may_pack and self.cores and len(tasks) > self.cores:
             # A task that spans several partitions fetches them concurrently, and pays Spark's overhead once.
             options = replace(self.options, min_partitions=max(self.cores, self.options.min_partitions or 1))
-            slices = [piece for task in tasks for piece in task.value]
-            packed = cast(list[SlicePartition], input_partitions(options, [slices], self._read_share))
-            if len(packed) < len(tasks):
-                tasks = packed
+            slices = [block for task in tasks for block in task.value]
+            packed_tasks = cast(list[SlicePartition], input_partitions(options, [slices], self._read_share))
+            if len(packed_tasks) < len(tasks):
+                tasks = packed_tasks
         return [_FilteredTask(task, self._planned_where) for task in tasks]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
@@ -146,9 +146,9 @@ class QueryReader(BatchReader):
     @message_first()
     def count(self) -> int:
         """The number of records in the range. Planning reports lost records, as it does for a read."""
-        planned, divided = with_retries(self._plan)
-        in_log = sum(piece.end - piece.start for own in planned for piece in own)
-        return in_log + sum(own.rows_in(piece) for own in divided for piece in own.pieces)
+        slice_groups, table_scans = with_retries(self._plan)
+        log_rows = sum(block.end - block.start for group in slice_groups for block in group)
+        return log_rows + sum(scan.rows_in(block) for scan in table_scans for block in scan.pieces)
 
     @message_first()
     def size(self, topic: Topic | None = None) -> int | None:
@@ -158,15 +158,16 @@ class QueryReader(BatchReader):
         """
         if self.options.live_read or len(self._topic_ids) > _MAX_SIZED_TOPICS:
             return None
-        planned, divided = with_retries(self._plan)
+        slice_groups, table_scans = with_retries(self._plan)
         return sum(
             estimate(
                 topic.pinned() if topic else pinned_topic(self.options.path, topic_id),
                 self.rows,
-                [own for own in planned if own and own[0].topic_id == topic_id],
-                [own for own in divided if own.part.topic_id == topic_id],
+                [group for group in slice_groups if group and group[0].topic_id == topic_id],
+                [scan for scan in table_scans if scan.part.topic_id == topic_id],
             )
-            for topic_id in {own[0].topic_id for own in planned if own} | {own.part.topic_id for own in divided}
+            for topic_id in {group[0].topic_id for group in slice_groups if group}
+            | {scan.part.topic_id for scan in table_scans}
         )
 
 
@@ -189,7 +190,7 @@ class TableReader(QueryReader):
         self._ends = ends
         self.is_counted = is_counted(table, topic)
         options = replace(options, latest_by_key=table.latest)
-        timely = ALWAYS
+        time_filter = ALWAYS
         if table.as_of_us is not None:
             if options.ending is not None:
                 raise InvalidArgument("TIMESTAMP AS OF cannot be combined with an ending option; remove one of them")
@@ -198,10 +199,10 @@ class TableReader(QueryReader):
                 options = replace(options, ending=Instant(end.isoformat()))
             elif topic.config.timestamps == "producer":  # the records are in any order of time
                 columns = [*columns, time := table.metadata_name("_timestamp")]
-                timely = Compare(comparable([time], {time: table.select([time])[0]}), "less", end)
+                time_filter = Compare(comparable([time], {time: table.select([time])[0]}), "less", end)
         schema = table.select(columns or [table.metadata_name("_partition")])  # a batch needs a column to have rows
         rows = Rows.of([topic], schema, options, pruned=True)
-        where = all_of([rows.where or ALWAYS, timely, translate(filters, {each.name: each for each in schema})])
+        where = all_of([rows.where or ALWAYS, time_filter, translate(filters, {field.name: field for field in schema})])
         rows = replace(rows, where=None if where == ALWAYS else where)
         with_base = _is_compacted(topic)
         super().__init__(options, rows, [table.id], [topic], with_base=with_base)
@@ -219,37 +220,40 @@ class TableReader(QueryReader):
             view = replace(view, offsets=offsets)
         if self._table.as_of_us is not None and not self._table.latest:
             skip = not self.options.fail_on_data_loss
-            ends = ends_as_of(topic, self._table.as_of_us, with_base=self._with_base, skip=skip)
-            view = replace(view, offsets={p: replace(at, end=min(at.end, ends[p])) for p, at in view.offsets.items()})
+            past_ends = ends_as_of(topic, self._table.as_of_us, with_base=self._with_base, skip=skip)
+            view = replace(
+                view,
+                offsets={p: replace(bounds, end=min(bounds.end, past_ends[p])) for p, bounds in view.offsets.items()},
+            )
         return {view.name: view}
 
     def _ranges(self, views: Mapping[str, TopicView]) -> list[tuple[TopicView, TopicPositions, TopicPositions]]:
-        [(view, start, end)] = found = super()._ranges(views)
+        [(view, start, end)] = topic_ranges = super()._ranges(views)
         has_base = self.options.latest_by_key or self._with_base  # then maintenance moves the start of the log
         self._bounds = [
-            Slice(view.id, view.name, p, 0 if has_base else start.partitions[p].offset, at.offset, at.lineage, 0)
-            for p, at in end.partitions.items()
+            Slice(view.id, view.name, p, 0 if has_base else start.partitions[p].offset, stop.offset, stop.lineage, 0)
+            for p, stop in end.partitions.items()
         ]
-        return found
+        return topic_ranges
 
     def _tasks(
-        self, options: SourceOptions, slices: Sequence[Sequence[Slice]], divided: Sequence[Divided]
+        self, options: SourceOptions, slices: Sequence[Sequence[Slice]], table_scans: Sequence[Divided]
     ) -> list[InputPartition]:
         """The rows always come in the order of partitions and offsets. The tasks of a lookup never depend on files."""
-        if self.exact_tasks and all(own.part.rows.keys is None for own in divided):
-            return [*filled_tasks(options, layouts.by_offsets(options, self._bounds, divided), slices, divided)]
-        layout = layouts.in_order(of_sizes(options, slices, divided, self._read_share))
-        return [*filled_tasks(options, layout, slices, divided, exact=False)]
+        if self.exact_tasks and all(scan.part.rows.keys is None for scan in table_scans):
+            return [*filled_tasks(options, layouts.by_offsets(options, self._bounds, table_scans), slices, table_scans)]
+        layout = layouts.in_order(of_sizes(options, slices, table_scans, self._read_share))
+        return [*filled_tasks(options, layout, slices, table_scans, exact=False)]
 
 
 def _read_share(topic: Topic, rows: Rows) -> float:
     """Guess the share of a topic's bytes that a read needs. It is at least a quarter, in case the guess is far too low."""
-    widths = {each.name: _width(each.type) or _GUESSED_BYTES for each in topic.schema or ()}
-    read = sum(widths.get(name, 0) for name in rows.stored_names(topic).values())
-    return max(0.25, read / sum(widths.values())) if widths else 1.0
+    widths = {field.name: _value_width(field.type) or _GUESSED_BYTES for field in topic.schema or ()}
+    read_bytes = sum(widths.get(name, 0) for name in rows.stored_names(topic).values())
+    return max(0.25, read_bytes / sum(widths.values())) if widths else 1.0
 
 
-def _width(kind: pa.DataType) -> float:
+def _value_width(kind: pa.DataType) -> float:
     """The bytes of a value, or 0 if they vary."""
     return kind.bit_width / 8 if pa.types.is_primitive(kind) or pa.types.is_decimal(kind) else 0
 

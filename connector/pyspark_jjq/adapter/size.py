@@ -28,7 +28,7 @@ _WINDOW_BYTES = 256 << 10
 _WORD_BYTES = 8  # Spark's rows have one word for the null flags, and one for each value besides its contents
 
 
-class _Piece(NamedTuple):
+class _Extent(NamedTuple):
     """A range of the plan. `snapshot` is the part that gives its rows, unless they are in the log."""
 
     records: Slice
@@ -37,96 +37,98 @@ class _Piece(NamedTuple):
 
     @property
     def windows(self) -> float:
-        """How many windows would cover the piece."""
+        """How many windows would cover the extent."""
         return max(self.rows / _WINDOW_ROWS, self.records.bytes / _WINDOW_BYTES)
 
     def window(self, middle: float) -> Part:
-        """The window around a position, which is a fraction of the piece."""
-        whole = self.records
-        offsets = whole.end - whole.start
-        length = math.ceil(offsets / max(1.0, self.windows))
-        start = whole.start + max(0, min(offsets - length, int(middle * offsets) - length // 2))
+        """The window around a position, which is a fraction of the extent."""
+        records = self.records
+        offset_count = records.end - records.start
+        length = math.ceil(offset_count / max(1.0, self.windows))
+        start = records.start + max(0, min(offset_count - length, int(middle * offset_count) - length // 2))
         if self.snapshot is None:
-            return Part.of_records([whole.part(start, start + length)])
+            return Part.of_records([records.part(start, start + length)])
         return replace(self.snapshot, rows=self.snapshot.rows._replace(spans=((start, start + length),)))
 
 
-class _Measured(NamedTuple):
+class _SampleSize(NamedTuple):
     rows: int
     bytes: int
     passing_bytes: int
 
 
-def estimate(topic: Topic, rows: Rows, planned: Sequence[Sequence[Slice]], divided: Sequence[Divided]) -> int:
+def estimate(topic: Topic, rows: Rows, slice_groups: Sequence[Sequence[Slice]], table_scans: Sequence[Divided]) -> int:
     """Return the bytes of a plan's rows. A changed key may count once for each of its records in the log."""
     if rows.change_feed:  # a change has up to two images, and the earlier one has other values than its record
         images = 2 if topic.key else 1
-        return images * estimate(topic, replace(rows, change_feed=False, where=None), planned, divided)
-    pieces = [_Piece(piece, piece.end - piece.start) for piece in itertools.chain(*planned)]
-    pieces += [piece for division in divided for piece in _pieces(division) if piece.rows]
-    count = sum(piece.rows for piece in pieces)
+        return images * estimate(topic, replace(rows, change_feed=False, where=None), slice_groups, table_scans)
+    extents = [_Extent(log_slice, log_slice.end - log_slice.start) for log_slice in itertools.chain(*slice_groups)]
+    extents += [extent for scan in table_scans for extent in _scan_extents(scan) if extent.rows]
+    count = sum(extent.rows for extent in extents)
     fixed_bytes = count * _WORD_BYTES * (1 + len(rows.schema))
     if not count:
         return 0
     if rows.where is None and all(map(_fits_in_word, rows.arrow_schema.types)):
         return fixed_bytes
     try:
-        lookups = [division.part for division in divided if division.part.rows.keys is not None]
+        lookups = [scan.part for scan in table_scans if scan.part.rows.keys is not None]
         if lookups:
-            return _measure(topic, rows, lookups).passing_bytes
-        row_bytes = _mean_row_bytes(topic, rows, pieces)
+            return _measure_rows(topic, rows, lookups).passing_bytes
+        row_bytes = _mean_row_bytes(topic, rows, extents)
         if row_bytes is not None:
             return math.ceil(count * row_bytes)
     except JjqError:  # the scan reports it, or skips the lost records
         pass
-    return fixed_bytes + sum(piece.records.bytes for piece in pieces)
+    return fixed_bytes + sum(extent.records.bytes for extent in extents)
 
 
-def _pieces(divided: Divided) -> Iterator[_Piece]:
+def _scan_extents(scan: Divided) -> Iterator[_Extent]:
     # A part that ends with its snapshot reads no later changes.
-    snapshot = replace(divided.part, rows=divided.part.rows._replace(end=divided.log_start))
-    for piece in divided.pieces:
-        yield _Piece(piece, divided.rows_in(piece), snapshot if piece.start < divided.log_start else None)
+    snapshot = replace(scan.part, rows=scan.part.rows._replace(end=scan.log_start))
+    for block in scan.pieces:
+        yield _Extent(block, scan.rows_in(block), snapshot if block.start < scan.log_start else None)
 
 
-def _mean_row_bytes(topic: Topic, rows: Rows, pieces: Sequence[_Piece]) -> float | None:
-    """The mean bytes that a row of the pieces adds to the result, or None if the sample is empty."""
-    chosen = list(_choose(pieces))
-    found = overlapped(lambda choice: _measure(topic, rows, [choice[1]]), chosen)
+def _mean_row_bytes(topic: Topic, rows: Rows, extents: Sequence[_Extent]) -> float | None:
+    """The mean bytes that a row of the extents adds to the result, or None if the sample is empty."""
+    windows = list(_choose_windows(extents))
+    sizes = overlapped(lambda choice: _measure_rows(topic, rows, [choice[1]]), windows)
     # Windows of long rows have fewer rows, so each is weighted by the rows that it stands for.
-    sample = [(piece.rows / piece.windows, seen) for (piece, _), seen in zip(chosen, found, strict=True) if seen.rows]
+    sample = [
+        (extent.rows / extent.windows, size) for (extent, _), size in zip(windows, sizes, strict=True) if size.rows
+    ]
     if not sample:
         return None
     weights = sum(weight for weight, _ in sample)
-    unfiltered = sum(weight * seen.bytes / seen.rows for weight, seen in sample) / weights
-    passing = sum(weight * seen.passing_bytes / seen.rows for weight, seen in sample) / weights
+    unfiltered_bytes = sum(weight * size.bytes / size.rows for weight, size in sample) / weights
+    passing_bytes = sum(weight * size.passing_bytes / size.rows for weight, size in sample) / weights
     # Matches may lie together between two windows, so assume that one such gap is full of them.
-    return min(unfiltered, passing + unfiltered / len(sample))
+    return min(unfiltered_bytes, passing_bytes + unfiltered_bytes / len(sample))
 
 
-def _choose(pieces: Sequence[_Piece]) -> Iterator[tuple[_Piece, Part]]:
-    """Divide the pieces into equal sections, and yield a window in each."""
-    ends = list(itertools.accumulate(piece.windows for piece in pieces))
-    count = min(_WINDOWS, math.ceil(ends[-1]))
+def _choose_windows(extents: Sequence[_Extent]) -> Iterator[tuple[_Extent, Part]]:
+    """Divide the extents into equal sections, and yield a window in each."""
+    window_totals = list(itertools.accumulate(extent.windows for extent in extents))
+    count = min(_WINDOWS, math.ceil(window_totals[-1]))
     # Even spacing could hit the same part of every partition. The seed gives a query the same plan each time.
-    draw = random.Random(0)  # noqa: S311
+    generator = random.Random(0)  # noqa: S311
     for section in range(count):
-        position = (section + draw.random()) * ends[-1] / count
-        index = bisect.bisect_left(ends, position)
-        piece = pieces[index]
-        yield piece, piece.window(1 - (ends[index] - position) / piece.windows)
+        position = (section + generator.random()) * window_totals[-1] / count
+        index = bisect.bisect_left(window_totals, position)
+        extent = extents[index]
+        yield extent, extent.window(1 - (window_totals[index] - position) / extent.windows)
 
 
-def _measure(topic: Topic, rows: Rows, parts: Sequence[Part]) -> _Measured:
+def _measure_rows(topic: Topic, rows: Rows, ranges: Sequence[Part]) -> _SampleSize:
     converter = Converter(replace(rows, where=None), topic)
-    count = size = passing = 0
-    for stored in read_parts(LogAccess(topic, False), parts, converter.user, converter.metadata, SEALED_BATCH_BYTES):
-        batch = converter.convert(stored)
-        selected = batch.select(rows.schema.names)
+    count = size = passing_bytes = 0
+    for records in read_parts(LogAccess(topic, False), ranges, converter.user, converter.metadata, SEALED_BATCH_BYTES):
+        batch = converter.convert(records)
+        sent_rows = batch.select(rows.schema.names)
         count = count + len(batch)
-        size = size + _spark_bytes(selected)
-        passing += _spark_bytes(selected if rows.where is None else selected.filter(rows.where.mask(batch)))
-    return _Measured(count, size, passing)
+        size = size + _spark_bytes(sent_rows)
+        passing_bytes += _spark_bytes(sent_rows if rows.where is None else sent_rows.filter(rows.where.mask(batch)))
+    return _SampleSize(count, size, passing_bytes)
 
 
 def _spark_bytes(batch: pa.RecordBatch) -> int:

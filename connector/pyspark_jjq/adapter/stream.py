@@ -65,11 +65,11 @@ class AdapterStream(ResumingStreamReader):
         """Choose the end of a micro-batch again: before an event time, or else without waiting for a minimum."""
         if before is None and self.options.min_offsets_per_trigger is None:
             return start
-        at = self._parse_start(start)
-        end = with_retries(lambda: self._advance(at, True, before, waits=False))
-        if end == at:
+        start_offsets = self._parse_start(start)
+        end = with_retries(lambda: self._advance(start_offsets, True, before, waits=False))
+        if end == start_offsets:
             return start
-        return self._marked(start, with_selection(self._tasks.record(at, end), self.options.selection))
+        return self._marked(start, with_selection(self._tasks.record(start_offsets, end), self.options.selection))
 
 
 @dataclass(frozen=True)
@@ -84,15 +84,17 @@ class MicroBatchReader:
         return read_slices(self.options, self.rows, self.policy, task)
 
 
-def pruned(rows: Rows, used: StructType) -> Rows:
+def pruned(rows: Rows, used_schema: StructType) -> Rows:
     """Keep the columns and struct fields that a query uses, and the whole columns that the option `where` tests."""
-    tested = {path[0] for path in paths(rows.where)} if rows.where else set()
-    fields = [rows.schema[field.name] if field.name in tested else field for field in used]
+    filter_names = {path[0] for path in paths(rows.where)} if rows.where else set()
+    fields = [rows.schema[field.name] if field.name in filter_names else field for field in used_schema]
     if not fields:  # a batch needs a column to have rows
         fields = [StructField("partition" if rows.kafka else "_partition", IntegerType())]
     schema = StructType(fields)
-    sent = [pa.field(field.name, versions.arrow_type(field.dataType)) for field in fields]
-    hidden = [field for field in rows.arrow_schema if field.name in tested and field.name not in schema.names]
-    arrow = pa.schema(sent + hidden)
-    commits = tuple(name for name in rows.commit_columns if name in arrow.names)
-    return replace(rows, schema=schema, arrow_schema=arrow, commit_columns=commits)
+    sent_fields = [pa.field(field.name, versions.arrow_type(field.dataType)) for field in fields]
+    hidden_fields = [
+        field for field in rows.arrow_schema if field.name in filter_names and field.name not in schema.names
+    ]
+    arrow_schema = pa.schema(sent_fields + hidden_fields)
+    commit_columns = tuple(name for name in rows.commit_columns if name in arrow_schema.names)
+    return replace(rows, schema=schema, arrow_schema=arrow_schema, commit_columns=commit_columns)

@@ -62,11 +62,11 @@ class Table:
         )
         schema = spark_schema([topic], options)
         if topic.key and changes and not feed:  # toTable passes nothing but the columns to the creation of a copy
-            inherited = json.dumps({name: text for name, text in properties_of(topic).items() if name in INHERITED})
-            schema[DELETED].metadata = {**schema[DELETED].metadata, INHERITED_KEY: inherited}
+            settings_json = json.dumps({name: text for name, text in properties_of(topic).items() if name in INHERITED})
+            schema[DELETED].metadata = {**schema[DELETED].metadata, INHERITED_KEY: settings_json}
         # Before 4.2, a stream reads all hidden columns, and these can fail for old changes.
-        hidden = commit_fields([topic]).names if feed and not by_version and versions.SPARK >= (4, 2) else []
-        return cls(topic.name, topic.id, schema, typed, latest, as_of_us, changes, feed, commit_columns=hidden)
+        hidden_names = commit_fields([topic]).names if feed and not by_version and versions.SPARK >= (4, 2) else []
+        return cls(topic.name, topic.id, schema, typed, latest, as_of_us, changes, feed, commit_columns=hidden_names)
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Table:
@@ -88,7 +88,7 @@ class Table:
 
     def select(self, names: Sequence[str]) -> StructType:
         """These columns and metadata columns, each once."""
-        fields = {each.name: each for each in (*ROW_ID, *self.schema, *self.metadata)}
+        fields = {field.name: field for field in (*ROW_ID, *self.schema, *self.metadata)}
         return StructType([fields[name] for name in dict.fromkeys(names)])
 
     def switched_to(self, topic: Topic, columns: Sequence[str]) -> Table:
@@ -96,17 +96,21 @@ class Table:
         if topic.id == self.id:
             return self
         by_version = self.feed and not self.commit_columns and self.schema.names[-1] in COMMIT_TYPES
-        new = Table.of(topic, changes=self.changes, as_of_us=self.as_of_us, feed=self.feed, by_version=by_version)
-        types = {each.name: each.dataType for each in (*new.schema, *new.metadata)}
-        for each in self.select(columns):
-            both = each.dataType, types.get(each.name)  # a read converts numbers, and fails if one does not fit
-            if both[0] != both[1] and not all(isinstance(kind, NumericType) for kind in both):
+        new_table = Table.of(topic, changes=self.changes, as_of_us=self.as_of_us, feed=self.feed, by_version=by_version)
+        types = {field.name: field.dataType for field in (*new_table.schema, *new_table.metadata)}
+        for field in self.select(columns):
+            type_pair = field.dataType, types.get(field.name)  # a read converts numbers, and fails if one does not fit
+            if type_pair[0] != type_pair[1] and not all(isinstance(kind, NumericType) for kind in type_pair):
                 raise SchemaMismatch(
-                    f"table {self.topic!r} was replaced, and no longer has the column {each.name!r} of type "
-                    f"{each.dataType.simpleString()}; create the DataFrame or view again"
+                    f"table {self.topic!r} was replaced, and no longer has the column {field.name!r} of type "
+                    f"{field.dataType.simpleString()}; create the DataFrame or view again"
                 )
-        kept = {each.name: each for each in self.select(columns)}
-        return replace(new, version=self.version, schema=StructType([kept.get(each.name, each) for each in new.schema]))
+        read_fields = {field.name: field for field in self.select(columns)}
+        return replace(
+            new_table,
+            version=self.version,
+            schema=StructType([read_fields.get(field.name, field) for field in new_table.schema]),
+        )
 
     def check_feed(self, options: SourceOptions) -> None:
         """Raise InvalidArgument if Spark loaded the table without the read's readChangeFeed."""

@@ -32,7 +32,7 @@ _COLUMNS = pa.schema(
 _MAX_BYTES = 256 << 10  # the number of versions is bounded
 
 
-class _Reader(DataSourceReader):
+class _VersionsReader(DataSourceReader):
     def __init__(self, rows: pa.RecordBatch) -> None:
         self._rows = rows
 
@@ -43,21 +43,21 @@ class _Reader(DataSourceReader):
         yield self._rows
 
 
-def _name(request: CatalogRequest) -> str:
+def _table_name(request: CatalogRequest) -> str:
     return str(request.get("name") or request.get("table", {}).get("topic", ""))
 
 
 def is_about(request: CatalogRequest) -> bool:
-    return _name(request).lower().endswith(_SUFFIX)
+    return _table_name(request).lower().endswith(_SUFFIX)
 
 
 def answer(request: CatalogRequest) -> tuple[Any, DataSourceReader | None]:
     """Return the reply to the adapter, and the reader of a scan. Raises InvalidArgument unless it is a batch read."""
-    name = _name(request)[: -len(_SUFFIX)]
+    name = _table_name(request)[: -len(_SUFFIX)]
     match request["operation"]:
         case "load" if not (request.get("privileges") or request.keys() & {"timestamp", "version"}):
-            found = description.load({**request, "name": name, "options": {}, "views": False})
-            return found and _describe(request, found), None
+            topic_description = description.load({**request, "name": name, "options": {}, "views": False})
+            return topic_description and _describe_versions(request, topic_description), None
         case "size":
             return {"bytes": _MAX_BYTES}, None
         case "scan":
@@ -69,14 +69,14 @@ def answer(request: CatalogRequest) -> tuple[Any, DataSourceReader | None]:
                 "filters": "",
             }
             reply["columnar"] = False
-            return reply, _Reader(pa.RecordBatch.from_pylist(rows, columns))
+            return reply, _VersionsReader(pa.RecordBatch.from_pylist(rows, columns))
     raise InvalidArgument(f"the versions of {name!r} can only be listed by a query; name the table without {_SUFFIX}")
 
 
-def _describe(request: CatalogRequest, found: dict[str, Any]) -> dict[str, Any]:
-    table = Table.from_json(found["table"])
+def _describe_versions(request: CatalogRequest, topic_description: dict[str, Any]) -> dict[str, Any]:
+    table = Table.from_json(topic_description["table"])
     table = replace(table, topic=table.topic + _SUFFIX, schema=from_arrow_schema(_COLUMNS), typed=False, latest=False)
-    return found | {
+    return topic_description | {
         "name": f"{request['catalog']}.`{table.topic}`",
         "table": table.to_json(),
         "columns": table.schema.jsonValue(),

@@ -17,10 +17,10 @@ def view_of(request: CatalogRequest, topic: Topic | None) -> str | None:
     if is_changes(request["namespace"]) or (topic is not None and topic.name == name_of(request)):
         return None
     try:
-        found = find_view(stored_views(store_of(request)), name_of(request))
+        view_name = find_view(stored_views(store_of(request)), name_of(request))
     except (StoreNotFound, InvalidName):
         return None
-    return found if topic is None or found == name_of(request) else None
+    return view_name if topic is None or view_name == name_of(request) else None
 
 
 def check_no_view(request: CatalogRequest, topic: Topic | None) -> None:
@@ -51,11 +51,11 @@ def put(request: CatalogRequest) -> bool:
             "Spark evolves views only in its session catalog, so this view would fail once its tables' columns change; "
             f"remove WITH SCHEMA {mode}, and run CREATE OR REPLACE VIEW after such a change"
         )
-    if (known := view_of(request, topic)) is None and topic is not None:
+    if (existing_name := view_of(request, topic)) is None and topic is not None:
         return False
     if definition.get("catalog") == request["catalog"]:  # another session may give this catalog another name
         del definition["catalog"]
-    return stored_views(store_of(request, create=True)).put(known or name, definition, request["mode"])
+    return stored_views(store_of(request, create=True)).put(existing_name or name, definition, request["mode"])
 
 
 def rename(request: CatalogRequest) -> bool:

@@ -83,7 +83,7 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
         operation=request.get("command", "update" if "changes_rows" in request else "append").lower(),
         has_change_columns="command" in request,
         has_edit_columns="edits_rows" in request,
-        selected_by=_selected_by(request),
+        selected_by=_selecting_columns(request),
         filled_columns=request.get("filled_columns", ()),
         # Spark turns a MERGE that only inserts into an append.
         is_merge=request.get("command") == "MERGE" if "changes_rows" in request else request.get("merges", False),
@@ -92,14 +92,14 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
         is_dynamic=request.get("dynamic", False),
         overwrites_partitions=_overwrites_partitions(request),
     )
-    found = writer.BatchWriter(_options(request), schema, overwrite, statement)
+    table_writer = writer.BatchWriter(_writer_options(request), schema, overwrite, statement)
     store = store_of(request)
-    with found.target.plan.aborting(store):
+    with table_writer.target.plan.aborting(store):
         if (overwrite or statement.draft) and (topic := find_topic(store, request["table"]["topic"])):
             rewrites.check_unchanged(request, topic)
             if None in own_reads:
                 warn_of_unknown_read(topic.row.origin, topic.name)
-    return found
+    return table_writer
 
 
 def _overwrites_partitions(request: WriteRequest) -> bool:
@@ -109,37 +109,39 @@ def _overwrites_partitions(request: WriteRequest) -> bool:
     return request.get("dynamic", False)
 
 
-def _selected_by(request: WriteRequest) -> list[str]:
+def _selecting_columns(request: WriteRequest) -> list[str]:
     """The columns by which a statement selects records, unless it may have looked up their offsets in the table itself."""
     names = [] if request.get("own_reads") else request.get("selected_by", [])
     return names if request["table"]["typed"] else [f"_{name.removeprefix('_')}" for name in names]
 
 
 def _format_writer(request: WriteRequest, schema: StructType) -> writer.BatchWriter:
-    given = _options(request)
+    raw_options = _writer_options(request)
     statement = Statement()
     if overwrite := request.get("overwrite", False):
-        options = writer.sink_options(given, schema)
+        options = writer.sink_options(raw_options, schema)
         with contextlib.suppress(StoreNotFound):
             if options.topic is not None and (topic := find_topic(open_store(options.path), options.topic)):
                 statement = _format_overwrite(topic, points_of(request["reads"], topic))
         if "session_mode" in request:  # an older jar does not send it
             mode = options.partition_overwrite_mode or request["session_mode"]
             statement = replace(statement, is_dynamic=is_dynamic(mode))
-    return writer.BatchWriter(given, schema, overwrite, statement)
+    return writer.BatchWriter(raw_options, schema, overwrite, statement)
 
 
 def _format_overwrite(topic: Topic, points: Sequence[ReadPoint | None]) -> Statement:
     """The overwrite must not undo what was written after the earliest of its reads."""
-    if known := [point for point in points if point is not None]:
+    if known_points := [point for point in points if point is not None]:
         if None in points:
             warn_of_unknown_read(topic.row.origin, topic.name)
-        earliest = min(known, key=lambda point: (point.topic_id == topic.id, point.emptied_at, point.places))
+        earliest_point = min(
+            known_points, key=lambda point: (point.topic_id == topic.id, point.emptied_at, point.places)
+        )
         return Statement(
-            read_at=earliest,
-            first_uses=known,
+            read_at=earliest_point,
+            first_uses=known_points,
             source="itself",
-            may_read_later=any(point != earliest for point in points),
+            may_read_later=any(point != earliest_point for point in points),
         )
     # Collected rows may still be the topic's own, so the format never detaches large objects.
     return Statement(
@@ -149,10 +151,10 @@ def _format_overwrite(topic: Topic, points: Sequence[ReadPoint | None]) -> State
 
 def check_defaults(request: WriteRequest, schema: StructType) -> None:
     """Spark fills in no defaults in a stream, or if it does not match the query's columns with the table's."""
-    given = set(map(str.lower, schema.names))
+    query_columns = set(map(str.lower, schema.names))
     for column in request["table"]["schema"]["fields"] if "table" in request else ():
         default = column["metadata"].get(DEFAULT_KEY, "NULL")
-        if default.upper() != "NULL" and column["name"].lower() not in given:
+        if default.upper() != "NULL" and column["name"].lower() not in query_columns:
             raise SchemaMismatch(
                 f"Spark does not apply the default of column {column['name']!r} in this kind of write; add the column "
                 f"to the query, as in {default} AS `{column['name']}`"
@@ -172,11 +174,11 @@ def stream_writer(text: str, schema: StructType) -> writer.StreamWriter:
     overwrite = request.get("overwrite", False)
     is_first = request.get("is_first", False)
     if "format" in request:  # update mode appends, as in Kafka's sink
-        return writer.StreamWriter(_options(request), schema, overwrite)
-    found = writer.StreamWriter(_options(request), schema, overwrite, is_table=True, is_first=is_first)
+        return writer.StreamWriter(_writer_options(request), schema, overwrite)
+    table_writer = writer.StreamWriter(_writer_options(request), schema, overwrite, is_table=True, is_first=is_first)
     if request.get("output_mode") == "Update" and request.get("aggregates", True):
-        check_update_mode(found.target)
-    return found
+        check_update_mode(table_writer.target)
+    return table_writer
 
 
 def check_update_mode(target: Destination) -> None:
@@ -191,32 +193,34 @@ def check_update_mode(target: Destination) -> None:
 def batch_of(request: WriteRequest) -> WriterBatch | None:
     """Identify a statement that runs no tasks."""
     setting = request.get("session", {}).get
-    if (owner := batch_owner(parse_sink(_options(request)), setting)) is None:
+    if (owner := batch_owner(parse_sink(_writer_options(request)), setting)) is None:
         return None
     query_id = setting(QUERY_ID)
     return WriterBatch(*owner, query_id, query_id and run_id_of(setting(RUN_ID)), rows_may_differ=True)
 
 
-def _options(request: WriteRequest) -> dict[str, str]:
+def _writer_options(request: WriteRequest) -> dict[str, str]:
     if "offset_log" not in request:
         return sink_options_of(request)
     log_entry = request["offset_log"].encode()
-    logged = LoggedBatch.parse(log_entry, request.get("checkpoint", ""), has_state=request.get("has_state", False))
+    logged_batch = LoggedBatch.parse(
+        log_entry, request.get("checkpoint", ""), has_state=request.get("has_state", False)
+    )
     if "checkpoint" not in request:  # an older jar does not report state, without which nobody may resume the offsets
-        logged = LoggedBatch(logged.digest)
-    return sink_options_of(request) | {SOURCE_OPTION: logged.to_option()}
+        logged_batch = LoggedBatch(logged_batch.digest)
+    return sink_options_of(request) | {SOURCE_OPTION: logged_batch.to_option()}
 
 
 def sink_options_of(request: WriteRequest) -> dict[str, str]:
     if "format" not in request:
-        given = Connection(request["store"]).write(request["table"]["topic"], request["options"])
+        raw_options = Connection(request["store"]).write(request["table"]["topic"], request["options"])
         if request.get("partitioned_by"):
-            given["partitionedby"] = request["partitioned_by"]
-        return given
-    given = options_of(request)
-    if given.get(_ASYNC_PROGRESS, "").lower() == "false":  # real-time mode needs this option
-        del given[_ASYNC_PROGRESS]
-    return given
+            raw_options["partitionedby"] = request["partitioned_by"]
+        return raw_options
+    raw_options = options_of(request)
+    if raw_options.get(_ASYNC_PROGRESS, "").lower() == "false":  # real-time mode needs this option
+        del raw_options[_ASYNC_PROGRESS]
+    return raw_options
 
 
 def target_of(request: WriteRequest, table: Table) -> Topic:
@@ -232,7 +236,7 @@ def _replaced_rows(request: WriteRequest) -> Predicate | None:
     if "where" not in request:
         return None
     table = Table.from_json(request["table"])
-    fields = {each.name: each for each in table.schema}
+    fields = {field.name: field for field in table.schema}
     if not table.typed or (condition := translate_exactly(request["where"], fields)) is None:
         raise InvalidArgument(
             "an overwrite by condition needs a table with a schema, and comparisons of columns with constants; otherwise "

@@ -46,13 +46,13 @@ class Notes(notes.Notes):
         with contextlib.suppress(jjq.TopicNotFound):
             names = ["table", "columns", "lsn", "partition", "offset", "output_id"]
             for batch in self._store.topic(self._name).read(columns=names):
-                own = compute.and_(batch["columns"].is_valid(), compute.equal(batch["output_id"], output.id))
-                yield from batch.filter(own).to_pylist()
+                is_column_note = compute.and_(batch["columns"].is_valid(), compute.equal(batch["output_id"], output.id))
+                yield from batch.filter(is_column_note).to_pylist()
 
     def stage(self, stage: jjq.Stage, output: jjq.Topic | None) -> None:
         if self.all:
             topic = self._store.create_topic(self._name, schema=_SCHEMA, exist_ok=True)
-            rows = [_row(note) | {"output_id": None if output is None else output.id} for note in self.all]
+            rows = [_note_to_row(note) | {"output_id": None if output is None else output.id} for note in self.all]
             stage.write(topic, pa.Table.from_pylist(rows, _SCHEMA))
 
     def warn(self) -> None:
@@ -61,7 +61,7 @@ class Notes(notes.Notes):
             log.warning("%s (%s; see topic %r)", message, events, self._name)
 
 
-def _row(note: notes.Note) -> dict[str, Any]:
+def _note_to_row(note: notes.Note) -> dict[str, Any]:
     event = note.event
     key = json.dumps({name: event.row.get(name) for name in event.key_names}, default=str) if event.row else None
     value = None if note.value is None else json.dumps(note.value, default=str)

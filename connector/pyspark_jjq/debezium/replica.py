@@ -90,18 +90,18 @@ class Replica:
         Batches are numbered from 0 without gaps. Raises JjqError, and writes nothing, if an event cannot be applied.
         """
         topic = self._find_output()
-        source = "" if self._skip_lost else _digest(records)  # a repeat may lack records that have expired since
+        source = "" if self._skip_lost else _batch_digest(records)  # a repeat may lack records that have expired since
         run = RunId(uuid.uuid4().hex, is_micro_batch=True, source=source)
         if self._is_committed(topic, query_id, batch_id, _run_id(run, query, topic)):
             return
         notes = Notes(self._store, self._output)
-        stored = None if topic is None else topic.schema
-        self._decoder.use_table(stored)
-        queues = self._decode(records, batch_id, notes)
-        described = [event for queue in queues for event in queue if event.sent_columns]
+        stored_schema = None if topic is None else topic.schema
+        self._decoder.use_table(stored_schema)
+        queues = self._decode_events(records, batch_id, notes)
+        typed_events = [event for queue in queues for event in queue if event.sent_columns]
         self._check_key(topic, queues)
-        alterations = self._check_columns(topic, described, notes)
-        for repeat in SnapshotTracker({}, has_rows=topic is not None).find_repeats(described):
+        alterations = self._check_columns(topic, typed_events, notes)
+        for repeat in SnapshotTracker({}, has_rows=topic is not None).find_repeats(typed_events):
             notes.add("snapshot", repeat.event, NEW_SNAPSHOT)
         changes = plan(topic, queues, notes, skip_invalid=self._skip_invalid, allow_new_columns=self._allow_new_columns)
         if topic is None:
@@ -123,10 +123,11 @@ class Replica:
                         f"the rows from here on do not fit topic {self._output!r}: {error}; if a column changed its "
                         "type, take a new snapshot into a new topic"
                     ) from None
-            types = self._check_types(topic, stored, described, notes)  # a type that does not fit has another remedy
+            # Check after the writes, because a type that does not fit has another remedy.
+            types = self._check_types(topic, stored_schema, typed_events, notes)
             self._save_types(stage, topic, types)
             notes.stage(stage, topic)
-            self._store.commit(stage.finish(), _writer(topic, query_id), batch_id, run_id=_run_id(run, query, topic))
+            self._store.commit(stage.finish(), _writer_id(topic, query_id), batch_id, run_id=_run_id(run, query, topic))
         self._tables = None if topic is None else alterations.tables
         self._types = types
         notes.warn()
@@ -141,16 +142,16 @@ class Replica:
     def _is_committed(self, topic: jjq.Topic | None, query_id: str, batch_id: int, run_id: str) -> bool:
         """A repeated batch is not decoded again, because its rows depend on what the topic held before it."""
         batches = {writer.id: writer.last_batch for writer in self._store.writers()}
-        writer = _writer(topic if _writer(topic, query_id) in batches else None, query_id)
-        last = batches.get(writer, -1)
-        if last < batch_id - 1:
+        writer = _writer_id(topic if _writer_id(topic, query_id) in batches else None, query_id)
+        last_batch = batches.get(writer, -1)
+        if last_batch < batch_id - 1:
             raise jjq.DataLoss(
                 f"topic {self._output!r} lacks the earlier changes of this checkpoint, possibly because it was "
                 "deleted; use a new --checkpoint"
             )
         try:
             return (
-                last >= batch_id
+                last_batch >= batch_id
                 and self._store.commit([], writer, batch_id, run_id=run_id, rows_may_differ=True).duplicate
             )
         except jjq.WriterConflict:
@@ -159,26 +160,25 @@ class Replica:
                 "use the latest checkpoint, or a new --checkpoint with a new --output"
             ) from None
 
-    def _decode(self, records: pa.Table, batch_id: int, notes: Notes) -> list[deque[Event]]:
+    def _decode_events(self, records: pa.Table, batch_id: int, notes: Notes) -> list[deque[Event]]:
         """Return the events of each partition, in order."""
         source = self._store.topic(self._source)
-        # a stream starts with the base
         offsets = source.offsets()
-        has_base = source.config.history_us is not None
-        if batch_id == 0 and not (self._skip_lost or has_base) and any(each.start for each in offsets):
+        has_base = source.config.history_us is not None  # a stream starts with the base
+        if batch_id == 0 and not (self._skip_lost or has_base) and any(bounds.start for bounds in offsets):
             raise jjq.DataLoss(
                 f"the first records of topic {self._source!r} have been removed, so rows would be missing; pass "
                 "--skip-lost to continue without those rows, and take a new snapshot to bring them back"
             )
-        ordered = records.select(["partition", "offset", "key", "value"]).sort_by(
+        sorted_records = records.select(["partition", "offset", "key", "value"]).sort_by(
             [("partition", "ascending"), ("offset", "ascending")]
         )
         queues: dict[int, deque[Event]] = {}
         partition_of: dict[Key, int] = {}
-        for partition, offset, key, value in zip(*ordered.to_pydict().values(), strict=True):
+        for partition, offset, key, value in zip(*sorted_records.to_pydict().values(), strict=True):
             event = self._decoder.decode(key, value, self._source, partition, offset)
-            for column, skipped, problem in event.skipped:
-                notes.add("value" if column else "event", event, problem, column, skipped)
+            for column, skipped_value, problem in event.skipped:
+                notes.add("value" if column else "event", event, problem, column, skipped_value)
             if event.op == UNREADABLE:
                 continue
             if len(offsets) > 1 and (
@@ -196,26 +196,30 @@ class Replica:
     def _check_columns(self, topic: jjq.Topic | None, events: list[Event], notes: Notes) -> Alterations:
         tables = dict(self._tables or {})
         if self._tables is None and topic is not None:
-            stored = set(pa.schema(topic.schema).names) - {DELETED}
+            stored_names = set(pa.schema(topic.schema).names) - {DELETED}
             # The order of the columns is noted only when it changes.
-            earlier = self._events_before(events[0].partition, events[0].offset) if events else ()
-            tables = {each.table: Columns(each.sent_columns) for each in earlier if set(each.sent_columns) == stored}
-            for table, note in {each["table"]: each for each in notes.stored_columns(topic)}.items():
-                noted = None if note["lsn"] is None else Position(note["lsn"])
+            earlier_events = self._events_before(events[0].partition, events[0].offset) if events else ()
+            tables = {
+                event.table: Columns(event.sent_columns)
+                for event in earlier_events
+                if set(event.sent_columns) == stored_names
+            }
+            for table, note in {row["table"]: row for row in notes.stored_columns(topic)}.items():
+                noted_position = None if note["lsn"] is None else Position(note["lsn"])
                 event = next(self._events_before(note["partition"], note["offset"] + 1, 1), None)
                 is_same = event is not None and (event.table, event.lsn) == (table, note["lsn"])
-                tables[table] = Columns(note["columns"], event.position if event and is_same else noted)
+                tables[table] = Columns(note["columns"], event.position if event and is_same else noted_position)
         alterations = Alterations(topic, tables, notes, allowed=self._allow_new_columns)
         alterations.check(events, is_ordered=self._store.topic(self._source).partitions == 1)
         return alterations
 
     def _check_types(
-        self, topic: jjq.Topic | None, stored: pa.Schema | None, events: list[Event], notes: Notes
+        self, topic: jjq.Topic | None, stored_schema: pa.Schema | None, events: list[Event], notes: Notes
     ) -> dict[str, Types]:
         types = dict(self._types)
-        if events and not types and topic is not None and stored is not None:
+        if events and not types and topic is not None and stored_schema is not None:
             types = self._earlier_types(events) | SavedTypes(self._store, topic).read()
-        changes = TypeChanges(types, stored, pa.schema([]), notes, allowed=self._allow_new_columns)
+        changes = TypeChanges(types, stored_schema, pa.schema([]), notes, allowed=self._allow_new_columns)
         changes.check(events, is_ordered=self._store.topic(self._source).partitions == 1)
         return types
 
@@ -227,17 +231,19 @@ class Replica:
 
     def _earlier_types(self, events: list[Event]) -> dict[str, Types]:
         """Return the types of the latest events before this micro-batch, from any partition."""
-        first = events[0]
-        types = {each.table: Types.of(each) for each in self._events_before(first.partition, first.offset)}
-        starts = {each.partition: each for each in reversed(events)}
-        for other in self._store.topic(self._source).offsets():
-            if other.partition == first.partition or first.position is None:
+        first_event = events[0]
+        types = {
+            event.table: Types.of(event) for event in self._events_before(first_event.partition, first_event.offset)
+        }
+        first_events = {event.partition: event for event in reversed(events)}
+        for offsets in self._store.topic(self._source).offsets():
+            if offsets.partition == first_event.partition or first_event.position is None:
                 continue
-            start = starts.get(other.partition)
-            for event in self._events_before(other.partition, start.offset if start else other.end):
-                last = types.get(event.table)
-                is_earlier = all(precedes(event.position, each.position) for each in starts.values())
-                if is_earlier and (last is None or precedes(last.position, event.position)):
+            start = first_events.get(offsets.partition)
+            for event in self._events_before(offsets.partition, start.offset if start else offsets.end):
+                last_types = types.get(event.table)
+                is_earlier = all(precedes(event.position, first.position) for first in first_events.values())
+                if is_earlier and (last_types is None or precedes(last_types.position, event.position)):
                     types[event.table] = Types.of(event)
         return types
 
@@ -252,10 +258,10 @@ class Replica:
                     yield event
 
 
-def _digest(records: pa.Table) -> str:
+def _batch_digest(records: pa.Table) -> str:
     """Identifies a micro-batch by the last offset of each partition."""
-    ends = records.group_by("partition", use_threads=False).aggregate([("offset", "max")])
-    pairs = sorted(zip(ends["partition"].to_pylist(), ends["offset_max"].to_pylist(), strict=True))
+    last_offsets = records.group_by("partition", use_threads=False).aggregate([("offset", "max")])
+    pairs = sorted(zip(last_offsets["partition"].to_pylist(), last_offsets["offset_max"].to_pylist(), strict=True))
     return hashlib.sha256(repr(pairs).encode()).hexdigest()[:16]
 
 
@@ -267,6 +273,6 @@ def _run_id(run: RunId, query: QueryInfo | None, topic: jjq.Topic | None) -> str
     return str(run._replace(query=QueryRecord(info)))
 
 
-def _writer(topic: jjq.Topic | None, query_id: str) -> str:
+def _writer_id(topic: jjq.Topic | None, query_id: str) -> str:
     """The name includes the topic's ID, so that a recreated topic does not inherit the batches of the old one."""
     return f"cdc-{query_id}" if topic is None else f"cdc-{query_id}-{topic.id}"

@@ -20,9 +20,8 @@ class SavedTypes:
     """Each row has, as JSON, the types of the tables that changed in one micro-batch."""
 
     def __init__(self, store: jjq.Store, output: jjq.Topic) -> None:
-        # a recreated output does not inherit the types
         self._store = store
-        self._id = output.id
+        self._id = output.id  # a recreated output does not inherit the types
         self._name = "cdc-types." + output.name.replace("#", ".")[:239]
 
     def read(self) -> dict[str, Types]:
@@ -31,15 +30,15 @@ class SavedTypes:
         except (jjq.TopicNotFound, jjq.Forbidden):
             return {}
         changes = (types_from_json(json.loads(row["types"])) for row in rows if row["output_id"] == self._id)
-        return {table: types for changed in changes for table, types in changed.items()}
+        return {table: types for change in changes for table, types in change.items()}
 
     def stage(self, stage: jjq.Stage, tables: Mapping[str, Types]) -> None:
-        saved = self.read()
-        if not (changed := {table: types for table, types in tables.items() if saved.get(table) != types}):
+        saved_types = self.read()
+        if not (changed_types := {table: types for table, types in tables.items() if saved_types.get(table) != types}):
             return
         try:
             topic = self._store.create_topic(self._name, schema=_SCHEMA, exist_ok=True)
         except jjq.Forbidden:
             log.warning("a restart may miss a changed type until the job's token has admin on topic %r", self._name)
             return
-        stage.write(topic, pa.table([[self._id], [json.dumps(types_to_json(changed))]], _SCHEMA))
+        stage.write(topic, pa.table([[self._id], [json.dumps(types_to_json(changed_types))]], _SCHEMA))

@@ -30,7 +30,7 @@ class DriverCalls:
             case "tasks":
                 reader: DataSourceReader = message.load(0)
                 tasks = reader.partitions() or [EMPTY_TASK]
-                return _tasks(tasks, reader.large_table if isinstance(reader, QueryReader) else None)
+                return _tasks_message(tasks, reader.large_table if isinstance(reader, QueryReader) else None)
             case "writer":
                 return Message(None, [pickle.dumps(requests.writer(request))])
             case "commit" | "abort" as step:
@@ -56,7 +56,7 @@ class DriverCalls:
         end = json.loads(request.get("end", "{}"))
         match request["operation"].removeprefix("stream_"):
             case "tasks":
-                return _tasks(stream.partitions(start, end))
+                return _tasks_message(stream.partitions(start, end))
             case "reader":
                 answer = requests.stream_reader(stream, request)
                 return Message(answer.reply, [pickle.dumps(answer.attachment)])
@@ -80,6 +80,6 @@ class DriverCalls:
         return Message(None if offsets is None else json.dumps(offsets))
 
 
-def _tasks(tasks: Sequence[InputPartition], large_table: str | None = None) -> Message:
+def _tasks_message(tasks: Sequence[InputPartition], large_table: str | None = None) -> Message:
     """The JVM ends an empty task by itself. `large_table` is for RepeatedScans.java."""
     return Message(large_table, [b"" if task.value in (None, ()) else pickle.dumps(task) for task in tasks])

@@ -71,18 +71,18 @@ class Link:
             self.receive()
         self._owes_reply = False
         try:
-            for part in (lengths + text, *filter(len, attachments)):
-                self._connection.sendall(part)
+            for chunk in (lengths + text, *filter(len, attachments)):
+                self._connection.sendall(chunk)
         except OSError:
             raise LinkClosedError from None
 
     def _read(self, size: int) -> pa.Buffer:
         """Arrow's allocator aligns the bytes, so rows need no copy."""
         buffer = pa.allocate_buffer(size)
-        missing = memoryview(buffer)
+        free_space = memoryview(buffer)
         with contextlib.suppress(OSError):
-            while missing and (count := self._connection.recv_into(missing, len(missing), socket.MSG_WAITALL)):
-                missing = missing[count:]
-        if missing:
+            while free_space and (count := self._connection.recv_into(free_space, len(free_space), socket.MSG_WAITALL)):
+                free_space = free_space[count:]
+        if free_space:
             raise LinkClosedError
         return buffer

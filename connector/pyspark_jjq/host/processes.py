@@ -71,36 +71,38 @@ def _can_fork() -> bool:
 
 def _start_children(driver: socket.socket, tasks: socket.socket, log: socket.socket) -> None:
     """Start children until standard input closes."""
-    driver_alive: int | None = None  # a pipe that the driver's child holds open
+    driver_pipe: int | None = None  # a pipe that the driver's child holds open
     while True:
-        ready, _, _ = select.select([0, log.fileno(), tasks.fileno(), driver_alive or driver.fileno()], [], [])
-        if 0 in ready:
+        ready_descriptors, _, _ = select.select(
+            [0, log.fileno(), tasks.fileno(), driver_pipe or driver.fileno()], [], []
+        )
+        if 0 in ready_descriptors:
             return
-        own = [log.fileno(), tasks.fileno(), *([driver_alive] if driver_alive else [])]
-        if log.fileno() in ready:
+        host_descriptors = [log.fileno(), tasks.fileno(), *([driver_pipe] if driver_pipe else [])]
+        if log.fileno() in ready_descriptors:
             with log.accept()[0] as output:
                 os.dup2(output.fileno(), 1)
                 os.dup2(output.fileno(), 2)
-        elif tasks.fileno() in ready:
+        elif tasks.fileno() in ready_descriptors:
             with tasks.accept()[0] as link:
-                _start_child(TASK, link.fileno(), [*own, driver.fileno()])
-        elif driver_alive in ready:
-            os.close(driver_alive)
-            driver_alive = None
+                _start_child(TASK, link.fileno(), [*host_descriptors, driver.fileno()])
+        elif driver_pipe in ready_descriptors:
+            os.close(driver_pipe)
+            driver_pipe = None
         else:
-            driver_alive, held = os.pipe()
-            os.set_inheritable(held, True)
-            _start_child(DRIVER, driver.fileno(), [*own, driver_alive])
-            os.close(held)
+            driver_pipe, write_end = os.pipe()
+            os.set_inheritable(write_end, True)
+            _start_child(DRIVER, driver.fileno(), [*host_descriptors, driver_pipe])
+            os.close(write_end)
 
 
-def _start_child(role: str, descriptor: int, unused: list[int]) -> None:
+def _start_child(role: str, descriptor: int, unused_descriptors: list[int]) -> None:
     if not _can_fork():
         command = [sys.executable, "-m", __name__, role]
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
         os.posix_spawn(sys.executable, command, environment, file_actions=[(os.POSIX_SPAWN_DUP2, descriptor, 0)])
     elif os.fork() == 0:
-        for number in unused:
+        for number in unused_descriptors:
             os.close(number)
         _run_child(role, descriptor)
 
@@ -137,7 +139,7 @@ def _serve_driver(listener: socket.socket) -> None:
                 link, _ = listener.accept()
                 links[link.fileno()] = link
                 events.register(link, select.POLLHUP)
-                threading.Thread(target=_answer, args=(link.dup(), DriverCalls), daemon=True).start()
+                threading.Thread(target=_serve_link, args=(link.dup(), DriverCalls), daemon=True).start()
             else:
                 events.unregister(descriptor)
                 links.pop(descriptor).close()
@@ -154,7 +156,7 @@ def _serve_task(link: socket.socket) -> None:
     events = select.poll()
     events.register(link, select.POLLHUP)
     threading.Thread(target=exit_at_hang_up, daemon=True).start()
-    _answer(link, TaskCalls)
+    _serve_link(link, TaskCalls)
 
 
 def _set_threads(count: str) -> None:
@@ -164,23 +166,23 @@ def _set_threads(count: str) -> None:
         pa.set_cpu_count(int(count.partition(",")[0]))
 
 
-def _answer(connection: socket.socket, kind: type[DriverCalls | TaskCalls]) -> None:
+def _serve_link(connection: socket.socket, calls_class: type[DriverCalls | TaskCalls]) -> None:
     def answer(message: Message) -> Message:
         """A request holds its stores until its reply. A stream or real-time task holds them until its link closes."""
         if message.value["operation"] == "threads":
             _set_threads(message.value["threads"])
             return Message()
         if not calls.has_state:
-            held.enter_context(store_cache.holding())
+            store_holds.enter_context(store_cache.holding())
         try:
             return calls.answer(message)
         finally:
             if not calls.has_state:
-                held.close()
+                store_holds.close()
 
-    with connection, contextlib.ExitStack() as held:
+    with connection, contextlib.ExitStack() as store_holds:
         try:
-            calls = kind(link := Link(connection))
+            calls = calls_class(link := Link(connection))
             link.serve(answer)
         finally:
             with contextlib.suppress(OSError):

@@ -60,10 +60,10 @@ class TaskCalls:
             step = min(_MESSAGE_ROWS, -(-len(batch) // max(1, batch.nbytes // _MESSAGE_BYTES)))
             for start in range(0, len(batch), step):
                 rows = batch.slice(start, step)
-                encoded = rows.serialize() if message.value["columnar"] else _stream(rows)
+                payload = rows.serialize() if message.value["columnar"] else _encode_ipc_stream(rows)
                 if has_replied and self._link.receive().value["operation"] == "stop":
                     return
-                self._link.reply(Message(None, [encoded]))
+                self._link.reply(Message(None, [payload]))
                 has_replied = True
 
     def _received_rows(self) -> Iterator[pa.RecordBatch]:
@@ -74,7 +74,7 @@ class TaskCalls:
             yield pa.ipc.open_stream(request.attachments[0]).read_next_batch()
 
 
-def _stream(batch: pa.RecordBatch) -> pa.Buffer:
+def _encode_ipc_stream(batch: pa.RecordBatch) -> pa.Buffer:
     sink = pa.BufferOutputStream()
     with pa.ipc.new_stream(sink, batch.schema) as stream:
         stream.write_batch(batch)

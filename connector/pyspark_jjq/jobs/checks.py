@@ -17,8 +17,8 @@ def find_topic(store: str | Path, name: str, *, with_schema: bool = False) -> jj
 
     Raises JjqError if the store or topic is missing, and Refused if it lacks a required schema.
     """
-    with jjq.open(store, read_only=True) as opened:
-        topic = opened.topic(name)
+    with jjq.open(store, read_only=True) as open_store:
+        topic = open_store.topic(name)
     if with_schema and topic.schema is None:
         raise Refused(f"topic {name!r} has no schema, but this job needs columns; choose a topic with a schema")
     return topic

@@ -24,29 +24,29 @@ _OTHER_CODECS = {".deflate", ".lz4", ".snappy", ".xz", ".zst", ".zstd"}
 def require_header(files: Path, separator: str, checkpoint: str, columns: Sequence[str], origin: str) -> None:
     """Raise Refused unless the next file's header has these columns in order. Unclear cases are left to Spark."""
     path = next_file(files, checkpoint)
-    names = None if path is None else _header(path, separator)
-    if names is None or [each.lower() for each in names] == [each.lower() for each in columns]:
+    names = None if path is None else _read_header(path, separator)
+    if names is None or [name.lower() for name in names] == [name.lower() for name in columns]:
         return
     is_unsplit = len(names) == 1 < len(columns) and names[0].lower() not in map(str.lower, columns)
     hint = f" (is {separator!r} the --separator?)" if is_unsplit else ""
     raise Refused(
-        f"--files: the first line of {path} {_difference(names, columns)}{hint}; the columns of {origin} are "
-        f"{_listed(columns)}; use files with these columns in this order, or another "
+        f"--files: the first line of {path} {_describe_difference(names, columns)}{hint}; the columns of {origin} are "
+        f"{_format_names(columns)}; use files with these columns in this order, or another "
         f"{'--schema' if origin == '--schema' else '--output'}"
     )
 
 
-def _difference(names: Sequence[str], columns: Sequence[str]) -> str:
+def _describe_difference(names: Sequence[str], columns: Sequence[str]) -> str:
     """Describe how a header differs from the columns. Like Spark, this ignores case."""
-    present = {name.lower() for name in names}
-    expected = {column.lower() for column in columns}
-    missing = [column for column in columns if column.lower() not in present]
-    extra = [name for name in names if name.lower() not in expected]
+    header_names = {name.lower() for name in names}
+    expected_names = {column.lower() for column in columns}
+    missing_columns = [column for column in columns if column.lower() not in header_names]
+    extra_columns = [name for name in names if name.lower() not in expected_names]
     problems = []
-    if missing:
-        problems.append(f"lacks {_listed(missing)}")
-    if extra:
-        problems.append(f"has the extra columns {_listed(extra)}")
+    if missing_columns:
+        problems.append(f"lacks {_format_names(missing_columns)}")
+    if extra_columns:
+        problems.append(f"has the extra columns {_format_names(extra_columns)}")
     if problems:
         return " and ".join(problems)
     if len(names) > len(columns):
@@ -54,9 +54,9 @@ def _difference(names: Sequence[str], columns: Sequence[str]) -> str:
     return "has the columns in another order"
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
-    return ", ".join(each if each and each == each.strip() else repr(each) for each in names[:_MAX_NAMES]) + more
+    return ", ".join(name if name and name == name.strip() else repr(name) for name in names[:_MAX_NAMES]) + more
 
 
 def is_visible(path: Path) -> bool:
@@ -66,18 +66,18 @@ def is_visible(path: Path) -> bool:
 
 def next_file(files: Path, checkpoint: str) -> Path | None:
     """Return the oldest file that the checkpoint has not recorded, or None if there is none or it is unknown."""
-    known = _recorded_files(checkpoint)
-    if known is None:
+    recorded_paths = _recorded_files(checkpoint)
+    if recorded_paths is None:
         return None
-    found = []
+    unread_files = []
     for path in files.iterdir():
         if path.is_dir():
             if "=" in path.name:  # the directory's name supplies a column
                 return None
-        elif is_visible(path) and str(path) not in known:
+        elif is_visible(path) and str(path) not in recorded_paths:
             with contextlib.suppress(FileNotFoundError):
-                found.append((path.stat().st_mtime_ns, path))
-    return min(found)[1] if found else None
+                unread_files.append((path.stat().st_mtime_ns, path))
+    return min(unread_files)[1] if unread_files else None
 
 
 def _recorded_files(checkpoint: str) -> set[str] | None:
@@ -85,17 +85,17 @@ def _recorded_files(checkpoint: str) -> set[str] | None:
     directory = as_local(checkpoint)
     if directory is None:
         return None
-    found = set()
+    paths = set()
     try:
         for log in (directory / "sources" / "0").glob("[0-9]*"):
             for line in log.read_text(encoding="utf-8").splitlines()[1:]:  # the first line is the version
-                found.add(unquote(urlsplit(json.loads(line)["path"]).path))
+                paths.add(unquote(urlsplit(json.loads(line)["path"]).path))
     except (OSError, ValueError, LookupError, TypeError):
         return None
-    return found
+    return paths
 
 
-def _header(path: Path, separator: str) -> list[str] | None:
+def _read_header(path: Path, separator: str) -> list[str] | None:
     """Return the fields of the first non-blank line, or None if Python cannot read the file as Spark does."""
     separator = {"\\t": "\t"}.get(separator, separator)
     if len(separator) != 1 or path.suffix.lower() in _OTHER_CODECS:

@@ -84,7 +84,7 @@ class FileStream:
         if flags and options.reader == "spark":
             raise Refused(f"--reader spark does not support {flags[0]}")
         self._required_reader = options.reader or ("jjq" if flags else None)
-        self._reader = self._required_reader or _reader_for(list(_data_files(self._directory)), options.format)
+        self._reader = self._required_reader or _choose_reader(list(_data_files(self._directory)), options.format)
 
     def require_header(self, columns: list[str], origin: str) -> None:
         """Raise Refused if the next CSV file does not fit the columns, which come from `origin`. Needs no Spark."""
@@ -94,9 +94,11 @@ class FileStream:
         if self._reader == "spark":
             csv_headers.require_header(self._directory, options.separator or ",", options.checkpoint, columns, origin)
         elif path := csv_headers.next_file(self._directory, options.checkpoint):
-            names = loader.CsvReader(loader.Source(loader.Input(path), self._read_options(), _note), columns).named
-            if unknown := [name for name in names if name not in columns]:
-                raise Refused(f"--files: {path}: {loader.describe_unknown(unknown, columns)}")
+            names = loader.CsvReader(
+                loader.Source(loader.Input(path), self._read_options(), _print_note), columns
+            ).named
+            if unknown_names := [name for name in names if name not in columns]:
+                raise Refused(f"--files: {path}: {loader.describe_unknown(unknown_names, columns)}")
 
     def infer_schema(self, spark: SparkSession) -> types.StructType:
         """Return the columns of all files. jjq's loader reads them on the driver. Raises Refused if they have no rows."""
@@ -104,14 +106,14 @@ class FileStream:
         file_format = self._options.format
         if self._reader == "spark" and any(self._directory.iterdir()):
             reader = spark.read.format(file_format).options(**self._spark_options(), inferSchema=True)
-            rows = reader.load(self._glob())
+            rows = reader.load(self._escaped_path())
             if file_format == "parquet" or not rows.isEmpty():  # a header alone would make every column text
                 return rows.schema
         elif files:
             reading = self._read_options(spark)
-            sources = [loader.Source(loader.Input.below(self._directory, path), reading, _note) for path in files]
+            sources = [loader.Source(loader.Input.below(self._directory, path), reading, _print_note) for path in files]
             try:
-                return from_arrow_schema(loader.infer_schema(sources, _note), prefer_timestamp_ntz=True)
+                return from_arrow_schema(loader.infer_schema(sources, _print_note), prefer_timestamp_ntz=True)
             except loader.options.EmptyInput:
                 pass
         raise Refused(f"{self._directory} has no rows to infer columns from; pass --schema")
@@ -121,21 +123,23 @@ class FileStream:
         options = self._options
         stream = spark.readStream.option("maxFilesPerTrigger", options.files_per_batch)
         if self._reader == "spark" or (self._required_reader is None and _is_spark_only(schema)):
-            return stream.format(options.format).schema(schema).options(**self._spark_options()).load(self._glob())
+            return (
+                stream.format(options.format).schema(schema).options(**self._spark_options()).load(self._escaped_path())
+            )
         schema = schema.toNullable()
         checkpoint = as_local(options.checkpoint)
         parse = functools.partial(
-            _parse,
+            _parse_files,
             directory=self._directory,
             reading=self._read_options(spark),
             spark_columns=spark.createDataFrame([], schema).limit(0).toArrow().schema,
             checkpoint=checkpoint and checkpoint.resolve(),
         )
         files = stream.format("binaryFile").schema(_BINARY_FILE)
-        rows = files.load(self._glob()).select("path").mapInArrow(lambda batches: parse(batches), schema)
+        rows = files.load(self._escaped_path()).select("path").mapInArrow(lambda batches: parse(batches), schema)
         return rows.observe("rows", functions.count("*").alias("rows"))
 
-    def _glob(self) -> str:
+    def _escaped_path(self) -> str:
         """Return the directory with its wildcards escaped, because Spark treats a path as a glob."""
         return re.sub(r"[][{}*?\\]", r"\\\g<0>", str(self._directory))
 
@@ -143,12 +147,12 @@ class FileStream:
         options = self._options
         if options.format == "parquet":
             return {}
-        chosen = {"mode": _SPARK_MODES[options.malformed]}
+        spark_options = {"mode": _SPARK_MODES[options.malformed]}
         if options.format == "csv":
             # With enforceSchema, Spark would ignore the header and match columns by position.
-            chosen |= {"header": "true", "enforceSchema": "false"}
-            chosen |= {"sep": options.separator or ",", "nullValue": options.null}
-        return chosen
+            spark_options |= {"header": "true", "enforceSchema": "false"}
+            spark_options |= {"sep": options.separator or ",", "nullValue": options.null}
+        return spark_options
 
     def _read_options(self, spark: SparkSession | None = None) -> loader.options.ReadOptions:
         """Translate the job's flags into the loader's options. The time zone defaults to the session's."""
@@ -160,8 +164,8 @@ class FileStream:
         if not zone and spark:
             zone = spark.conf.get("spark.sql.session.timeZone")
         flags = {name: getattr(options, name) for name in _LOADER_FLAGS}
-        given = {name: value for name, value in flags.items() if value is not None}
-        given |= {
+        settings = {name: value for name, value in flags.items() if value is not None}
+        settings |= {
             "delimiter": options.separator and parsing.parse_delimiter(options.separator),
             "encoding": options.encoding and parsing.parse_encoding(options.encoding),
             "date_format": [parsing.parse_date_format(pattern) for pattern in options.date_format or ()],
@@ -169,11 +173,11 @@ class FileStream:
             "rename": dict(map(parsing.parse_rename, options.rename or ())),
         }
         return parsing.ReadOptions(
-            options.format, null=[options.null], malformed=options.malformed, spark_rules=True, **given
+            options.format, null=[options.null], malformed=options.malformed, spark_rules=True, **settings
         )
 
 
-def _parse(
+def _parse_files(
     batches: Iterable[pa.RecordBatch],
     directory: Path,
     reading: loader.options.ReadOptions,
@@ -184,10 +188,10 @@ def _parse(
     columns = check_schema(spark_columns)
     names = [name for batch in batches for name in batch["path"].to_pylist()]
     try:
-        if remote := [name for name in names if not name.startswith("file:")]:
-            raise JjqError(f"{remote[0]} is not on a mounted file system; use --reader spark")
+        if remote_names := [name for name in names if not name.startswith("file:")]:
+            raise JjqError(f"{remote_names[0]} is not on a mounted file system; use --reader spark")
         paths = [Path(os.path.normpath(name.removeprefix("file:"))) for name in names]
-        sources = {path: loader.Source(loader.Input.below(directory, path), reading, _note) for path in paths}
+        sources = {path: loader.Source(loader.Input.below(directory, path), reading, _print_note) for path in paths}
         for path in _data_files(directory):  # the files of other tasks can settle an ambiguous value
             if path not in sources:
                 with contextlib.suppress(JjqError):  # removed since the listing
@@ -201,7 +205,7 @@ def _parse(
         raise JjqError(loader.safe(error.message)) from None  # `run` finds this class in Spark's message
 
 
-def _note(message: str) -> None:
+def _print_note(message: str) -> None:
     print(f"note: {loader.safe(message)}", file=sys.stderr)
 
 
@@ -217,7 +221,7 @@ def _data_files(directory: Path) -> Iterator[Path]:
                     yield path
 
 
-def _reader_for(files: list[Path], file_format: str) -> str:
+def _choose_reader(files: list[Path], file_format: str) -> str:
     if file_format == "parquet" and (not files or _written_by_spark(files[0])):
         return "spark"
     return "spark" if any(path.suffix in _HADOOP_CODECS for path in files) else "jjq"
@@ -233,12 +237,12 @@ def _written_by_spark(path: Path) -> bool:
     return has_int96 or b"org.apache.spark.sql.parquet.row.metadata" in (metadata.metadata or {})
 
 
-def _is_spark_only(kind: types.DataType) -> bool:
-    if isinstance(kind, types.StructType):
-        return any(_is_spark_only(field.dataType) for field in kind)
-    if isinstance(kind, types.ArrayType):
-        return _is_spark_only(kind.elementType)
-    if isinstance(kind, types.MapType):
-        return _is_spark_only(kind.keyType) or _is_spark_only(kind.valueType)
-    common = (types.NumericType, types.StringType, types.BinaryType, types.BooleanType, types.DateType)
-    return not isinstance(kind, (*common, types.TimestampType, types.TimestampNTZType))
+def _is_spark_only(spark_type: types.DataType) -> bool:
+    if isinstance(spark_type, types.StructType):
+        return any(_is_spark_only(field.dataType) for field in spark_type)
+    if isinstance(spark_type, types.ArrayType):
+        return _is_spark_only(spark_type.elementType)
+    if isinstance(spark_type, types.MapType):
+        return _is_spark_only(spark_type.keyType) or _is_spark_only(spark_type.valueType)
+    common_types = (types.NumericType, types.StringType, types.BinaryType, types.BooleanType, types.DateType)
+    return not isinstance(spark_type, (*common_types, types.TimestampType, types.TimestampNTZType))

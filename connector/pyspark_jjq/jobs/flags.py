@@ -26,7 +26,7 @@ class Parser(argparse.ArgumentParser):
         """Add --store, which defaults to $JJQ_STORE."""
         store = os.environ.get("JJQ_STORE") or None
         text = "store directory or postgresql:// URL (default: $JJQ_STORE)"
-        self.add_argument("--store", type=_store, default=store, required=store is None, metavar="DIR", help=text)
+        self.add_argument("--store", type=_parse_store, default=store, required=store is None, metavar="DIR", help=text)
 
     def add_query(self) -> None:
         """Add --store, --checkpoint and --follow, for `run_query`."""
@@ -65,8 +65,8 @@ class Parser(argparse.ArgumentParser):
         self.exit(2, f"{self.prog}: {hide_passwords(message)}\nsee {self.prog} --help\n")
 
     def _unknown_flags(self) -> list[str]:
-        flags = [each.partition("=")[0] for each in self._given if each.startswith("--") and each != "--"]
-        return [each for each in flags if not any(known.startswith(each) for known in self._option_string_actions)]
+        flags = [word.partition("=")[0] for word in self._given if word.startswith("--") and word != "--"]
+        return [flag for flag in flags if not any(name.startswith(flag) for name in self._option_string_actions)]
 
     def _describe_unknown(self, flag: str) -> str:
         hint = did_you_mean(flag, self._option_string_actions)
@@ -94,7 +94,7 @@ def path_or_uri(text: str) -> str:
     return text if as_local(text) is None else str(local_path(text))
 
 
-def _store(text: str) -> str | Path:
+def _parse_store(text: str) -> str | Path:
     return text if is_database_url(text) else local_path(hide_passwords(text))
 
 

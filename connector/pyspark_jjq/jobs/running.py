@@ -26,7 +26,7 @@ from pyspark_jjq.options.parse import parse_source
 from pyspark_jjq.read.event_time.column import why_unordered
 from pyspark_jjq.registration import register
 
-# exit codes
+# These are the exit codes of a job.
 FAILED = 1
 REFUSED = 2
 INTERRUPTED = 130
@@ -43,12 +43,12 @@ def store_options(store: str | Path) -> dict[str, str]:
 
 def source_options(options: argparse.Namespace) -> dict[str, str]:
     """Return the options that stream --topic from its first record, with --store, --rows and --skip-lost."""
-    chosen = store_options(options.store) | {"topic": options.topic, "startingOffsets": "earliest"}
+    read_options = store_options(options.store) | {"topic": options.topic, "startingOffsets": "earliest"}
     if options.rows is not None:
-        chosen["maxOffsetsPerTrigger"] = str(options.rows)
+        read_options["maxOffsetsPerTrigger"] = str(options.rows)
     if options.skip_lost:
-        chosen["failOnDataLoss"] = "false"
-    return chosen
+        read_options["failOnDataLoss"] = "false"
+    return read_options
 
 
 def time_order(options: argparse.Namespace, column: str) -> dict[str, str]:
@@ -137,21 +137,21 @@ def _exclusive_checkpoint(checkpoint: str, job: str, store_id: str) -> Iterator[
 def follow(query: StreamingQuery, poll: Callable[[], None] | None = None) -> tuple[int, int]:
     """Print a line for each micro-batch until the query ends. Return the numbers of batches and input rows."""
     batches = rows = 0
-    last = -1  # an idle query reports its last batch again
-    ended = False
-    while not ended:
+    last_batch_id = -1  # an idle query reports its last batch again
+    has_ended = False
+    while not has_ended:
         if poll is not None:
             poll()
-        ended = bool(query.awaitTermination(1))
+        has_ended = bool(query.awaitTermination(1))
         for batch in query.recentProgress:
-            if batch.batchId > last:
+            if batch.batchId > last_batch_id:
                 # The input of a FileStream is file names, so it reports its rows as a metric.
                 count = batch.observedMetrics["rows"][0] if "rows" in batch.observedMetrics else batch.numInputRows
-                last = batch.batchId
+                last_batch_id = batch.batchId
                 batches = batches + 1
                 rows = rows + count
                 unit = "row " if count == 1 else "rows"
-                line = f"  batch {last:3}  {count:7,} {unit}  {batch.batchDuration / 1000:5.1f} s"
+                line = f"  batch {last_batch_id:3}  {count:7,} {unit}  {batch.batchDuration / 1000:5.1f} s"
                 if batch.eventTime.get("watermark", _NO_WATERMARK) > _NO_WATERMARK:
                     line += f"  watermark {batch.eventTime['watermark'][:16]}"
                 print(line, flush=True)
@@ -170,20 +170,20 @@ def run(name: str, main: Callable[[], None]) -> int:
         print(f"{name}: {safe(str(error))}", file=sys.stderr)
         return REFUSED
     except PySparkException as error:
-        print(f"{name}: {safe(_summary(error))}", file=sys.stderr)
+        print(f"{name}: {safe(_summarize_error(error))}", file=sys.stderr)
         return FAILED
     return 0
 
 
-def _summary(error: PySparkException) -> str:
+def _summarize_error(error: PySparkException) -> str:
     """Return the jjq error inside a Spark error, or else the first lines of each of its causes."""
-    if found := re.findall(r"\bjjq\.errors\.\w+: (.+)$", str(error), re.MULTILINE):
-        return str(found[-1]).replace("set the option failOnDataLoss to false", "pass --skip-lost")
+    if jjq_messages := re.findall(r"\bjjq\.errors\.\w+: (.+)$", str(error), re.MULTILINE):
+        return str(jjq_messages[-1]).replace("set the option failOnDataLoss to false", "pass --skip-lost")
     causes: list[BaseException] = [error]
     while cause := getattr(causes[-1], "_cause", None):  # PySpark leaves `__cause__` empty for JVM exceptions
         causes.append(cause)
     # The outermost of several errors only says that the query failed.
-    return "\n".join(line for each in causes[1:] or causes for line in _first_lines(each))
+    return "\n".join(line for cause in causes[1:] or causes for line in _first_lines(cause))
 
 
 def _first_lines(error: BaseException) -> list[str]:

@@ -61,11 +61,11 @@ def lookup(
 
     # Spark copies a UDF into each filter on its result, and the copies could see different rows. A generator prevents
     # that. Unlike a nondeterministic UDF, it still lets filters on the frame's own columns reach their source.
-    joined = frame.select("*", functions.explode(functions.array(match)).alias(_MATCH))
+    joined_frame = frame.select("*", functions.explode(functions.array(match)).alias(_MATCH))
     if join_type == "inner":
-        joined = joined.where(functions.col(_MATCH)[IS_FOUND])
+        joined_frame = joined_frame.where(functions.col(_MATCH)[IS_FOUND])
     values = [
         functions.col(_MATCH)[value_name(index)].alias(name, metadata=field.metadata)
         for index, (name, field) in enumerate(zip(added_columns, matcher.spark_columns, strict=True))
     ]
-    return joined.select("*", *values).drop(_MATCH)
+    return joined_frame.select("*", *values).drop(_MATCH)

@@ -34,13 +34,13 @@ def select(frame: DataFrame, table: TableDefinition, sources: Mapping[str, str])
     """Return the frame's values in the order of the key. Raises InvalidArgument or SchemaMismatch."""
     keys: list[KeyColumn] = []
     for key_field in table.key_fields:
-        if (inexact := inexact_type(key_field)) is not None:
+        if (type_problem := inexact_type(key_field)) is not None:
             raise SchemaMismatch(
-                f"key column {key_field.name!r} of topic {table.name!r} has {inexact}, but lookup compares keys as "
+                f"key column {key_field.name!r} of topic {table.name!r} has {type_problem}, but lookup compares keys as "
                 "bytes; use Spark's join"
             )
         source = sources[key_field.name]
-        column = _reference(frame, source)
+        column = _column_reference(frame, source)
         try:
             [frame_field] = frame.select(column).schema
         except (AnalysisException, ValueError):
@@ -48,45 +48,45 @@ def select(frame: DataFrame, table: TableDefinition, sources: Mapping[str, str])
                 f"on: the frame has no column {source!r}, or has several; {suggest_name(source, frame.columns)}",
                 option="on",
             ) from None
-        keys += _flatten(column, frame_field, spark_field(key_field))
+        keys += _flatten_key(column, frame_field, spark_field(key_field))
     return keys
 
 
-def _reference(frame: DataFrame, name: str) -> Column:
+def _column_reference(frame: DataFrame, name: str) -> Column:
     """Refer to the column with this name, or else to a path such as `order.customer`."""
     if name.lower() in map(str.lower, frame.columns):
         name = "`" + name.replace("`", "``") + "`"
     return functions.col(name)
 
 
-def _flatten(column: Column, frame_field: types.StructField, key_field: types.StructField) -> Iterator[KeyColumn]:
+def _flatten_key(column: Column, frame_field: types.StructField, key_field: types.StructField) -> Iterator[KeyColumn]:
     frame_type = frame_field.dataType
     key_type = key_field.dataType
     if isinstance(frame_type, types.NullType):
-        yield from _flatten(column.cast(key_type), key_field, key_field)
+        yield from _flatten_key(column.cast(key_type), key_field, key_field)
     elif not isinstance(key_type, types.StructType):
-        yield _convert(column, frame_field, key_field)
+        yield _convert_key(column, frame_field, key_field)
     elif isinstance(frame_type, types.StructType) and len(frame_type) == len(key_type):
         for frame_child, key_child in zip(frame_type, key_type, strict=True):  # Spark compares fields by position
-            yield from _flatten(column[frame_child.name], frame_child, key_child)
+            yield from _flatten_key(column[frame_child.name], frame_child, key_child)
     else:
         raise _mismatch_error(frame_field, key_field)
 
 
-def _convert(column: Column, frame_field: types.StructField, key_field: types.StructField) -> KeyColumn:
+def _convert_key(column: Column, frame_field: types.StructField, key_field: types.StructField) -> KeyColumn:
     frame_type = frame_field.dataType
     key_type = key_field.dataType
     if isinstance(key_type, types.UserDefinedType):
         raise SchemaMismatch(f"key column {key_field.name!r} has a user-defined type; use Spark's join")
     key_length = _char_length(key_field)
     if key_length and _char_length(frame_field):  # Spark ignores the padding when it compares two CHAR columns
-        trimmed = functions.rtrim(column)
-        column = functions.when(functions.length(trimmed) <= key_length, functions.rpad(trimmed, key_length, " "))
+        text = functions.rtrim(column)
+        column = functions.when(functions.length(text) <= key_length, functions.rpad(text, key_length, " "))
     if frame_type == key_type or (isinstance(frame_type, _EXACT_NUMBERS) and isinstance(key_type, _EXACT_NUMBERS)):
         return KeyColumn(column, frame_type)
     if isinstance(frame_type, _TIMES) and isinstance(key_type, _TIMES):
-        converted = column.try_cast(key_type)
-        return KeyColumn(functions.when(converted == column, converted), key_type)
+        key_time = column.try_cast(key_type)
+        return KeyColumn(functions.when(key_time == column, key_time), key_type)
     if isinstance(frame_type, types.StringType) and isinstance(key_type, types.IntegralType):
         return KeyColumn(column.try_cast("bigint"), types.LongType())
     is_parsed = isinstance(frame_type, types.StringType) and isinstance(key_type, _PARSED_FROM_TEXT)

@@ -74,15 +74,17 @@ class Matcher:
 
     def _stored_name(self, table: TableDefinition, column: pa.Field) -> str:
         """Return the current spelling of a column. Raises SchemaMismatch if a replacement dropped or retyped it."""
-        stored = table.find_column(column.name)
-        if stored is None:
+        stored_field = table.find_column(column.name)
+        if stored_field is None:
             raise _changed_error(table, f"no longer has the column {column.name!r}")
-        if stored.type != column.type:
-            merged = merge_schemas(pa.schema([column]), pa.schema([stored])).field(0)
-            if not holds(merged.type, stored.type):
-                raise _changed_error(table, f"now has {stored.type} instead of {column.type} in column {column.name!r}")
-        check_details(stored, column)
-        return str(stored.name)
+        if stored_field.type != column.type:
+            merged_field = merge_schemas(pa.schema([column]), pa.schema([stored_field])).field(0)
+            if not holds(merged_field.type, stored_field.type):
+                raise _changed_error(
+                    table, f"now has {stored_field.type} instead of {column.type} in column {column.name!r}"
+                )
+        check_details(stored_field, column)
+        return str(stored_field.name)
 
     def _key_table(self, table: TableDefinition, keys: Sequence[pa.Array]) -> pa.Table:
         """Give the keys the table's current types. One that does not fit becomes null, and so has no match."""
@@ -120,8 +122,8 @@ def _key_column(table: TableDefinition, column: pa.Field, keys_by_name: Mapping[
     if _is_number(values.type) and _is_number(column.type):
         return _fit_numbers(values, column.type)
     if values.type == versions.arrow_type(spark_field(column).dataType):  # a time in another unit
-        converted = values.cast(column.type, safe=False)
-        return compute.if_else(compute.equal(converted.cast(values.type), values), converted, None)
+        keys = values.cast(column.type, safe=False)
+        return compute.if_else(compute.equal(keys.cast(values.type), values), keys, None)
     raise _changed_error(table, f"now has {column.type} instead of {values.type} in key column {column.name!r}")
 
 
@@ -132,21 +134,21 @@ def _is_number(data_type: pa.DataType) -> bool:
 def _fit_numbers(values: pa.Array, key_type: pa.DataType) -> pa.Array:
     """Convert integers or decimals, with null for each one that is out of range or would be rounded."""
     if pa.types.is_integer(values.type) and pa.types.is_integer(key_type):
-        converted = values.cast(key_type, safe=False)
-        return compute.if_else(compute.equal(converted, values), converted, None)
+        keys = values.cast(key_type, safe=False)
+        return compute.if_else(compute.equal(keys, values), keys, None)
     if pa.types.is_integer(key_type):
-        lowest = Decimal(-(2 ** (key_type.bit_width - 1)))
-        highest = Decimal(2 ** (key_type.bit_width - 1) - 1)
+        minimum = Decimal(-(2 ** (key_type.bit_width - 1)))
+        maximum = Decimal(2 ** (key_type.bit_width - 1) - 1)
     else:
-        highest = Decimal(f"{'9' * key_type.precision}e{-key_type.scale}")
-        lowest = highest.copy_negate()
+        maximum = Decimal(f"{'9' * key_type.precision}e{-key_type.scale}")
+        minimum = maximum.copy_negate()
     numbers = values.cast(_ANY_NUMBER)
     is_in_range = compute.and_(
-        compute.greater_equal(numbers, pa.scalar(lowest, _ANY_NUMBER)),
-        compute.less_equal(numbers, pa.scalar(highest, _ANY_NUMBER)),
+        compute.greater_equal(numbers, pa.scalar(minimum, _ANY_NUMBER)),
+        compute.less_equal(numbers, pa.scalar(maximum, _ANY_NUMBER)),
     )
-    converted = compute.if_else(is_in_range, numbers, None).cast(key_type, safe=False)
-    return compute.if_else(compute.equal(converted.cast(_ANY_NUMBER), numbers), converted, None)
+    keys = compute.if_else(is_in_range, numbers, None).cast(key_type, safe=False)
+    return compute.if_else(compute.equal(keys.cast(_ANY_NUMBER), numbers), keys, None)
 
 
 def _changed_error(table: TableDefinition, change: str) -> SchemaMismatch:

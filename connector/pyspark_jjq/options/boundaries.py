@@ -61,35 +61,37 @@ EARLIEST = Edge("earliest")
 LATEST = Edge("latest")
 
 
-def parse_boundary(given: Mapping[str, str], side: str, selection: Selection) -> Boundary | None:
+def parse_boundary(options: Mapping[str, str], side: str, selection: Selection) -> Boundary | None:
     """Parse one side's options with Kafka's precedence: a timestamp, then per-partition timestamps, then offsets."""
-    one = f"{side}Timestamp"
-    many = f"{side}OffsetsByTimestamp"
-    offsets = f"{side}Offsets"
-    if f"{side}version" in given:
-        return _version(given, side, selection, (one, many, offsets))
-    if (text := given.get(one.lower())) is not None:
-        _instant_us(text, one)
+    time_option = f"{side}Timestamp"
+    partition_times_option = f"{side}OffsetsByTimestamp"
+    offsets_option = f"{side}Offsets"
+    if f"{side}version" in options:
+        return _parse_version(options, side, selection, (time_option, partition_times_option, offsets_option))
+    if (text := options.get(time_option.lower())) is not None:
+        _instant_us(text, time_option)
         return Instant(text)
-    if (text := given.get(many.lower())) is not None:
-        return _times_by_topic(text, many, selection)
-    if (text := given.get(offsets.lower())) is not None:
-        return parse_offsets(text, offsets, selection)
+    if (text := options.get(partition_times_option.lower())) is not None:
+        return _parse_times_by_topic(text, partition_times_option, selection)
+    if (text := options.get(offsets_option.lower())) is not None:
+        return parse_offsets(text, offsets_option, selection)
     return None
 
 
-def _version(given: Mapping[str, str], side: str, selection: Selection, others: Sequence[str]) -> Edge | Version:
+def _parse_version(
+    options: Mapping[str, str], side: str, selection: Selection, conflicting_options: Sequence[str]
+) -> Edge | Version:
     option = f"{side}Version"
-    text = given[f"{side}version"]
-    if given.get("readchangefeed", "").lower() != "true" or len(selection.names) != 1:
+    text = options[f"{side}version"]
+    if options.get("readchangefeed", "").lower() != "true" or len(selection.names) != 1:
         raise InvalidArgument(
             f"{option} is for the change feed of one topic; set readChangeFeed to true, and name the topic",
             option=option,
         )
-    for other in others:
-        if other.lower() in given:
-            raise InvalidArgument(f"{option} cannot be combined with {other}; remove one of them", option=option)
-    if _edge(text) == LATEST:
+    for other_option in conflicting_options:
+        if other_option.lower() in options:
+            raise InvalidArgument(f"{option} cannot be combined with {other_option}; remove one of them", option=option)
+    if _parse_edge(text) == LATEST:
         return LATEST
     if (version := number(text)) is None:
         raise InvalidArgument(
@@ -103,42 +105,45 @@ def parse_offsets(text: str, option: str, selection: Selection) -> Edge | ByTopi
 
     The offsets in a stream's progress report are accepted too. The partitions are checked later, when the topic is known.
     """
-    if (edge := _edge(text)) is not None:
+    if (edge := _parse_edge(text)) is not None:
         if option.startswith("ending") and edge == EARLIEST:
             raise InvalidArgument(
                 f"{option} cannot be earliest: nothing would be read; leave it out to read to the end"
             )
         return edge
-    text, reported = _from_report(text, option, selection)
+    text, report = _convert_report(text, option, selection)
     example = '{"flights":{"0":23,"1":-1}}'
     by_topic: dict[str, Edge | Mapping[int, int]] = {}
-    for topic, inside in json_object(text, option, f"earliest, latest or JSON such as {example}").items():
-        if isinstance(inside, str) and (edge := _edge(inside)) is not None:
+    for topic, topic_offsets in json_object(text, option, f"earliest, latest or JSON such as {example}").items():
+        if isinstance(topic_offsets, str) and (edge := _parse_edge(topic_offsets)) is not None:
             by_topic[topic] = edge
-        elif isinstance(inside, dict):
-            by_topic[topic] = _by_partition(inside, option, functools.partial(_offset, option=option, topic=topic))
+        elif isinstance(topic_offsets, dict):
+            by_topic[topic] = _parse_by_partition(
+                topic_offsets, option, functools.partial(_parse_offset, option=option, topic=topic)
+            )
         else:
             raise InvalidArgument(
-                f"{option}: invalid value {shown_json(inside)} for topic {topic!r}; example: {example}"
+                f"{option}: invalid value {shown_json(topic_offsets)} for topic {topic!r}; example: {example}"
             )
         if option.startswith("ending") and _asks_earliest(by_topic[topic]):
             raise InvalidArgument(f"{option} cannot be earliest (-2) for topic {topic!r}; use an offset or latest")
     _check_topics(by_topic, option, selection)
-    return ByTopic(by_topic, reported)
+    return ByTopic(by_topic, report)
 
 
-def _from_report(text: str, option: str, selection: Selection) -> tuple[str, Mapping[str, Any] | None]:
+def _convert_report(text: str, option: str, selection: Selection) -> tuple[str, Mapping[str, Any] | None]:
     """Convert the offsets of a progress report to Kafka's form, and also return them whole. Other text stays as it is."""
     try:
-        report = (
-            ast.literal_eval(text) if text.startswith("{'") else json.loads(text)
-        )  # PySpark 4.0 gives a dict's repr
-        topics = {name: inside for name, inside in report["topics"].items() if not inside.get("gone")}
+        # PySpark 4.0 gives a dict's repr.
+        report = ast.literal_eval(text) if text.startswith("{'") else json.loads(text)
+        topics = {name: topic for name, topic in report["topics"].items() if not topic.get("gone")}
         for name in report.get("unselected", ()):
             if not selection.wants(name):
                 topics.pop(name, None)
-        plain = {name: {p: at[0] for p, at in inside.items() if p.isdigit()} for name, inside in topics.items()}
-        converted = json.dumps(plain)
+        kafka_offsets = {
+            name: {p: position[0] for p, position in topic.items() if p.isdigit()} for name, topic in topics.items()
+        }
+        kafka_json = json.dumps(kafka_offsets)
     except (ValueError, TypeError, LookupError, AttributeError, SyntaxError, RecursionError, MemoryError):
         return text, None
     if "backlog" in report:
@@ -146,23 +151,23 @@ def _from_report(text: str, option: str, selection: Selection) -> tuple[str, Map
             f"{option}: eventTimeOrder was reading a backlog at this point, so no offsets divide the read records from "
             'the others; use a progress report without "backlog"'
         )
-    return converted, report
+    return kafka_json, report
 
 
-def _asks_earliest(inside: Edge | Mapping[int, int]) -> bool:
-    return inside == EARLIEST if isinstance(inside, Edge) else -2 in inside.values()
+def _asks_earliest(topic_offsets: Edge | Mapping[int, int]) -> bool:
+    return topic_offsets == EARLIEST if isinstance(topic_offsets, Edge) else -2 in topic_offsets.values()
 
 
-def _times_by_topic(text: str, option: str, selection: Selection) -> TimesByTopic:
+def _parse_times_by_topic(text: str, option: str, selection: Selection) -> TimesByTopic:
     example = '{"flights":{"0":1357034400000}}'
     by_topic: dict[str, Mapping[int, int]] = {}
-    for topic, inside in json_object(text, option, f"JSON such as {example}").items():
-        if not isinstance(inside, dict):
+    for topic, topic_times in json_object(text, option, f"JSON such as {example}").items():
+        if not isinstance(topic_times, dict):
             raise InvalidArgument(
-                f"{option}: invalid value {shown_json(inside)} for topic {topic!r}; example: {example}"
+                f"{option}: invalid value {shown_json(topic_times)} for topic {topic!r}; example: {example}"
             )
-        by_topic[topic] = _by_partition(
-            inside, option, lambda ms: _instant_us(_milliseconds(ms, option, example), option)
+        by_topic[topic] = _parse_by_partition(
+            topic_times, option, lambda ms: _instant_us(_milliseconds(ms, option, example), option)
         )
     _check_topics(by_topic, option, selection)
     return TimesByTopic(by_topic)
@@ -184,27 +189,29 @@ def _check_topics(by_topic: Mapping[str, object], option: str, selection: Select
                 else suggest_name(topic, selection.names)
             )
             raise InvalidArgument(f"{option} names topic {topic!r}, which is not read; {hint}")
-    missing = [topic for topic in selection.names if topic not in by_topic]
-    if missing:
-        raise InvalidArgument(f"{option} must name every topic that is read; missing: {', '.join(missing)}")
+    missing_topics = [topic for topic in selection.names if topic not in by_topic]
+    if missing_topics:
+        raise InvalidArgument(f"{option} must name every topic that is read; missing: {', '.join(missing_topics)}")
 
 
-def _edge(text: str) -> Edge | None:
+def _parse_edge(text: str) -> Edge | None:
     word = text.strip().lower()
     return Edge(word) if word in ("earliest", "latest") else None
 
 
-def _by_partition(inside: Mapping[str, Any], option: str, parse_value: Callable[[Any], int]) -> dict[int, int]:
-    found: dict[int, int] = {}
-    for text, each in inside.items():
-        partition = _partition(text, option)
-        if partition in found:  # `0` and `00`; the JSON parser has already rejected identical keys
+def _parse_by_partition(
+    json_by_partition: Mapping[str, Any], option: str, parse_value: Callable[[Any], int]
+) -> dict[int, int]:
+    parsed_by_partition: dict[int, int] = {}
+    for text, json_value in json_by_partition.items():
+        partition = _parse_partition(text, option)
+        if partition in parsed_by_partition:  # `0` and `00`; the JSON parser has already rejected identical keys
             raise InvalidArgument(f"{option} names partition {partition} twice")
-        found[partition] = parse_value(each)
-    return found
+        parsed_by_partition[partition] = parse_value(json_value)
+    return parsed_by_partition
 
 
-def _partition(text: str, option: str) -> int:
+def _parse_partition(text: str, option: str) -> int:
     partition = number(text)
     if partition is None or partition >= MAX_PARTITIONS:
         raise InvalidArgument(
@@ -213,7 +220,7 @@ def _partition(text: str, option: str) -> int:
     return partition
 
 
-def _offset(value: object, option: str, topic: str) -> int:
+def _parse_offset(value: object, option: str, topic: str) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not -2 <= value <= LONG_MAX:
         raise InvalidArgument(
             f"{option}: an offset of topic {topic!r} must be a whole number from 0, -1 for latest or -2 for earliest, not {shown_json(value)}"

@@ -72,10 +72,10 @@ class SharedUrl(str):  # noqa: SLOT000 - a str subclass cannot have non-empty sl
     data: str | None
 
     def __new__(cls, url: str, data: str | None) -> SharedUrl:
-        created = super().__new__(cls, without_password(url))
-        created.full = url
-        created.data = data
-        return created
+        shared_url = super().__new__(cls, without_password(url))
+        shared_url.full = url
+        shared_url.data = data
+        return shared_url
 
     def __reduce__(self) -> tuple[type[SharedUrl], tuple[str, str | None]]:
         return SharedUrl, (self.full, self.data)
@@ -88,10 +88,10 @@ class BrokerUrl(str):  # noqa: SLOT000 - a str subclass cannot have non-empty sl
     authorities: bytes  # the contents of `tlsCa` that last worked in the process that sent this
 
     def __new__(cls, url: str, access: Access, authorities: bytes = b"") -> BrokerUrl:
-        created = super().__new__(cls, url)
-        created.access = access
-        created.authorities = authorities
-        return created
+        broker_url = super().__new__(cls, url)
+        broker_url.access = access
+        broker_url.authorities = authorities
+        return broker_url
 
     def __reduce__(self) -> tuple[type[BrokerUrl], tuple[str, Access, bytes]]:
         authorities = trust.last_working(self, self.access.tls_ca) or self.authorities
@@ -166,60 +166,61 @@ class SinkOptions:
 
 def parse_source(options: Mapping[str, str]) -> SourceOptions:
     """Parse read options. Raises InvalidArgument."""
-    given, ignored = _known(options, SOURCE_OPTIONS, SINK_OPTIONS, "read")
-    selection = parse_selection(given)
-    most = _positive(given, "maxOffsetsPerTrigger")
-    least = _positive(given, "minOffsetsPerTrigger")
-    if most is not None and least is not None and least > most:
+    by_name, ignored = _classify_options(options, SOURCE_OPTIONS, SINK_OPTIONS, "read")
+    selection = parse_selection(by_name)
+    max_offsets = _parse_positive(by_name, "maxOffsetsPerTrigger")
+    min_offsets = _parse_positive(by_name, "minOffsetsPerTrigger")
+    if max_offsets is not None and min_offsets is not None and min_offsets > max_offsets:
         raise InvalidArgument(
-            f"minOffsetsPerTrigger {least} is more than maxOffsetsPerTrigger {most}; lower the minimum or raise "
+            f"minOffsetsPerTrigger {min_offsets} is more than maxOffsetsPerTrigger {max_offsets}; lower the minimum or raise "
             "the maximum"
         )
-    change_feed = _bool(given, "readChangeFeed", False)
-    if change_feed and _bool(given, "latestByKey", False):
+    change_feed = _parse_bool(by_name, "readChangeFeed", False)
+    if change_feed and _parse_bool(by_name, "latestByKey", False):
         raise InvalidArgument(
             "readChangeFeed gives every change, and latestByKey only the last of each key; remove one of them",
             option="readChangeFeed",
         )
-    path = _path(given, options, reads=True)
-    selection = _with_version(selection, given)
-    starting = parse_boundary(given, "starting", selection)
-    ending = parse_boundary(given, "ending", selection)
+    path = _parse_store(by_name, options, reads=True)
+    selection = _with_version(selection, by_name)
+    starting = parse_boundary(by_name, "starting", selection)
+    ending = parse_boundary(by_name, "ending", selection)
     if isinstance(starting, Version) and isinstance(ending, Version):
         check_version_order(starting.number, ending.number)
-    if isinstance(ending, Instant) and starting in (None, EARLIEST) and _bool(given, "latestByKey", False):
+    if isinstance(ending, Instant) and starting in (None, EARLIEST) and _parse_bool(by_name, "latestByKey", False):
         selection = replace(selection, ending_time=ending.text)
     return SourceOptions(
         path=path,
         selection=selection,
         starting=starting or (EARLIEST if change_feed else None),
-        starting_without_match=_one_of(
-            given, "startingOffsetsByTimestampStrategy", ("error", "latest"), "latest" if change_feed else "error"
+        starting_without_match=_parse_choice(
+            by_name, "startingOffsetsByTimestampStrategy", ("error", "latest"), "latest" if change_feed else "error"
         ),
         ending=ending,
-        fail_on_data_loss=_bool(given, "failOnDataLoss", True) or "versionasof" in given,  # never a part of a version
-        max_offsets_per_trigger=most,
-        max_bytes_per_trigger=_positive(given, "maxBytesPerTrigger"),
-        event_time_order=given.get("eventtimeorder"),
-        min_offsets_per_trigger=least,
-        max_trigger_delay_s=_seconds(given, "maxTriggerDelay", 900.0),
-        min_partitions=_positive(given, "minPartitions"),
-        max_records_per_partition=_positive(given, "maxRecordsPerPartition"),
-        columns=names_in(given, "columns"),
-        metadata=_metadata(given, change_feed),
-        include_headers=_bool(given, "includeHeaders", False),
-        where=given.get("where"),
-        latest_by_key=_bool(given, "latestByKey", False),
-        include_deletes=_bool(given, "includeDeletes", False),
+        # A version is read completely or not at all.
+        fail_on_data_loss=_parse_bool(by_name, "failOnDataLoss", True) or "versionasof" in by_name,
+        max_offsets_per_trigger=max_offsets,
+        max_bytes_per_trigger=_parse_positive(by_name, "maxBytesPerTrigger"),
+        event_time_order=by_name.get("eventtimeorder"),
+        min_offsets_per_trigger=min_offsets,
+        max_trigger_delay_s=_parse_seconds(by_name, "maxTriggerDelay", 900.0),
+        min_partitions=_parse_positive(by_name, "minPartitions"),
+        max_records_per_partition=_parse_positive(by_name, "maxRecordsPerPartition"),
+        columns=names_in(by_name, "columns"),
+        metadata=_parse_metadata(by_name, change_feed),
+        include_headers=_parse_bool(by_name, "includeHeaders", False),
+        where=by_name.get("where"),
+        latest_by_key=_parse_bool(by_name, "latestByKey", False),
+        include_deletes=_parse_bool(by_name, "includeDeletes", False),
         change_feed=change_feed,
-        by_version=has_feed_versions(given),
-        skip_change_commits=_bool(given, "skipChangeCommits", False),
-        live_read=_bool(given, "liveRead", False),
-        fail_on_new_columns=_bool(given, "failOnNewColumns", False),
-        push_down_predicate=_bool(given, "pushDownPredicate", False),
-        subscriber=check_name(given["subscriber"], "subscriber") if "subscriber" in given else None,
-        resume_writer=check_name(given["resumewriter"], "writer") if "resumewriter" in given else None,
-        async_progress=_bool(given, "asyncProgressTrackingEnabled", False),
+        by_version=has_feed_versions(by_name),
+        skip_change_commits=_parse_bool(by_name, "skipChangeCommits", False),
+        live_read=_parse_bool(by_name, "liveRead", False),
+        fail_on_new_columns=_parse_bool(by_name, "failOnNewColumns", False),
+        push_down_predicate=_parse_bool(by_name, "pushDownPredicate", False),
+        subscriber=check_name(by_name["subscriber"], "subscriber") if "subscriber" in by_name else None,
+        resume_writer=check_name(by_name["resumewriter"], "writer") if "resumewriter" in by_name else None,
+        async_progress=_parse_bool(by_name, "asyncProgressTrackingEnabled", False),
         ignored=ignored,
     )
 
@@ -236,53 +237,53 @@ def parse_version(text: str) -> int:
     return version
 
 
-def _with_version(selection: Selection, given: Mapping[str, str]) -> Selection:
-    if "versionasof" not in given:
+def _with_version(selection: Selection, options: Mapping[str, str]) -> Selection:
+    if "versionasof" not in options:
         return selection
-    has_end = any(name.startswith("ending") for name in given)
-    if len(selection.names) != 1 or has_end or _bool(given, "readChangeFeed", False):
+    has_end = any(name.startswith("ending") for name in options)
+    if len(selection.names) != 1 or has_end or _parse_bool(options, "readChangeFeed", False):
         raise InvalidArgument(
             "a read of a version takes one topic by its name, without an ending option or readChangeFeed",
             option="versionAsOf",
         )
-    return replace(selection, version=parse_version(given["versionasof"]))
+    return replace(selection, version=parse_version(options["versionasof"]))
 
 
 def parse_sink(options: Mapping[str, str]) -> SinkOptions:
     """Parse write options. Raises InvalidArgument."""
-    given, ignored = _known(options, SINK_OPTIONS, SOURCE_OPTIONS, "write")
-    is_per_table = "txnappid" in given and "writerid" not in given
+    by_name, ignored = _classify_options(options, SINK_OPTIONS, SOURCE_OPTIONS, "write")
+    is_per_table = "txnappid" in by_name and "writerid" not in by_name
     for alias, name in (("txnAppId", "writerId"), ("txnVersion", "batchId")):
-        if (value := given.get(alias.lower())) is not None and given.setdefault(name.lower(), value) != value:
+        if (value := by_name.get(alias.lower())) is not None and by_name.setdefault(name.lower(), value) != value:
             raise InvalidArgument(f"{alias} is another name for {name}, but their values differ; remove one of them")
-    batch_text = given.get("batchid")
+    batch_text = by_name.get("batchid")
     batch_id = None if batch_text is None else number(batch_text)
     if batch_text is not None and batch_id is None:
         raise InvalidArgument(
             f"batchId must be a whole number from 0 to {LONG_MAX}, such as the ID that foreachBatch passes, not {short_repr(batch_text)}"
         )
-    path = _path(given, options, reads=False)
+    path = _parse_store(by_name, options, reads=False)
     checkpoint = next((value for name, value in options.items() if name.lower() == "checkpointlocation"), "")
     _check_checkpoint(checkpoint, path)
     return SinkOptions(
         path=path,
-        topic=given.get("topic"),
-        create_topic=_bool(given, "createTopic", True),
-        merge_schema=_bool(given, "mergeSchema", False),
-        overwrite_schema=_bool(given, "overwriteSchema", False),
-        replace_where=given.get("replacewhere"),
-        partitioned_by=given.get("partitionedby", ""),
-        partition_overwrite_mode=given.get("partitionoverwritemode")
-        and _one_of(given, "partitionOverwriteMode", ("static", "dynamic"), "static"),
-        partitions=_positive(given, "partitions", MAX_PARTITIONS),
-        key=names_in(given, "key"),
-        delete_column=given.get("deletecolumn"),
-        sequence_by=given.get("sequenceby"),
-        key_column=given.get("keycolumn"),
-        timestamp_column=given.get("timestampcolumn"),
-        settings=_topic_settings(given),
-        dead_letter=_dead_letter(given),
-        writer_id=given.get("writerid"),
+        topic=by_name.get("topic"),
+        create_topic=_parse_bool(by_name, "createTopic", True),
+        merge_schema=_parse_bool(by_name, "mergeSchema", False),
+        overwrite_schema=_parse_bool(by_name, "overwriteSchema", False),
+        replace_where=by_name.get("replacewhere"),
+        partitioned_by=by_name.get("partitionedby", ""),
+        partition_overwrite_mode=by_name.get("partitionoverwritemode")
+        and _parse_choice(by_name, "partitionOverwriteMode", ("static", "dynamic"), "static"),
+        partitions=_parse_positive(by_name, "partitions", MAX_PARTITIONS),
+        key=names_in(by_name, "key"),
+        delete_column=by_name.get("deletecolumn"),
+        sequence_by=by_name.get("sequenceby"),
+        key_column=by_name.get("keycolumn"),
+        timestamp_column=by_name.get("timestampcolumn"),
+        settings=_topic_settings(by_name),
+        dead_letter=_parse_dead_letter(by_name),
+        writer_id=by_name.get("writerid"),
         batch_id=batch_id,
         is_per_table=is_per_table,
         checkpoint=checkpoint,
@@ -290,21 +291,21 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
     )
 
 
-def _dead_letter(given: Mapping[str, str]) -> str | None:
-    if "deadletter" not in given:
+def _parse_dead_letter(options: Mapping[str, str]) -> str | None:
+    if "deadletter" not in options:
         return None
-    name = check_name(given["deadletter"], "topic")
-    if name == given.get("topic"):
+    name = check_name(options["deadletter"], "topic")
+    if name == options.get("topic"):
         raise InvalidArgument(
             f"deadLetter names the write's own topic; use another, such as {name}.dead", option="deadLetter"
         )
     return name
 
 
-def _topic_settings(given: Mapping[str, str]) -> dict[str, Any]:
+def _topic_settings(options: Mapping[str, str]) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     for option, name in TOPIC_SETTINGS.items():
-        if (text := given.get(option.lower())) is not None:
+        if (text := options.get(option.lower())) is not None:
             settings[name] = None if text.lower() == "none" else text.lower() if name == "compression" else text
             try:
                 TopicConfig().changed(settings)
@@ -313,49 +314,54 @@ def _topic_settings(given: Mapping[str, str]) -> dict[str, Any]:
     return settings
 
 
-def _known(
-    options: Mapping[str, str], supported: tuple[Option, ...], others: tuple[Option, ...], operation: str
+def _classify_options(
+    options: Mapping[str, str],
+    supported_options: tuple[Option, ...],
+    other_side_options: tuple[Option, ...],
+    operation: str,
 ) -> tuple[dict[str, str], tuple[str, ...]]:
     """Return the supported options by lower-case name, and the names of those that have no effect."""
-    known = {each.name.lower() for each in supported}
-    elsewhere = {each.name.lower(): each.name for each in others}
-    given: dict[str, str] = {}
-    ignored: list[str] = []
+    supported_names = {option.name.lower() for option in supported_options}
+    other_side_names = {option.name.lower(): option.name for option in other_side_options}
+    by_name: dict[str, str] = {}
+    ignored_names: list[str] = []
     for name, value in options.items():
-        lowered = name.lower()
-        if lowered in known:
-            given[lowered] = str(value).strip()
-        elif lowered.startswith(_KAFKA_PREFIXES):
-            ignored.append(name)
-        elif lowered == _CHECKPOINT.lower() and operation == "read":
-            ignored.append(_CHECKPOINT)
-        elif lowered in elsewhere and lowered not in _SPARK_OPTIONS:
+        lower_name = name.lower()
+        if lower_name in supported_names:
+            by_name[lower_name] = str(value).strip()
+        elif lower_name.startswith(_KAFKA_PREFIXES):
+            ignored_names.append(name)
+        elif lower_name == _CHECKPOINT.lower() and operation == "read":
+            ignored_names.append(_CHECKPOINT)
+        elif lower_name in other_side_names and lower_name not in _SPARK_OPTIONS:
             side = "read" if operation == "write" else "write"
-            raise InvalidArgument(f"{elsewhere[lowered]} is an option for a {side}, not a {operation}; remove it")
-        elif lowered == "paths":
+            raise InvalidArgument(
+                f"{other_side_names[lower_name]} is an option for a {side}, not a {operation}; remove it"
+            )
+        elif lower_name == "paths":
             raise InvalidArgument(
                 "cannot read several paths at once; read each store as its own DataFrame and union them"
             )
-        elif lowered not in _SPARK_OPTIONS:
-            names = tuple(each.name for each in supported)
+        elif lower_name not in _SPARK_OPTIONS:
+            names = tuple(option.name for option in supported_options)
             raise InvalidArgument(
                 f'format("jjq") has no option {name!r} for a {operation}; {suggest_name(name, names)}'
             )
-    return with_named_address(given), tuple(sorted(ignored))
+    return with_named_address(by_name), tuple(sorted(ignored_names))
 
 
-def with_named_address(given: Mapping[str, str]) -> dict[str, str]:
+def with_named_address(options: Mapping[str, str]) -> dict[str, str]:
     """Move a URL in `path`, as from `load(url)`, to the option `broker` or `url`."""
-    named = dict(given)
-    path = given.get("path", "")
+    named_options = dict(options)
+    path = options.get("path", "")
     if not (path.startswith(_BROKER_SCHEMES) or is_database_url(path)):
-        return named
-    if "broker" in given or "url" in given:
+        return named_options
+    if "broker" in options or "url" in options:
         raise InvalidArgument("the path is a URL, so it cannot be combined with broker or url; remove one of them")
     if path != without_password(path):  # Spark hides only an option named url
         raise InvalidArgument('Spark shows a path in plans and logs; pass a URL with a password as .option("url", ...)')
-    named["url" if is_database_url(path) else "broker"] = named.pop("path")
-    return named
+    named_options["url" if is_database_url(path) else "broker"] = named_options.pop("path")
+    return named_options
 
 
 _warned: set[str] = set()
@@ -374,34 +380,34 @@ def warn_ignored(ignored: Sequence[str]) -> None:
         log.warning("ignoring Kafka client options: %s", text)
 
 
-def _path(given: Mapping[str, str], options: Mapping[str, str], *, reads: bool) -> str:
+def _parse_store(by_name: Mapping[str, str], options: Mapping[str, str], *, reads: bool) -> str:
     """The store's directory, a SharedUrl or a BrokerUrl."""
-    path = local(given.get("path", ""))
-    broker = given.get("broker", "")
+    path = local(by_name.get("path", ""))
+    broker = by_name.get("broker", "")
     if is_database_url(broker):  # Spark hides an option named url in plans and logs
         raise InvalidArgument('pass a postgresql:// URL with .option("url", ...), not as the broker')
-    if "url" in given and (path or broker):
+    if "url" in by_name and (path or broker):
         raise InvalidArgument("url cannot be combined with path or broker; remove one of them")
-    if "data" in given and "url" not in given:
+    if "data" in by_name and "url" not in by_name:
         raise InvalidArgument("data requires url; set url or remove data")
     if broker and path and not reads:
         raise InvalidArgument("a write takes either path or broker; remove one of them")
     if broker:
-        return _broker(broker, given, path or None)
-    if "broker" in given:
+        return _parse_broker(broker, by_name, path or None)
+    if "broker" in by_name:
         raise InvalidArgument("broker is empty; set it to jjq://host:port, or remove it and set path")
     for option in BROKER_OPTIONS:
-        if option.name.lower() in given:
+        if option.name.lower() in by_name:
             raise InvalidArgument(f"{option.name} requires a broker; set broker or remove {option.name}")
     if path:
         return path
-    if "url" in given:
-        if not is_database_url(given["url"]):
+    if "url" in by_name:
+        if not is_database_url(by_name["url"]):
             raise InvalidArgument("url must be postgresql://host/database; use path for a directory, or broker")
-        return SharedUrl(given["url"], given.get("data"))
-    instead = " instead of kafka.bootstrap.servers" if "kafka.bootstrap.servers" in map(str.lower, options) else ""
+        return SharedUrl(by_name["url"], by_name.get("data"))
+    kafka_hint = " instead of kafka.bootstrap.servers" if "kafka.bootstrap.servers" in map(str.lower, options) else ""
     raise InvalidArgument(
-        f'no store specified: set .option("path", "/data/jjq"){instead} for a directory, or .option("broker", '
+        f'no store specified: set .option("path", "/data/jjq"){kafka_hint} for a directory, or .option("broker", '
         '"jjq://host:4750") for a broker, or .option("url", "postgresql://host/db") for a shared store'
     )
 
@@ -426,26 +432,26 @@ def local(path: str) -> str:
         )
     if not path.startswith("file:"):
         return reject_tilde(path)
-    written = path.removeprefix("file:")
-    if written.startswith("//"):
-        host, _, rest = written[2:].partition("/")
+    uri_path = path.removeprefix("file:")
+    if uri_path.startswith("//"):
+        host, _, rest = uri_path[2:].partition("/")
         if host not in ("", "localhost"):
             raise InvalidArgument(
                 f"{short_repr(path)} is on machine {host!r}, but path must be local: use /data/jjq, or file:///data/jjq "
                 'with three slashes; for a remote store, use .option("broker", "jjq://host:4750")'
             )
-        written = "/" + rest
-    return written if os.path.exists(written) else unquote(written)
+        uri_path = "/" + rest
+    return uri_path if os.path.exists(uri_path) else unquote(uri_path)
 
 
-def _broker(url: str, given: Mapping[str, str], files: str | None) -> BrokerUrl:
+def _parse_broker(url: str, options: Mapping[str, str], files: str | None) -> BrokerUrl:
     """Build a BrokerUrl, with defaults from the CLI's environment variables. Its files must exist on executors."""
     if not url.startswith(_BROKER_SCHEMES):
         raise InvalidArgument(f"broker must be jjq://host:port or jjq+tls://host:port, not {short_repr(url)}")
     tls = url.startswith("jjq+tls://")
     settings: dict[str, str | None] = {}
     for option in BROKER_OPTIONS:
-        text = given.get(option.name.lower())
+        text = options.get(option.name.lower())
         if option.name.startswith("tls") and text and not tls:
             raise InvalidArgument(f"{option.name} requires jjq+tls://host:port, not {short_repr(url)}")
         if not text and option.default.startswith("JJQ_") and (tls or not option.name.startswith("tls")):
@@ -453,7 +459,7 @@ def _broker(url: str, given: Mapping[str, str], files: str | None) -> BrokerUrl:
         settings[option.name] = text or None
     if (settings["tlsCert"] is None) != (settings["tlsKey"] is None):
         raise InvalidArgument("tlsCert and tlsKey must be set together")
-    retry_s = _seconds(given, "retryFor", 30.0)
+    retry_s = _parse_seconds(options, "retryFor", 30.0)
     return BrokerUrl(
         url,
         Access(
@@ -463,13 +469,13 @@ def _broker(url: str, given: Mapping[str, str], files: str | None) -> BrokerUrl:
             settings["tlsKey"],
             retry_s,
             files,
-            _bool(given, "directColdReads", True),
+            _parse_bool(options, "directColdReads", True),
         ),
     )
 
 
-def _metadata(given: Mapping[str, str], change_feed: bool) -> tuple[str, ...]:
-    names = names_in(given, "metadata") if given.get("metadata") else ()
+def _parse_metadata(options: Mapping[str, str], change_feed: bool) -> tuple[str, ...]:
+    names = names_in(options, "metadata") if options.get("metadata") else ()
     for name in names or ():
         if name in COMMIT_TYPES and not change_feed:
             raise InvalidArgument(f"metadata: only a change feed has {name}; set readChangeFeed to true")
@@ -480,24 +486,24 @@ def _metadata(given: Mapping[str, str], change_feed: bool) -> tuple[str, ...]:
     return names or ()
 
 
-def _bool(given: Mapping[str, str], option: str, default: bool) -> bool:
-    return _one_of(given, option, ("true", "false"), str(default)) == "true"
+def _parse_bool(options: Mapping[str, str], option: str, default: bool) -> bool:
+    return _parse_choice(options, option, ("true", "false"), str(default)) == "true"
 
 
-def _one_of(given: Mapping[str, str], option: str, choices: tuple[str, ...], default: str) -> str:
-    text = given.get(option.lower(), default)
+def _parse_choice(options: Mapping[str, str], option: str, choices: tuple[str, ...], default: str) -> str:
+    text = options.get(option.lower(), default)
     if text.lower() not in choices:
         raise InvalidArgument(f"{option} must be {' or '.join(choices)}, not {short_repr(text)}")
     return text.lower()
 
 
-def _positive(given: Mapping[str, str], option: str, most: int = LONG_MAX) -> int | None:
-    text = given.get(option.lower())
+def _parse_positive(options: Mapping[str, str], option: str, maximum: int = LONG_MAX) -> int | None:
+    text = options.get(option.lower())
     if text is None:
         return None
     value = number(text)
-    if not value or value > most:
-        raise InvalidArgument(f"{option} must be a whole number from 1 to {most}, not {short_repr(text)}")
+    if not value or value > maximum:
+        raise InvalidArgument(f"{option} must be a whole number from 1 to {maximum}, not {short_repr(text)}")
     return value
 
 
@@ -505,13 +511,13 @@ def _positive(given: Mapping[str, str], option: str, most: int = LONG_MAX) -> in
 _UNITS_S = {"": 0.001, "us": 1e-6, "ms": 0.001, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 
 
-def _seconds(given: Mapping[str, str], option: str, default: float) -> float:
-    text = given.get(option.lower())
+def _parse_seconds(options: Mapping[str, str], option: str, default: float) -> float:
+    text = options.get(option.lower())
     if text is None:
         return default
-    found = re.fullmatch(r"([0-9]{1,15})\s*([a-z]*)", text.lower())
-    if found is None or found[2] not in _UNITS_S:
+    match = re.fullmatch(r"([0-9]{1,15})\s*([a-z]*)", text.lower())
+    if match is None or match[2] not in _UNITS_S:
         raise InvalidArgument(
             f"{option} must be a number with us, ms, s, m, h or d, such as 15m or 30s, not {short_repr(text)}"
         )
-    return int(found[1]) * _UNITS_S[found[2]]
+    return int(match[1]) * _UNITS_S[match[2]]

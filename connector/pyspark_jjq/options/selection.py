@@ -34,13 +34,13 @@ class Selection:
     def check_no_glob(self, topics: Sequence[str]) -> None:
         """For a pattern that matched nothing, raise InvalidArgument if it would match as a glob."""
         pattern = self.pattern or ""
-        written = re.escape(pattern).replace(r"\*", ".*").replace(r"\?", ".").replace(r"\-", "-")
-        meant = [topic for topic in topics if re.fullmatch(written, topic)]
-        if meant:
-            more = " and more" if len(meant) > _MAX_LISTED else ""
+        glob_regex = re.escape(pattern).replace(r"\*", ".*").replace(r"\?", ".").replace(r"\-", "-")
+        glob_matches = [topic for topic in topics if re.fullmatch(glob_regex, topic)]
+        if glob_matches:
+            more = " and more" if len(glob_matches) > _MAX_LISTED else ""
             raise InvalidArgument(
-                f"subscribePattern {short_repr(pattern)} is a regular expression, and matches no topic; {short_repr(written)} matches "
-                f"{', '.join(meant[:_MAX_LISTED])}{more}"
+                f"subscribePattern {short_repr(pattern)} is a regular expression, and matches no topic; {short_repr(glob_regex)} matches "
+                f"{', '.join(glob_matches[:_MAX_LISTED])}{more}"
             )
 
     def partitions(self, topic: str, count: int) -> tuple[int, ...]:
@@ -58,42 +58,44 @@ class Selection:
         return ", ".join(self.names) if self.pattern is None else f"subscribePattern {self.pattern!r}"
 
 
-def parse_selection(given: Mapping[str, str]) -> Selection:
-    """Parse the one selection option in `given`, which is keyed by lower-case name."""
-    named = [name for name in OPTIONS if given.get(name.lower())]
-    if len(named) > 1:
-        raise InvalidArgument(f"{' and '.join(named)} cannot be combined; set only one")
-    if not named:
+def parse_selection(options: Mapping[str, str]) -> Selection:
+    """Parse the one selection option in `options`, which is keyed by lower-case name."""
+    set_options = [name for name in OPTIONS if options.get(name.lower())]
+    if len(set_options) > 1:
+        raise InvalidArgument(f"{' and '.join(set_options)} cannot be combined; set only one")
+    if not set_options:
         raise InvalidArgument(
             'no topic specified: set .option("subscribe", "flights"), "a,b" for several, or .option("subscribePattern", "flights-.*")'
         )
-    [option] = named
+    [option] = set_options
     if option == "subscribePattern":
-        compiled(given["subscribepattern"])
-        return Selection(pattern=given["subscribepattern"])
+        compiled(options["subscribepattern"])
+        return Selection(pattern=options["subscribepattern"])
     if option == "assign":
-        assigned = _assigned(given["assign"])
-        return Selection(names=tuple(assigned), assigned=assigned)
-    return Selection(names=names_in(given, option) or ())
+        assignment = _parse_assignment(options["assign"])
+        return Selection(names=tuple(assignment), assigned=assignment)
+    return Selection(names=names_in(options, option) or ())
 
 
-def _assigned(text: str) -> dict[str, tuple[int, ...]]:
+def _parse_assignment(text: str) -> dict[str, tuple[int, ...]]:
     example = '{"flights":[0,1]}'
-    found: dict[str, tuple[int, ...]] = {}
-    for topic, inside in json_object(text, "assign", f"JSON of topics and partitions such as {example}").items():
-        if not isinstance(inside, list) or not inside:
-            raise InvalidArgument(f"assign: invalid value {shown_json(inside)} for topic {topic!r}; example: {example}")
-        for partition in inside:
+    partitions_by_topic: dict[str, tuple[int, ...]] = {}
+    for topic, partitions in json_object(text, "assign", f"JSON of topics and partitions such as {example}").items():
+        if not isinstance(partitions, list) or not partitions:
+            raise InvalidArgument(
+                f"assign: invalid value {shown_json(partitions)} for topic {topic!r}; example: {example}"
+            )
+        for partition in partitions:
             if isinstance(partition, bool) or not isinstance(partition, int) or not 0 <= partition < MAX_PARTITIONS:
                 raise InvalidArgument(
                     f"assign: a partition must be a number from 0 to {MAX_PARTITIONS - 1}, not {shown_json(partition)}"
                 )
-        if len(set(inside)) != len(inside):
-            raise InvalidArgument(f"assign names a partition of topic {topic!r} twice: {shown_json(inside)}")
-        found[topic] = tuple(sorted(inside))
-    if not found:
+        if len(set(partitions)) != len(partitions):
+            raise InvalidArgument(f"assign names a partition of topic {topic!r} twice: {shown_json(partitions)}")
+        partitions_by_topic[topic] = tuple(sorted(partitions))
+    if not partitions_by_topic:
         raise InvalidArgument(f"assign names no topic; write it as in {example}")
-    return found
+    return partitions_by_topic
 
 
 # Java character classes that Python lacks. ASCII ranges suffice because topic names are ASCII.
@@ -117,39 +119,41 @@ _JAVA_SYNTAX = re.compile(
 @functools.lru_cache(maxsize=64)
 def compiled(pattern: str) -> re.Pattern[str]:
     """Compile a Java regular expression. Raises InvalidArgument if it is invalid or cannot be translated."""
-    inside = False
+    in_brackets = False
 
-    def translated(found: re.Match[str]) -> str:
-        nonlocal inside
-        if (quoted := found["quoted"]) is not None:
-            return re.escape(quoted)
-        if (named := found["named"]) is not None:
-            if named not in _CLASSES or (inside and found["negated"] == "P"):
+    def translate_match(match: re.Match[str]) -> str:
+        nonlocal in_brackets
+        if (literal := match["quoted"]) is not None:
+            return re.escape(literal)
+        if (class_name := match["named"]) is not None:
+            if class_name not in _CLASSES or (in_brackets and match["negated"] == "P"):
                 raise InvalidArgument(
-                    f"subscribePattern {short_repr(pattern)}: {found[0]} is not supported; {_SUPPORTED}"
+                    f"subscribePattern {short_repr(pattern)}: {match[0]} is not supported; {_PATTERN_ADVICE}"
                 )
-            members = _CLASSES[named]
-            return members if inside else f"[{'^' if found['negated'] == 'P' else ''}{members}]"
-        if found["group"] is not None:
-            return f"(?P<{found['group']}>"
-        if found["reference"] is not None:
-            return f"(?P={found['reference']})"
-        if found["end"] is not None:
+            members = _CLASSES[class_name]
+            return members if in_brackets else f"[{'^' if match['negated'] == 'P' else ''}{members}]"
+        if match["group"] is not None:
+            return f"(?P<{match['group']}>"
+        if match["reference"] is not None:
+            return f"(?P={match['reference']})"
+        if match["end"] is not None:
             return r"\Z"
-        if found["bracket"] is not None:
-            if inside and found["bracket"] == "[":
+        if match["bracket"] is not None:
+            if in_brackets and match["bracket"] == "[":
                 raise InvalidArgument(
-                    f"subscribePattern {short_repr(pattern)} has a nested character class; {_SUPPORTED}"
+                    f"subscribePattern {short_repr(pattern)} has a nested character class; {_PATTERN_ADVICE}"
                 )
-            inside = found["bracket"] == "["
-        return found[0]
+            in_brackets = match["bracket"] == "["
+        return match[0]
 
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error", FutureWarning)  # for [a&&b] and [[a]b], which mean something else in Java
-            return re.compile(_JAVA_SYNTAX.sub(translated, pattern), re.ASCII)
+            return re.compile(_JAVA_SYNTAX.sub(translate_match, pattern), re.ASCII)
     except (re.error, FutureWarning, OverflowError, ValueError) as error:
-        raise InvalidArgument(f"subscribePattern {short_repr(pattern)} is invalid: {error}; {_SUPPORTED}") from None
+        raise InvalidArgument(
+            f"subscribePattern {short_repr(pattern)} is invalid: {error}; {_PATTERN_ADVICE}"
+        ) from None
 
 
-_SUPPORTED = "write an expression such as 'flights-.*' or 'a|b', without Java's nested classes and &&"
+_PATTERN_ADVICE = "write an expression such as 'flights-.*' or 'a|b', without Java's nested classes and &&"

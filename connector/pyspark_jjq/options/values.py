@@ -10,14 +10,14 @@ from jjq import InvalidArgument
 from jjq.integration import did_you_mean, short_repr, unique
 
 LONG_MAX = 2**63 - 1  # Spark keeps offsets and limits as JVM longs
-_MAX_SHOWN = 200
-_DIGITS = len(str(LONG_MAX))
+_MAX_CHARS = 200
+_MAX_DIGITS = len(str(LONG_MAX))
 
 
 def number(text: str) -> int | None:
     """Parse a non-negative integer that fits a JVM long. Return None for any other text."""
     digits = text.lstrip("0") or text[:1]
-    if not (text.isascii() and text.isdigit()) or len(digits) > _DIGITS or int(digits) > LONG_MAX:
+    if not (text.isascii() and text.isdigit()) or len(digits) > _MAX_DIGITS or int(digits) > LONG_MAX:
         return None
     return int(digits)
 
@@ -27,12 +27,12 @@ def suggest_name(name: str, names: Sequence[str]) -> str:
     return did_you_mean(name, names) or f"available: {', '.join(names) or 'none'}"
 
 
-def names_in(given: Mapping[str, str], option: str) -> tuple[str, ...] | None:
+def names_in(options: Mapping[str, str], option: str) -> tuple[str, ...] | None:
     """Parse a comma-separated list of names, ignoring empty ones. Return None if the option is not set."""
-    text = given.get(option.lower())
+    text = options.get(option.lower())
     if text is None:
         return None
-    names = tuple(part.strip() for part in text.split(",") if part.strip())
+    names = tuple(name.strip() for name in text.split(",") if name.strip())
     if not names:
         raise InvalidArgument(f"{option} must be a comma-separated list of at least one name, not {short_repr(text)}")
     if len(set(names)) != len(names):
@@ -40,25 +40,27 @@ def names_in(given: Mapping[str, str], option: str) -> tuple[str, ...] | None:
     return names
 
 
-def json_object(text: str, option: str, wanted: str) -> dict[str, Any]:
+def json_object(text: str, option: str, expected_form: str) -> dict[str, Any]:
     try:
-        value = json.loads(text, object_pairs_hook=unique, parse_int=_integer)
+        value = json.loads(text, object_pairs_hook=unique, parse_int=_parse_integer)
     except RecursionError:
-        raise InvalidArgument(f"{option} must be {wanted}, not {short_repr(text)} (it is nested too deeply)") from None
+        raise InvalidArgument(
+            f"{option} must be {expected_form}, not {short_repr(text)} (it is nested too deeply)"
+        ) from None
     except ValueError as error:
-        raise InvalidArgument(f"{option} must be {wanted}, not {short_repr(text)} ({error})") from None
+        raise InvalidArgument(f"{option} must be {expected_form}, not {short_repr(text)} ({error})") from None
     if not isinstance(value, dict):
-        raise InvalidArgument(f"{option} must be {wanted}, not {short_repr(text)}")
+        raise InvalidArgument(f"{option} must be {expected_form}, not {short_repr(text)}")
     return value
 
 
 def shown_json(value: object) -> str:
     """Format a value as JSON for a message, truncated if it is long."""
     text = json.dumps(value)
-    return text if len(text) <= _MAX_SHOWN else f"{text[:_MAX_SHOWN]}... ({len(text):,} characters)"
+    return text if len(text) <= _MAX_CHARS else f"{text[:_MAX_CHARS]}... ({len(text):,} characters)"
 
 
-def _integer(digits: str) -> int:
-    if len(digits) > _MAX_SHOWN:
+def _parse_integer(digits: str) -> int:
+    if len(digits) > _MAX_CHARS:
         raise ValueError(f"a number has {len(digits):,} digits")
     return int(digits)

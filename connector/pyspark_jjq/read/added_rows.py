@@ -11,38 +11,46 @@ import pyarrow as pa
 from jjq import DataLoss, OffsetOutOfRange, Topic, TopicDeleted, Version
 
 
-def first_added_offsets(table: Topic, before: Version, swap: Version) -> list[int]:
+def first_added_offsets(table: Topic, old_version: Version, swap: Version) -> list[int]:
     """Return where the new rows start in each partition, or nothing unless they are known to follow all copies."""
-    if table.row.keeps_offsets_of(before.topic_id):
-        return [end for end, _ in before.places]  # both topics may be gone
+    if table.row.keeps_offsets_of(old_version.topic_id):
+        return [end for end, _ in old_version.places]  # both topics may be gone
     with contextlib.suppress(TopicDeleted, DataLoss, OffsetOutOfRange):
-        new = table.pinned(swap.topic_id)
-        continued = new.row.swap.continuation
-        if continued and (continued.kept or any(continued.starts)):
-            added = [0] * (len(swap.places) - len(before.places))
-            return [end for end, _ in before.places] + added  # it has kept the offsets, and put the new rows last
-        old = table.pinned(before.topic_id)
-        copied = [range(at.start, end) for at, (end, _) in zip(old.offsets(), before.places, strict=False)]
-        counts = list(map(len, copied))
-        ends = [end for end, _ in swap.places]
-        is_whole = len(counts) == len(ends) and sum(counts) + swap.rows_added == sum(ends)
-        if is_whole and all(_copies_come_first(old, new, p, copied[p], end) for p, end in enumerate(ends)):
+        new_topic = table.pinned(swap.topic_id)
+        continuation = new_topic.row.swap.continuation
+        if continuation and (continuation.kept or any(continuation.starts)):
+            new_partition_starts = [0] * (len(swap.places) - len(old_version.places))
+            # The overwrite has kept the offsets, and put the new rows last.
+            return [end for end, _ in old_version.places] + new_partition_starts
+        old_topic = table.pinned(old_version.topic_id)
+        copied_ranges = [
+            range(bounds.start, end) for bounds, (end, _) in zip(old_topic.offsets(), old_version.places, strict=False)
+        ]
+        counts = list(map(len, copied_ranges))
+        end_offsets = [end for end, _ in swap.places]
+        counts_match = len(counts) == len(end_offsets) and sum(counts) + swap.rows_added == sum(end_offsets)
+        if counts_match and all(
+            _copies_come_first(old_topic, new_topic, p, copied_ranges[p], end) for p, end in enumerate(end_offsets)
+        ):
             return counts
     return []
 
 
-def _copies_come_first(old: Topic, new: Topic, partition: int, copied: range, end: int) -> bool:
+def _copies_come_first(old_topic: Topic, new_topic: Topic, partition: int, old_offsets: range, end: int) -> bool:
     """Return whether the copies of the old records precede all new rows in a partition of the new topic."""
-    if len(copied) in (0, end):
+    if len(old_offsets) in (0, end):
         return True
-    last = next(_times(old, partition, copied[-1:]))[0]
-    if all(times.index(last).as_py() < 0 for times in _times(new, partition, range(len(copied), end))):
+    last_time = next(_read_times(old_topic, partition, old_offsets[-1:]))[0]
+    later_times = _read_times(new_topic, partition, range(len(old_offsets), end))
+    if all(times.index(last_time).as_py() < 0 for times in later_times):
         return True  # the last copy has not moved
     # A new row only goes before a copy with a later timestamp, so it would change this sequence.
-    return _digest(_times(old, partition, copied)) == _digest(_times(new, partition, range(len(copied))))
+    old_digest = _digest_times(_read_times(old_topic, partition, old_offsets))
+    new_digest = _digest_times(_read_times(new_topic, partition, range(len(old_offsets))))
+    return old_digest == new_digest
 
 
-def _times(topic: Topic, partition: int, offsets: range) -> Iterator[pa.Array]:
+def _read_times(topic: Topic, partition: int, offsets: range) -> Iterator[pa.Array]:
     batches = topic.read(
         {partition: offsets.start},
         {partition: offsets.stop},
@@ -53,7 +61,7 @@ def _times(topic: Topic, partition: int, offsets: range) -> Iterator[pa.Array]:
     return (batch["_timestamp"] for batch in batches if len(batch))
 
 
-def _digest(arrays: Iterator[pa.Array]) -> bytes:
+def _digest_times(arrays: Iterator[pa.Array]) -> bytes:
     digest = hashlib.sha256()
     for times in arrays:
         _validity, values = times.buffers()

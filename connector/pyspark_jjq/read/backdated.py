@@ -28,11 +28,11 @@ def batch_spans(
     topic = pinned_topic(options.path, view.id)
     if not topic.row.swap.backdated:
         return {}
-    offsets = {p: (at.offset, end.partitions[p].offset) for p, at in start.partitions.items()}
+    offsets = {p: (begin.offset, end.partitions[p].offset) for p, begin in start.partitions.items()}
     limits = {p: bounds.end for p, bounds in view.offsets.items()}
-    first = position(options, starting, view)
-    last = position(options, ending, view)
-    return spans_by_time(topic, first, last, offsets, limits, skip=not policy.fail)
+    start_position = position(options, starting, view)
+    end_position = position(options, ending, view)
+    return spans_by_time(topic, start_position, end_position, offsets, limits, skip=not policy.fail)
 
 
 def check_stream_start(options: SourceOptions, view: TopicView, boundary: Boundary, start: TopicPositions) -> None:
@@ -66,8 +66,8 @@ def check_stream_end(
         )
 
 
-def _count_older(options: SourceOptions, view: TopicView, boundary: Boundary, at: TopicPositions) -> int:
-    """Count the backdated rows at or after the offsets `at` whose timestamp is before `boundary`.
+def _count_older(options: SourceOptions, view: TopicView, boundary: Boundary, positions: TopicPositions) -> int:
+    """Count the backdated rows at or after `positions` whose timestamp is before `boundary`.
 
     Return 0 for a change feed, which selects rows by their commit time.
     """
@@ -75,7 +75,7 @@ def _count_older(options: SourceOptions, view: TopicView, boundary: Boundary, at
         return 0
     if isinstance(boundary, TimesByTopic) and view.name not in boundary.topics:
         return 0
-    offsets = {p: place.offset for p, place in at.partitions.items()}
+    offsets = {p: start.offset for p, start in positions.partitions.items()}
     with contextlib.suppress(TopicDeleted):  # reported when its records are planned
         topic = pinned_topic(options.path, view.id)
         if topic.row.swap.backdated:

@@ -47,7 +47,7 @@ class Converter:
         metadata = [name for name in self.metadata if name in map(self._stored.get, fields.names)]
 
         def mask(batch: pa.RecordBatch) -> pa.Array:
-            arrays = [self._column(batch, field) for field in fields]
+            arrays = [self._column_values(batch, field) for field in fields]
             return where.mask(pa.RecordBatch.from_arrays(arrays, schema=fields))
 
         filter_columns = (narrowed(self.user, leaf_paths(fields)), metadata)
@@ -56,13 +56,13 @@ class Converter:
 
     def convert(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         rows = self._rows
-        arrays = [self._column(batch, field) for field in rows.arrow_schema]
-        result = pa.RecordBatch.from_arrays(arrays, schema=rows.arrow_schema)
+        arrays = [self._column_values(batch, field) for field in rows.arrow_schema]
+        spark_batch = pa.RecordBatch.from_arrays(arrays, schema=rows.arrow_schema)
         if rows.where is None:
-            return result
-        return result.select(rows.schema.names).filter(rows.where.mask(result))
+            return spark_batch
+        return spark_batch.select(rows.schema.names).filter(rows.where.mask(spark_batch))
 
-    def _column(self, batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
+    def _column_values(self, batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
         """Return the values of one of Spark's columns for a stored batch."""
         if self._rows.change_feed and field.name == CHANGE_TYPE:
             return batch[CHANGE_TYPE] if self._is_keyed else pa.repeat(INSERT, len(batch))
@@ -77,10 +77,10 @@ class Converter:
             except SchemaMismatch as error:
                 if field.name not in self._rows.schema.names or not is_table(self._rows.schema):
                     raise
-                kind = spark_field(field.with_type(column.type)).dataType
+                wider_type = spark_field(field.with_type(column.type)).dataType
                 raise SchemaMismatch(
                     f"column {field.name!r} was widened, and has a value that does not fit the table's type. "
-                    f"{widening_advice(field.name, kind)}"
+                    f"{widening_advice(field.name, wider_type)}"
                 ) from error
         # The column is timestampType, one that only other topics have, or one that is added to a sample of a feed.
         array = self._constants.get(field.name)

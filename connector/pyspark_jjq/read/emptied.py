@@ -29,29 +29,31 @@ class EmptiedFeeds:
 
     def check(self, start: Offsets, views: Mapping[str, TopicView]) -> None:
         for name, view in views.items():
-            now = sum(bounds.start for bounds in view.offsets.values())
-            known = start.topics.get(name)
-            before = self._starts.get(view.id)
+            start_sum = sum(bounds.start for bounds in view.offsets.values())
+            saved_topic = start.topics.get(name)
+            previous_sum = self._starts.get(view.id)
             # A stream that has read nothing may have begun after the emptying, unless it saw the start move.
-            is_affected = before is not None or start.since.get(name) != known
-            if known is not None and known.id == view.id and now != before and is_affected:
-                report_if_emptied(self._options, view, known.partitions, self._policy)
-            self._starts[view.id] = now
+            is_affected = previous_sum is not None or start.since.get(name) != saved_topic
+            if saved_topic is not None and saved_topic.id == view.id and start_sum != previous_sum and is_affected:
+                report_if_emptied(self._options, view, saved_topic.partitions, self._policy)
+            self._starts[view.id] = start_sum
 
 
 def report_if_emptied(
-    options: SourceOptions, view: TopicView, read: Mapping[int, Position], policy: LossPolicy
+    options: SourceOptions, view: TopicView, read_positions: Mapping[int, Position], policy: LossPolicy
 ) -> None:
     """Warn, or report a loss for a change feed, if the topic was emptied of the records that the stream has read.
 
-    `read` is where the previous micro-batch ended. The topic is looked up only if all records before it are gone.
+    `read_positions` is where the previous micro-batch ended. The topic is looked up only if all records before it are gone.
     """
-    offsets = {p: at.offset for p, at in read.items() if at.offset > 0 and p in view.offsets}
-    if not offsets or any(at > view.offsets[p].start for p, at in offsets.items()):
+    offsets = {
+        p: position.offset for p, position in read_positions.items() if position.offset > 0 and p in view.offsets
+    }
+    if not offsets or any(offset > view.offsets[p].start for p, offset in offsets.items()):
         return
     with contextlib.suppress(TopicDeleted):  # planning reports it
         row = open_store(options.path).topic_by_id(view.id).row
-        if any(at > emptied_at(row, p) for p, at in offsets.items()):
+        if any(offset > emptied_at(row, p) for p, offset in offsets.items()):
             return
         continuation = row.swap.continuation
         starts = continuation.starts if options.skip_change_commits and continuation else ()

@@ -49,14 +49,14 @@ def at_times(options: SourceOptions, times: Mapping[int, int], view: TopicView, 
         return topic.resolve(position, end=end, partitions=list(times))
 
     offsets = resolve(added_us=0)
-    last = max(times.values(), default=0)
+    latest_us = max(times.values(), default=0)
     ends_early = end and any(offset < view.offsets[p].end for p, offset in offsets.items())
     if ends_early and resolve(added_us=1) != offsets:
         _log.warning(
             "topic %r has a commit at exactly the feed's ending time. That end is exclusive, unlike Delta Lake's "
             "endingTimestamp; to include the commit, end at %s",
             view.name,
-            time_of(last + 1).isoformat(),
+            time_of(latest_us + 1).isoformat(),
         )
     return offsets
 
@@ -79,14 +79,14 @@ def with_whole_versions(scan: Scan, options: SourceOptions, has_commit_columns: 
     offsets: dict[int, int] = {}
     for p in scan.partitions or ():
         offsets[p], _ = scan.ends[p]
-    ends = dict(scan.ends)
+    end_positions = dict(scan.ends)
     for p, end in whole_version_ends(scan.topic, offsets).items():
         _, lineage = scan.ends[p]
-        ends[p] = (end, lineage)
-    return replace(scan, ends=ends)
+        end_positions[p] = (end, lineage)
+    return replace(scan, ends=end_positions)
 
 
 def spans_of(slices: Sequence[Slice]) -> dict[int, tuple[int, int]]:
     """Return the offsets from the first to the last of each partition's ordered slices."""
-    starts = {piece.partition: piece.start for piece in reversed(slices)}
-    return {piece.partition: (starts[piece.partition], piece.end) for piece in slices}
+    starts = {log_slice.partition: log_slice.start for log_slice in reversed(slices)}
+    return {log_slice.partition: (starts[log_slice.partition], log_slice.end) for log_slice in slices}

@@ -19,8 +19,8 @@ def hides_deletes(rows: Rows, topic: Topic) -> bool:
     """
     if rows.where is None or rows.change_feed or not topic.key:
         return False
-    used = {path[0].lower() for path in paths(rows.where)}
-    return DELETED not in used and not used <= {*map(str.lower, topic.key), *METADATA_TYPES}
+    filter_names = {path[0].lower() for path in paths(rows.where)}
+    return DELETED not in filter_names and not filter_names <= {*map(str.lower, topic.key), *METADATA_TYPES}
 
 
 def warn_of_hidden_deletes(names: Iterable[str]) -> None:

@@ -37,17 +37,17 @@ class Run(NamedTuple):
 Layout = Sequence[Sequence[Run]]  # the runs of each task
 
 
-def partition_of(piece: Slice | Run) -> tuple[str, int]:
-    return piece.topic_id, piece.partition
+def partition_of(offsets: Slice | Run) -> tuple[str, int]:
+    return offsets.topic_id, offsets.partition
 
 
-def layout_of(planned: Iterable[Sequence[Slice]]) -> Layout:
+def layout_of(task_slices: Iterable[Sequence[Slice]]) -> Layout:
     """Return the layout of tasks that are given as slices."""
     layout = []
-    for task in planned:
+    for task in task_slices:
         runs = []
-        for (topic_id, partition), pieces in itertools.groupby(task, partition_of):
-            runs.append(Run(topic_id, partition, next(pieces).start))
+        for (topic_id, partition), slices in itertools.groupby(task, partition_of):
+            runs.append(Run(topic_id, partition, next(slices).start))
         layout.append(runs)
     return layout
 
@@ -60,17 +60,19 @@ def pack(options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: 
     cores = os.cpu_count() or 1
     if hasattr(os, "sched_getaffinity"):
         cores = len(os.sched_getaffinity(0))
-    at_least = options.min_partitions or 1
+    min_tasks = options.min_partitions or 1
     max_rows = options.max_records_per_partition
-    return planning.tasks(slices, table_tasks.open_bytes, at_least, max_rows, driver_cores=cores, read_share=read_share)
+    return planning.tasks(
+        slices, table_tasks.open_bytes, min_tasks, max_rows, driver_cores=cores, read_share=read_share
+    )
 
 
 def of_sizes(
-    options: SourceOptions, slices: Sequence[Sequence[Slice]], divided: Sequence[Divided], read_share: float = 1.0
+    options: SourceOptions, slices: Sequence[Sequence[Slice]], table_scans: Sequence[Divided], read_share: float = 1.0
 ) -> Layout:
     """Return the layout with the most even tasks. It depends on the current files and on this machine's cores."""
-    topic_ids = list(dict.fromkeys(table.part.topic_id for table in divided))
-    tables = sorted(table_tasks.group(options, divided), key=lambda task: topic_ids.index(task[0].topic_id))
+    topic_ids = list(dict.fromkeys(table.part.topic_id for table in table_scans))
+    tables = sorted(table_tasks.group(options, table_scans), key=lambda task: topic_ids.index(task[0].topic_id))
     return layout_of([*tables, *pack(options, slices, read_share)])
 
 
@@ -80,71 +82,73 @@ def offset_range(topic_id: str, partition: int, start: int, end: int) -> Slice:
 
 
 def of_ranges(
-    options: SourceOptions, ranges: Sequence[Slice], divided: Sequence[Divided], *, is_filtered: bool = False
+    options: SourceOptions, ranges: Sequence[Slice], table_scans: Sequence[Divided], *, is_filtered: bool = False
 ) -> Layout:
     """Return a layout that depends only on the options and on each partition's range, before any pruning."""
     size = _FILTERED_RECORD_BYTES if is_filtered else RECORD_BYTES
-    sized = [replace(whole, bytes=size * (whole.end - whole.start)) for whole in ranges if whole.start < whole.end]
+    sized_ranges = [
+        replace(bounds, bytes=size * (bounds.end - bounds.start)) for bounds in ranges if bounds.start < bounds.end
+    ]
     # Change feeds and parts with a base are not split; `table_tasks._stays_whole` gives the reasons.
-    undivided = {
+    unsplittable = {
         (part.topic_id, part.rows.partition)
-        for part in (table.part for table in divided)
+        for part in (table.part for table in table_scans)
         if part.changes or part.base_end is not None
     }
     # Two or four tasks keep two cores evenly busy, and three do not.
-    is_large = sum(whole.bytes for whole in sized) > 3 * planning.TASK_BYTES_MIN
-    few = planning.FEW_TASKS if is_large else 2
+    is_large = sum(bounds.bytes for bounds in sized_ranges) > 3 * planning.TASK_BYTES_MIN
+    parallelism = planning.FEW_TASKS if is_large else 2
 
-    def packed(pieces: Sequence[Sequence[Slice]], at_least: int = 1, max_rows: int | None = None) -> Layout:
+    def pack_layout(slice_groups: Sequence[Sequence[Slice]], min_tasks: int = 1, max_rows: int | None = None) -> Layout:
         # The records may be much larger than assumed, so a small read is divided sooner than by its real size.
-        planned = planning.tasks(
-            pieces,
+        task_slices = planning.tasks(
+            slice_groups,
             open_bytes=lambda _: 0,
-            at_least=at_least,
+            at_least=min_tasks,
             max_rows=max_rows,
-            driver_cores=few,
+            driver_cores=parallelism,
             min_bytes=planning.PACKED_BYTES,
         )
-        return layout_of(planned)
+        return layout_of(task_slices)
 
-    layout = packed([_pieces(options, whole, undivided) for whole in sized])
+    layout = pack_layout([_divisible_slices(options, bounds, unsplittable) for bounds in sized_ranges])
     if len(layout) >= (options.min_partitions or 0) and options.max_records_per_partition is None:
         return layout
     if options.latest_by_key:  # no more tasks than the options ask for
-        sized = [replace(whole, bytes=whole.end - whole.start) for whole in sized]
+        sized_ranges = [replace(bounds, bytes=bounds.end - bounds.start) for bounds in sized_ranges]
     count = max(len(layout), options.min_partitions or 1)
-    return packed([[whole] for whole in sized], count, options.max_records_per_partition)
+    return pack_layout([[bounds] for bounds in sized_ranges], count, options.max_records_per_partition)
 
 
-def _pieces(options: SourceOptions, whole: Slice, undivided: Collection[tuple[str, int]]) -> list[Slice]:
+def _divisible_slices(options: SourceOptions, bounds: Slice, unsplittable: Collection[tuple[str, int]]) -> list[Slice]:
     """Return a range as the planner may divide it. A piece of one offset stands for a part that must stay together."""
-    if not options.latest_by_key and partition_of(whole) not in undivided:
-        return [whole]
-    rows = whole.end - whole.start
+    if not options.latest_by_key and partition_of(bounds) not in unsplittable:
+        return [bounds]
+    rows = bounds.end - bounds.start
     count = math.ceil(math.sqrt(rows) / TABLE_DIVISOR) if options.latest_by_key else 1
-    starts = (whole.start + rows * index // count for index in range(count))
-    return [replace(whole, start=start, end=start + 1, bytes=whole.bytes // count) for start in starts]
+    starts = (bounds.start + rows * index // count for index in range(count))
+    return [replace(bounds, start=start, end=start + 1, bytes=bounds.bytes // count) for start in starts]
 
 
 def fill(
-    layout: Layout, planned: Sequence[Sequence[Slice]], divided: Sequence[Divided], *, exact: bool = True
+    layout: Layout, slice_groups: Sequence[Sequence[Slice]], table_scans: Sequence[Divided], *, exact: bool = True
 ) -> Iterator[tuple[list[Slice], list[Part]]]:
     """Divide a plan among a layout's tasks, and yield the slices and parts of each. A task may be empty.
 
     Unless `exact`, one task looks up a partition's keys. The order of rows is the same.
     """
-    spans = _spans(layout)
-    splits_a_partition = any(start for start, _ in spans.values())
+    run_ranges = _run_ranges(layout)
+    splits_a_partition = any(start for start, _ in run_ranges.values())
     if exact and splits_a_partition:
-        divided = list(map(_without_lookup, divided))
-    tables = {partition_of(table.pieces[0]): table for table in divided if table.pieces}
-    all_logs = [*planned, *(table.pieces for table in divided)]
+        table_scans = list(map(_without_lookup, table_scans))
+    tables = {partition_of(table.pieces[0]): table for table in table_scans if table.pieces}
+    all_logs = [*slice_groups, *(table.pieces for table in table_scans)]
     logs = {partition_of(log[0]): log for log in all_logs if log}
     # Statistics may have ruled out a whole partition for the layout, but no longer do. The last task reads it.
-    unassigned = sorted(logs.keys() - map(partition_of, spans))
-    if unassigned:
+    extra_partitions = sorted(logs.keys() - map(partition_of, run_ranges))
+    if extra_partitions:
         last_task = list(layout[-1]) if layout else []
-        last_task += [Run(topic_id, partition, start=0) for topic_id, partition in unassigned]
+        last_task += [Run(topic_id, partition, start=0) for topic_id, partition in extra_partitions]
         layout = [*layout[:-1], last_task]
     for task in layout:
         slices = list[Slice]()
@@ -152,25 +156,25 @@ def fill(
         # If a task has one part of a topic, it must read all of that topic as parts.
         with_parts = {run.topic_id for run in task if partition_of(run) in tables}
         for run in task:
-            span = spans.get(run, (0, LONG_MAX))
-            pieces = intersect(logs.get(partition_of(run), ()), [span])
-            slices += pieces
-            if pieces and run.topic_id in with_parts:
+            run_range = run_ranges.get(run, (0, LONG_MAX))
+            run_slices = intersect(logs.get(partition_of(run), ()), [run_range])
+            slices += run_slices
+            if run_slices and run.topic_id in with_parts:
                 table = tables.get(partition_of(run))
                 if table:
-                    parts.append(table.only(pieces))
+                    parts.append(table.only(run_slices))
                 else:
-                    parts.append(Part.of_records(pieces))
+                    parts.append(Part.of_records(run_slices))
         yield slices, parts
 
 
-def _spans(layout: Layout) -> dict[Run, tuple[int, int]]:
+def _run_ranges(layout: Layout) -> dict[Run, tuple[int, int]]:
     """Return the start and end of each run. The runs of a partition together cover all of its offsets."""
-    spans: dict[Run, tuple[int, int]] = {}
-    for _, (first, *later) in itertools.groupby(sorted(itertools.chain(*layout)), partition_of):
-        edges = [0, *(run.start for run in later), LONG_MAX]
-        spans.update(zip([first, *later], itertools.pairwise(edges), strict=True))
-    return spans
+    run_ranges: dict[Run, tuple[int, int]] = {}
+    for _, (first_run, *later_runs) in itertools.groupby(sorted(itertools.chain(*layout)), partition_of):
+        edges = [0, *(run.start for run in later_runs), LONG_MAX]
+        run_ranges.update(zip([first_run, *later_runs], itertools.pairwise(edges), strict=True))
+    return run_ranges
 
 
 def _without_lookup(table: Divided) -> Divided:

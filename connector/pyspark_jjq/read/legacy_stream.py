@@ -62,30 +62,30 @@ class LegacyStreamReader(ResumingStreamReader):
 
     def _first_end(self) -> dict[str, object]:
         """Return the end of a run's first micro-batch, with the offsets at which a new query would start."""
-        mark = None
-        initial = None
+        resume_mark = None
+        initial_offsets = None
         try:
-            mark = self._find_mark()
-            if mark is None or mark.start is None:
-                initial = self._resolve(self.options.starting or LATEST, end=False).to_json()
+            resume_mark = self._find_mark()
+            if resume_mark is None or resume_mark.start is None:
+                initial_offsets = self._resolve(self.options.starting or LATEST, end=False).to_json()
         except JjqError as error:  # a restarted query needs no start, and a new one gets the error from initialOffset
             if error.retryable:
                 raise
         views = snapshot(self.options.path, self.options.selection)
         self._check_rows(views)
-        ends = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
-        end = {**self._corrections.with_versions(ends).to_json(), INITIAL: initial}
+        end_offsets = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
+        end = {**self._corrections.with_versions(end_offsets).to_json(), INITIAL: initial_offsets}
         end = with_selection(end, self.options.selection)
         end = self._with_job_options(end)
-        if mark is None:
+        if resume_mark is None:
             return end
-        return mark.added_to(end)
+        return resume_mark.added_to(end)
 
     @message_first()
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:
         self._last = self._last or end  # a restart repeats an unfinished micro-batch before its first trigger
-        planned = super().partitions(start, end)
-        if planned and INITIAL in end:  # the first trigger of a run bypasses the limits
+        tasks = super().partitions(start, end)
+        if tasks and INITIAL in end:  # the first trigger of a run bypasses the limits
             self._limits.restart_delay()
         self._report_progress()
-        return planned
+        return tasks

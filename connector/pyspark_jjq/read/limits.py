@@ -56,15 +56,15 @@ class TriggerLimits:
 
     def fits(self, backlog: Rows, runs: Callable[[Rows], Runs]) -> Callable[[Rows], bool]:
         """Return a test of whether the first rows of a backlog are within the limits."""
-        measured = functools.cache(lambda: runs(backlog))
+        cached_runs = functools.cache(lambda: runs(backlog))
 
-        def test(rows: Rows) -> bool:
+        def is_within_limits(rows: Rows) -> bool:
             if sum(rows.values()) > (self._max_rows or LONG_MAX):
                 return False
-            sizes = (_bytes_of(measured()[key], count) for key, count in rows.items() if count)
+            sizes = (_bytes_of(cached_runs()[key], count) for key, count in rows.items() if count)
             return self._max_bytes is None or sum(sizes) <= self._max_bytes
 
-        return test
+        return is_within_limits
 
     def admit(self, backlog: Rows, read_before: int, runs: Callable[[Rows], Runs]) -> Rows:
         """Return each partition's row count for the next micro-batch.
@@ -83,8 +83,8 @@ class TriggerLimits:
 
 def _bytes_of(runs: Sequence[tuple[int, int]], rows: int) -> float:
     """Estimate the bytes of the first `rows` rows, assuming equal sizes within a run."""
-    total = 0.0
+    total_bytes = 0.0
     for count, size in runs:
-        total = total + size * min(rows, count) / max(1, count)
+        total_bytes = total_bytes + size * min(rows, count) / max(1, count)
         rows = max(0, rows - count)
-    return total
+    return total_bytes

@@ -37,8 +37,8 @@ from pyspark_jjq.stores import TopicView, open_store, pinned_topic, release_read
 Wanted = Mapping[int, tuple[Position, Position]]  # the start and end in each partition
 
 
-def _offset_ranges(view: TopicView, wanted: Wanted) -> list[Slice]:
-    return [layouts.offset_range(view.id, p, first.offset, last.offset) for p, (first, last) in wanted.items()]
+def _offset_ranges(view: TopicView, offset_ranges: Wanted) -> list[Slice]:
+    return [layouts.offset_range(view.id, p, start.offset, end.offset) for p, (start, end) in offset_ranges.items()]
 
 
 class MicroBatches:
@@ -59,71 +59,73 @@ class MicroBatches:
             backlog = start.backlog or replace(end.backlog, time=NULL_TIME)
             return self._plan_times(start, Offsets(backlog.until, end.since), backlog, end.backlog.time - 1)
         if start.backlog is not None:  # the last range, and any later records if the stream has lost its limit
-            until = Offsets(start.backlog.until)
-            return self._plan_times(start, until, start.backlog, LAST_TIME) + self._plan_offsets(until, end)
+            backlog_end = Offsets(start.backlog.until)
+            return self._plan_times(start, backlog_end, start.backlog, LAST_TIME) + self._plan_offsets(backlog_end, end)
         self._replay = None
         return self._plan_offsets(start, end)
 
     def last_redactions(self, views: Sequence[TopicView]) -> dict[str, int]:
         """Return the time of each redacted topic's last redaction, by topic ID, for a new `Backlog`."""
-        found = {}
+        times_by_id = {}
         for view in views:
             with self._unless_deleted(view):
                 topic = open_store(self.options.path).topic_by_id(view.id)
                 redacted_at = last_redacted(topic.row)
                 if redacted_at:
-                    found[view.id] = redacted_at
-        return found
+                    times_by_id[view.id] = redacted_at
+        return times_by_id
 
-    def replay(self, start: Offsets, until: Offsets, backlog: Backlog) -> Replay:
+    def replay(self, start: Offsets, backlog_end: Offsets, backlog: Backlog) -> Replay:
         """Return the plan of a backlog, which is made on first use."""
         if self._replay is None or not self._replay.covers(backlog):
             topics = []
-            for view, wanted in self._ranges(start, until):
+            for view, offset_ranges in self._topic_ranges(start, backlog_end):
                 with self._unless_deleted(view):
                     topic = pinned_topic(self.options.path, view.id)
-                    topics.append((topic, list(ranges.plan_all(view, wanted, self.policy).values())))
+                    topics.append((topic, list(ranges.plan_all(view, offset_ranges, self.policy).values())))
             self._replay = Replay(self.options, backlog, topics)
         return self._replay
 
-    def _plan_times(self, start: Offsets, until: Offsets, backlog: Backlog, last: int) -> list[Reading]:
-        """Plan the backlog's records from its first unread time up to and including the time `last`."""
-        spans = self.replay(start, until, backlog).spans(backlog.time, last)
-        times = TimeRange(backlog.column, backlog.time, last, backlog.redacted)
+    def _plan_times(self, start: Offsets, backlog_end: Offsets, backlog: Backlog, last_time: int) -> list[Reading]:
+        """Plan the backlog's records from its first unread time up to and including `last_time`."""
+        time_ranges = self.replay(start, backlog_end, backlog).spans(backlog.time, last_time)
+        times = TimeRange(backlog.column, backlog.time, last_time, backlog.redacted)
         slices: list[list[Slice]] = []
-        unpruned: list[Slice] = []
-        for view, wanted in self._ranges(start, until):
-            unpruned += _offset_ranges(view, wanted)
-            narrowed: dict[int, tuple[Position, Position]] = {}
-            for p, (_, end) in wanted.items():
-                partition_spans = spans.get((view.id, p))
-                if partition_spans:
-                    low, _ = partition_spans[0]
-                    _, high = partition_spans[-1]
-                    narrowed[p] = (replace(end, offset=low), replace(end, offset=min(end.offset, high)))
-            planned = ranges.plan_all(view, narrowed, self.policy)
-            records = [intersect(pieces, spans[view.id, p]) for p, pieces in planned.items()]
+        unpruned_ranges: list[Slice] = []
+        for view, offset_ranges in self._topic_ranges(start, backlog_end):
+            unpruned_ranges += _offset_ranges(view, offset_ranges)
+            narrowed_ranges: dict[int, tuple[Position, Position]] = {}
+            for p, (_, end) in offset_ranges.items():
+                partition_ranges = time_ranges.get((view.id, p))
+                if partition_ranges:
+                    low, _ = partition_ranges[0]
+                    _, high = partition_ranges[-1]
+                    narrowed_ranges[p] = (replace(end, offset=low), replace(end, offset=min(end.offset, high)))
+            slices_by_partition = ranges.plan_all(view, narrowed_ranges, self.policy)
+            records = [intersect(group, time_ranges[view.id, p]) for p, group in slices_by_partition.items()]
             slices += prune_slices(self.options, self.rows, view, records)
             if times.first != NULL_TIME:
                 with self._unless_deleted(view):
-                    unread = [(p, first.offset, end.offset) for p, (first, end) in wanted.items()]
-                    report_erased_times(open_store(self.options.path).topic_by_id(view.id), times, unread, self.policy)
-        self._new_columns.check(piece for own in slices for piece in own)
-        return [Reading(unpruned, slices, times=times)]
+                    unread_ranges = [(p, begin.offset, end.offset) for p, (begin, end) in offset_ranges.items()]
+                    report_erased_times(
+                        open_store(self.options.path).topic_by_id(view.id), times, unread_ranges, self.policy
+                    )
+        self._new_columns.check(log_slice for group in slices for log_slice in group)
+        return [Reading(unpruned_ranges, slices, times=times)]
 
     def _plan_offsets(self, start: Offsets, end: Offsets) -> list[Reading]:
         slices: list[list[Slice]] = []
-        divided: list[Divided] = []
-        unpruned: list[Slice] = []
-        for view, wanted in self._ranges(start, end):
-            unpruned += _offset_ranges(view, wanted)
+        table_scans: list[Divided] = []
+        unpruned_ranges: list[Slice] = []
+        for view, offset_ranges in self._topic_ranges(start, end):
+            unpruned_ranges += _offset_ranges(view, offset_ranges)
             with self._unless_deleted(view):
-                records, parts = self._plan_topic(view, wanted)
+                records, topic_scans = self._plan_topic(view, offset_ranges)
                 slices += prune_slices(self.options, self.rows, view, records)
-                divided += parts
-        logs = [*slices, *(table.pieces for table in divided)]
-        self._new_columns.check(piece for log in logs for piece in log)
-        return [Reading(unpruned, slices, divided)]
+                table_scans += topic_scans
+        logs = [*slices, *(table.pieces for table in table_scans)]
+        self._new_columns.check(log_slice for log in logs for log_slice in log)
+        return [Reading(unpruned_ranges, slices, table_scans)]
 
     @contextlib.contextmanager
     def _unless_deleted(self, view: TopicView) -> Iterator[None]:
@@ -133,98 +135,100 @@ class MicroBatches:
         except TopicDeleted:
             self.policy.deleted(view.name)
 
-    def _ranges(self, start: Offsets, end: Offsets) -> Iterator[tuple[TopicView, Wanted]]:
+    def _topic_ranges(self, start: Offsets, end: Offsets) -> Iterator[tuple[TopicView, Wanted]]:
         """Yield the topics that have records between the offsets, and report those that are gone."""
-        changed = {
-            name: last
-            for name, last in end.topics.items()
-            if (name in end.since or start.topics.get(name) != last) and not last.gone
+        changed_topics = {
+            name: topic
+            for name, topic in end.topics.items()
+            if (name in end.since or start.topics.get(name) != topic) and not topic.gone
         }
-        views = snapshot_named(self.options.path, list(changed))
-        for name, last in changed.items():
+        views = snapshot_named(self.options.path, list(changed_topics))
+        for name, topic_end in changed_topics.items():
             view = views.get(name)
-            if view is None or view.id != last.id:
-                renamed = current_name(self.options.path, last.id)
-                if renamed:
-                    view = snapshot_named(self.options.path, [renamed]).get(renamed)
-            if view is not None and view.id != last.id and self.options.skip_change_commits:
+            if view is None or view.id != topic_end.id:
+                new_name = current_name(self.options.path, topic_end.id)
+                if new_name:
+                    view = snapshot_named(self.options.path, [new_name]).get(new_name)
+            if view is not None and view.id != topic_end.id and self.options.skip_change_commits:
                 with contextlib.suppress(TopicDeleted):
-                    replaced = pinned_topic(self.options.path, last.id)
-                    view = view_of(replaced, replaced.offsets())
+                    replaced_topic = pinned_topic(self.options.path, topic_end.id)
+                    view = view_of(replaced_topic, replaced_topic.offsets())
                     views[name] = view
             if view is None:
                 self.policy.deleted(name)
                 continue
-            if view.id != last.id:
-                if self.options.skip_change_commits and leads_to(self.options.path, last, view.id):
-                    self.policy.erased(name, last.id)
+            if view.id != topic_end.id:
+                if self.options.skip_change_commits and leads_to(self.options.path, topic_end, view.id):
+                    self.policy.erased(name, topic_end.id)
                 else:
-                    self.policy.recreated(name, last.id, view.id)
+                    self.policy.recreated(name, topic_end.id, view.id)
                 continue
-            first = start.topics.get(name)
-            begin = first.partitions if first is not None and first.id == last.id else {}
-            if name not in end.since and start.backlog is None and self._checked_from.get(view.id) != begin:
-                report_if_emptied(self.options, view, begin, self.policy)
-                self._checked_from[view.id] = begin
+            topic_start = start.topics.get(name)
+            start_positions = (
+                topic_start.partitions if topic_start is not None and topic_start.id == topic_end.id else {}
+            )
+            if name not in end.since and start.backlog is None and self._checked_from.get(view.id) != start_positions:
+                report_if_emptied(self.options, view, start_positions, self.policy)
+                self._checked_from[view.id] = start_positions
             if name in end.since:
-                begin = {**begin, **end.since[name].partitions}
-            yield view, self._between(name, view, begin, last.partitions)
+                start_positions = {**start_positions, **end.since[name].partitions}
+            yield view, self._partition_ranges(name, view, start_positions, topic_end.partitions)
         release_readers(views.values())
 
-    def _between(
+    def _partition_ranges(
         self, name: str, view: TopicView, starts: Mapping[int, Position], ends: Mapping[int, Position]
     ) -> Wanted:
         """Return the range of each partition whose position has changed, and report those that no longer exist."""
-        earliest = ranges.positions(view, end=False).partitions
-        missing = ends.keys() - earliest.keys()
-        if missing:
-            self.policy.missing_partitions(name, missing)
-        wanted = {}
+        earliest_positions = ranges.positions(view, end=False).partitions
+        missing_partitions = ends.keys() - earliest_positions.keys()
+        if missing_partitions:
+            self.policy.missing_partitions(name, missing_partitions)
+        offset_ranges = {}
         for p, planned_end in sorted(ends.items()):
-            if p in missing:
+            if p in missing_partitions:
                 continue
             # Checkpoints from earlier versions have no `since` entry for new partitions.
-            default_start = Position(0, 0) if starts else earliest[p]
+            default_start = Position(0, 0) if starts else earliest_positions[p]
             start = starts.get(p, default_start)
             end = self._clamp_end(view, view.offsets[p], planned_end)
             if start != end:
-                wanted[p] = (start, end)
-        return wanted
+                offset_ranges[p] = (start, end)
+        return offset_ranges
 
-    def _clamp_end(self, view: TopicView, now: PartitionOffsets, at: Position) -> Position:
+    def _clamp_end(self, view: TopicView, bounds: PartitionOffsets, end: Position) -> Position:
         """Clamp a planned end to a partition that has shrunk without a new lineage, as after a restore."""
-        if at.offset <= now.end or at.lineage < now.lineage:
-            return at
-        self.policy.truncated(view.name, now.partition, at, now.end)
-        return Position(now.end, now.lineage)
+        if end.offset <= bounds.end or end.lineage < bounds.lineage:
+            return end
+        self.policy.truncated(view.name, bounds.partition, end, bounds.end)
+        return Position(bounds.end, bounds.lineage)
 
-    def _plan_topic(self, view: TopicView, wanted: Wanted) -> tuple[list[list[Slice]], list[Divided]]:
+    def _plan_topic(self, view: TopicView, offset_ranges: Wanted) -> tuple[list[list[Slice]], list[Divided]]:
         """Return the records that are read as they are, and the parts for latestByKey, change feeds and bases."""
-        current = self.options.latest_by_key
+        is_latest = self.options.latest_by_key
         # A range that starts at 0, or before the first record that is left, may need the rows of a base.
-        early = [
+        early_ranges = [
             TablePart(p, start.offset, end.offset, end.lineage, ((start.offset, end.offset),))
-            for p, (start, end) in wanted.items()
+            for p, (start, end) in offset_ranges.items()
             if start.offset < min(end.offset, view.offsets[p].start or 1)
         ]
-        if not (early or current or self.options.change_feed):
-            return list(ranges.plan_all(view, wanted, self.policy).values()), []
+        if not (early_ranges or is_latest or self.options.change_feed):
+            return list(ranges.plan_all(view, offset_ranges, self.policy).values()), []
         log = scans.SparkLog.of(self.options, view, self.policy)
         if self.options.change_feed:
-            starts = {partition: start.offset for partition, (start, _) in wanted.items()}
+            starts = {partition: start.offset for partition, (start, _) in offset_ranges.items()}
             self._removals.check(log.topic, view.offsets, starts)
         parts: list[Part] = []
-        if early:
-            parts = retry_for_new_bases(log.topic, lambda: plan_first_batch(log, early, current=current))
+        if early_ranges:
+            parts = retry_for_new_bases(log.topic, lambda: plan_first_batch(log, early_ranges, current=is_latest))
         planned_partitions = {part.rows.partition for part in parts}
-        rest = {p: wanted[p] for p in sorted(wanted.keys() - planned_partitions)}
-        records = list(ranges.plan_all(view, rest, self.policy).values())
-        if current:
-            parts = parts + [Part.last_changes(pieces) for pieces in records if pieces]
+        log_ranges = {p: offset_ranges[p] for p in sorted(offset_ranges.keys() - planned_partitions)}
+        records = list(ranges.plan_all(view, log_ranges, self.policy).values())
+        if is_latest:
+            parts = parts + [Part.last_changes(group) for group in records if group]
             records = []
             check_keys_stay(log, parts)
         elif self.options.change_feed and log.topic.key:
-            parts += [Part.of_records(pieces) for pieces in records if pieces]
+            parts += [Part.of_records(group) for group in records if group]
             records = []
             parts = [replace(part, changes=True) for part in parts]
         return records, divide(log.topic, parts, self.rows.filter(log.topic), table_tasks.split_bytes(self.options))

@@ -30,46 +30,48 @@ class NewColumns:
         self._versions: dict[str, int] = {}  # by topic ID, the last version that was checked
         self._accepted: dict[str, set[str]] = {}
         for topic in topics:
-            dropped = self._dropped(topic)
-            if not dropped or (self._declared and not options.fail_on_new_columns):  # the user's schema omits them
+            dropped_names = self._find_dropped_columns(topic)
+            # A schema from the user omits the dropped columns on purpose.
+            if not dropped_names or (self._declared and not options.fail_on_new_columns):
                 self._versions[topic.id] = topic.schema_version
-                self._accepted[topic.id] = set(dropped)
+                self._accepted[topic.id] = set(dropped_names)
 
     def check(self, slices: Iterable[Slice]) -> None:
         """Check the slices of a micro-batch before it is read. Raises SchemaMismatch."""
         if self._rows.kafka:
             return
-        newer = {
-            piece.topic_id
-            for piece in slices
-            if piece.segment is None or piece.segment.schema_version > self._versions.get(piece.topic_id, -1)
+        changed_ids = {
+            log_slice.topic_id
+            for log_slice in slices
+            if log_slice.segment is None
+            or log_slice.segment.schema_version > self._versions.get(log_slice.topic_id, -1)
         }
-        for topic_id in sorted(newer):
+        for topic_id in sorted(changed_ids):
             try:
                 topic = open_store(self._options.path).topic_by_id(topic_id)
             except TopicDeleted:
                 continue  # the tasks report it
-            accepted = self._accepted.setdefault(topic_id, set())
-            dropped = [name for name in self._dropped(topic) if name not in accepted]
-            if dropped:
-                self._report(topic, dropped)
-                accepted.update(dropped)
+            accepted_names = self._accepted.setdefault(topic_id, set())
+            dropped_names = [name for name in self._find_dropped_columns(topic) if name not in accepted_names]
+            if dropped_names:
+                self._report_dropped(topic, dropped_names)
+                accepted_names.update(dropped_names)
             self._versions[topic_id] = topic.schema_version
 
-    def _dropped(self, topic: Topic) -> list[str]:
+    def _find_dropped_columns(self, topic: Topic) -> list[str]:
         """Return the topic's columns and nested fields that the query lacks, except columns that it chose to omit."""
-        read = {name.lower(): self._rows.arrow_schema.field(name).type for name in self._rows.schema.names}
-        selected = self._options.columns is not None or selects_columns(self._rows.schema)
-        found: list[str] = []
+        read_types = {name.lower(): self._rows.arrow_schema.field(name).type for name in self._rows.schema.names}
+        has_selection = self._options.columns is not None or selects_columns(self._rows.schema)
+        dropped_names: list[str] = []
         for field in topic.schema or ():
-            if field.name.lower() in read:
-                found += _dropped_fields(field.name, field.type, read[field.name.lower()])
-            elif not selected and not (topic.key and field.name == DELETED):
-                found.append(field.name)
-        return found
+            if field.name.lower() in read_types:
+                dropped_names += _dropped_fields(field.name, field.type, read_types[field.name.lower()])
+            elif not has_selection and not (topic.key and field.name == DELETED):
+                dropped_names.append(field.name)
+        return dropped_names
 
-    def _report(self, topic: Topic, dropped: Sequence[str]) -> None:
-        what = f"topic {topic.name!r} has {', '.join(map(repr, dropped))}, which this query's schema lacks"
+    def _report_dropped(self, topic: Topic, dropped_names: Sequence[str]) -> None:
+        problem = f"topic {topic.name!r} has {', '.join(map(repr, dropped_names))}, which this query's schema lacks"
         if self._declared:
             advice = "extend the schema of the read and restart the query"
         elif is_table(self._rows.schema):
@@ -77,18 +79,18 @@ class NewColumns:
         else:
             advice = "call load() again and restart the query from its checkpoint"
         if self._options.fail_on_new_columns:
-            raise SchemaMismatch(f"{what}; {advice}", topic=topic.name, columns=list(dropped))
-        log.warning("%s, so those values are dropped; %s. Set failOnNewColumns to stop instead", what, advice)
+            raise SchemaMismatch(f"{problem}; {advice}", topic=topic.name, columns=list(dropped_names))
+        log.warning("%s, so those values are dropped; %s. Set failOnNewColumns to stop instead", problem, advice)
 
 
-def _dropped_fields(path: str, stored: pa.DataType, read: pa.DataType) -> Iterator[str]:
-    """Yield the paths of the struct fields that `read` lacks, at any depth."""
-    if pa.types.is_struct(stored) and pa.types.is_struct(read):
-        known = {field.name.lower(): field.type for field in read}
-        for field in stored:
-            if field.name.lower() in known:
-                yield from _dropped_fields(f"{path}.{field.name}", field.type, known[field.name.lower()])
+def _dropped_fields(path: str, stored_type: pa.DataType, read_type: pa.DataType) -> Iterator[str]:
+    """Yield the paths of the struct fields that `read_type` lacks, at any depth."""
+    if pa.types.is_struct(stored_type) and pa.types.is_struct(read_type):
+        read_fields = {field.name.lower(): field.type for field in read_type}
+        for field in stored_type:
+            if field.name.lower() in read_fields:
+                yield from _dropped_fields(f"{path}.{field.name}", field.type, read_fields[field.name.lower()])
             else:
                 yield f"{path}.{field.name}"
-    elif stored.num_fields and read.num_fields:  # the elements of a list, or the entries of a map
-        yield from _dropped_fields(path, stored.field(0).type, read.field(0).type)
+    elif stored_type.num_fields and read_type.num_fields:  # the elements of a list, or the entries of a map
+        yield from _dropped_fields(path, stored_type.field(0).type, read_type.field(0).type)

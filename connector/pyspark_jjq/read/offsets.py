@@ -76,19 +76,19 @@ class Offsets:
         """Return the offsets under the names that `names` has for their topic IDs."""
         backlog = self.backlog
         if backlog is not None:
-            backlog = replace(backlog, until=_renamed(backlog.until, names))
-        return Offsets(_renamed(self.topics, names), _renamed(self.since, names), backlog)
+            backlog = replace(backlog, until=_rename_topics(backlog.until, names))
+        return Offsets(_rename_topics(self.topics, names), _rename_topics(self.since, names), backlog)
 
     def to_json(self) -> dict[str, Any]:
         """Return the checkpoint form. Equal positions always serialise to the same text."""
         since = {"since": _to_json(self.since)} if self.since else {}
-        plain = {"v": VERSION, "topics": _to_json(self.topics), **since}
+        offsets_json = {"v": VERSION, "topics": _to_json(self.topics), **since}
         if self.backlog is None:
-            return plain
+            return offsets_json
         backlog = {"column": self.backlog.column, "time": self.backlog.time, "until": _to_json(self.backlog.until)}
         if self.backlog.redacted:
             backlog["redacted"] = dict(sorted(self.backlog.redacted.items()))
-        return plain | {"v": BACKLOG_VERSION, "backlog": backlog}
+        return offsets_json | {"v": BACKLOG_VERSION, "backlog": backlog}
 
     @classmethod
     def from_json(cls, value: object) -> Offsets:
@@ -104,79 +104,81 @@ class Offsets:
         if type(version) is not int or version < VERSION:
             raise InvalidArgument(_invalid_offsets(value))
         try:
-            backlog = _backlog(value["backlog"]) if version == BACKLOG_VERSION else None
-            return cls(_topics(value["topics"]), _topics(value.get("since", {})), backlog)
+            backlog = _parse_backlog(value["backlog"]) if version == BACKLOG_VERSION else None
+            return cls(_parse_topics(value["topics"]), _parse_topics(value.get("since", {})), backlog)
         except (KeyError, TypeError, ValueError, AttributeError):
             raise InvalidArgument(_invalid_offsets(value)) from None
 
 
-def _renamed(topics: Mapping[str, TopicPositions], names: Mapping[str, str]) -> dict[str, TopicPositions]:
+def _rename_topics(topics: Mapping[str, TopicPositions], names: Mapping[str, str]) -> dict[str, TopicPositions]:
     """Return the positions under the current names of their topics.
 
     Versions before 0.6 could list a topic under two names. The entry under its current name is then the right one.
     """
-    kept = {name: topic for name, topic in topics.items() if names.get(topic.id, name) == name}
-    current = {topic.id for topic in kept.values()}
+    unrenamed_topics = {name: topic for name, topic in topics.items() if names.get(topic.id, name) == name}
+    unrenamed_ids = {topic.id for topic in unrenamed_topics.values()}
     live_last = sorted(topics.values(), key=lambda topic: not topic.gone)
-    return kept | {names[topic.id]: topic for topic in live_last if topic.id not in current}
+    return unrenamed_topics | {names[topic.id]: topic for topic in live_last if topic.id not in unrenamed_ids}
 
 
-def _backlog(value: Any) -> Backlog:
+def _parse_backlog(value: Any) -> Backlog:
     time = value["time"]
     if type(time) is not int or abs(time) > LONG_MAX:
         raise ValueError(time)
-    redacted = value.get("redacted", {})
-    if not all(type(at) is int for at in redacted.values()):
-        raise ValueError(redacted)
-    return Backlog(_text(value["column"]), time, _topics(value["until"]), redacted)
+    redaction_times = value.get("redacted", {})
+    if not all(type(time_us) is int for time_us in redaction_times.values()):
+        raise ValueError(redaction_times)
+    return Backlog(_parse_text(value["column"]), time, _parse_topics(value["until"]), redaction_times)
 
 
 def _to_json(topics: Mapping[str, TopicPositions]) -> dict[str, Any]:
-    saved = {}
+    topics_json = {}
     for name, topic in sorted(topics.items()):
-        entry: dict[str, Any] = {"id": topic.id}
+        topic_json: dict[str, Any] = {"id": topic.id}
         if topic.gone:
-            entry["gone"] = True
+            topic_json["gone"] = True
         if topic.version is not None:
-            entry["version"] = topic.version
-        for p, at in sorted(topic.partitions.items()):
-            entry[str(p)] = [at.offset, at.lineage]
-        saved[name] = entry
-    return saved
+            topic_json["version"] = topic.version
+        for p, position in sorted(topic.partitions.items()):
+            topic_json[str(p)] = [position.offset, position.lineage]
+        topics_json[name] = topic_json
+    return topics_json
 
 
-def _topics(value: Any) -> dict[str, TopicPositions]:
-    return {_text(name): _topic(inside) for name, inside in value.items()}
+def _parse_topics(value: Any) -> dict[str, TopicPositions]:
+    return {_parse_text(name): _parse_topic(fields) for name, fields in value.items()}
 
 
-def _topic(inside: Mapping[str, Any]) -> TopicPositions:
-    partitions = {_partition(p): _position(at) for p, at in inside.items() if p not in ("id", "gone", "version")}
-    if inside.get("gone", True) is not True:
+def _parse_topic(fields: Mapping[str, Any]) -> TopicPositions:
+    partitions = {
+        _parse_partition(p): _parse_position(pair) for p, pair in fields.items() if p not in ("id", "gone", "version")
+    }
+    if fields.get("gone", True) is not True:
         raise TypeError("gone")
-    if type(inside.get("version", 0)) is not int:
+    if type(fields.get("version", 0)) is not int:
         raise TypeError("version")
-    return TopicPositions(_text(inside["id"]), partitions, gone="gone" in inside, version=inside.get("version"))
+    return TopicPositions(_parse_text(fields["id"]), partitions, gone="gone" in fields, version=fields.get("version"))
 
 
-def _text(value: Any) -> str:
+def _parse_text(value: Any) -> str:
     if not isinstance(value, str):
         raise TypeError(value)
     value.encode()  # rejects lone surrogates, which JSON allows but the catalog and error messages do not
     return value
 
 
-def _partition(text: str) -> int:
+def _parse_partition(text: str) -> int:
     """Accept only the canonical spelling, so that two keys cannot silently name the same partition."""
-    found = number(text)
-    if found is None or found >= MAX_PARTITIONS or str(found) != text:
+    partition = number(text)
+    if partition is None or partition >= MAX_PARTITIONS or str(partition) != text:
         raise ValueError(text)
-    return found
+    return partition
 
 
-def _position(at: Any) -> Position:
-    offset, lineage = at
+def _parse_position(pair: Any) -> Position:
+    offset, lineage = pair
     if not all(type(value) is int and 0 <= value <= LONG_MAX for value in (offset, lineage)):
-        raise ValueError(at)
+        raise ValueError(pair)
     return Position(offset, lineage)
 
 

@@ -14,7 +14,8 @@ from typing import Generic, Protocol, Self, TypeVar
 TASK_BYTES_MIN = 32 << 20
 TASK_BYTES_MAX = 128 << 20
 FEW_TASKS = 4
-_UNEVEN = 1.1  # a partition of up to this many shares stays one task, since one more task may cost a whole wave
+# A partition of up to this many shares stays one task, since one more task may cost a whole wave.
+_IMBALANCE_FACTOR = 1.1
 # Partitions with a smaller backlog are packed together, so 40 partitions of ten rows need only one task.
 PACKED_BYTES = 4 << 20
 # The cost of opening a file and of requesting an object, as the bytes that could be read instead.
@@ -33,8 +34,8 @@ def rotated(keys: Sequence[Key], rotation: int) -> list[Key]:
     """Return the keys from index `rotation` on, wrapping around at the end."""
     if not keys:
         return []
-    first = rotation % len(keys)
-    return [*keys[first:], *keys[:first]]
+    first_index = rotation % len(keys)
+    return [*keys[first_index:], *keys[:first_index]]
 
 
 def divide_rows(limit: int, backlog: Mapping[Key, int], rotation: int) -> dict[Key, int]:
@@ -44,27 +45,27 @@ def divide_rows(limit: int, backlog: Mapping[Key, int], rotation: int) -> dict[K
     served within ceil(partitions / limit) batches, provided that `backlog` has a fixed order and `rotation` grows by the
     rows admitted, as the sum of the start offsets does.
     """
-    total = sum(backlog.values())
-    if total <= limit:
+    total_rows = sum(backlog.values())
+    if total_rows <= limit:
         return dict(backlog)
     shares = dict.fromkeys(backlog, 0)
-    nonempty = [key for key, rows in backlog.items() if rows > 0]
-    if limit <= len(nonempty):
-        in_turn = [key for key in rotated(list(backlog), rotation) if backlog[key] > 0]
-        for key in in_turn[:limit]:
+    nonempty_keys = [key for key, rows in backlog.items() if rows > 0]
+    if limit <= len(nonempty_keys):
+        rotated_keys = [key for key in rotated(list(backlog), rotation) if backlog[key] > 0]
+        for key in rotated_keys[:limit]:
             shares[key] = 1
         return shares
     # One each first, the rest by largest remainder, in integers: floats lose rows beyond 2**53.
-    spare = limit - len(nonempty)
-    rest = total - len(nonempty)
+    spare_rows = limit - len(nonempty_keys)
+    remaining_backlog = total_rows - len(nonempty_keys)
     remainders: dict[Key, int] = {}
-    for key in nonempty:
-        quotient, remainder = divmod(spare * (backlog[key] - 1), rest)
+    for key in nonempty_keys:
+        quotient, remainder = divmod(spare_rows * (backlog[key] - 1), remaining_backlog)
         shares[key] = 1 + quotient
         remainders[key] = remainder
-    unused = limit - sum(shares.values())
-    largest_first = sorted(nonempty, key=lambda key: -remainders[key])
-    for key in largest_first[:unused]:
+    unused_rows = limit - sum(shares.values())
+    largest_first = sorted(nonempty_keys, key=lambda key: -remainders[key])
+    for key in largest_first[:unused_rows]:
         shares[key] += 1
     return shares
 
@@ -80,20 +81,20 @@ def divide_bytes(limit: int, backlog: Mapping[Key, Sequence[tuple[int, int]]], r
     order = [key for key in rotated(list(backlog), rotation) if all_rows[key]]
     if not order or sum(sizes.values()) <= limit:
         return all_rows
-    first = order[0]
-    cost = _size_of(backlog[first], 1)
-    byte_shares = divide_rows(max(limit - cost, 0), {**sizes, first: sizes[first] - cost}, rotation)
-    byte_shares[first] += cost
+    first_key = order[0]
+    cost = _size_of(backlog[first_key], 1)
+    byte_shares = divide_rows(max(limit - cost, 0), {**sizes, first_key: sizes[first_key] - cost}, rotation)
+    byte_shares[first_key] += cost
     shares = {key: _rows_in(runs, byte_shares[key]) for key, runs in backlog.items()}
-    shares[first] = max(shares[first], 1)
+    shares[first_key] = max(shares[first_key], 1)
     # Rounding down to whole rows can leave most of the limit unused when rows are large.
-    unused = limit - sum(_size_of(runs, shares[key]) for key, runs in backlog.items())
+    unused_bytes = limit - sum(_size_of(runs, shares[key]) for key, runs in backlog.items())
     for key in order:
         if shares[key] < all_rows[key]:
             cost = _size_of(backlog[key], shares[key] + 1) - _size_of(backlog[key], shares[key])
-            if cost <= unused:
+            if cost <= unused_bytes:
                 shares[key] += 1
-                unused -= cost
+                unused_bytes -= cost
     return shares
 
 
@@ -104,43 +105,43 @@ def equal_fractions(
 
     A partition's runs may end early, once they alone exceed the limit.
     """
-    most = max(1, *backlog.values())
+    largest_backlog = max(1, *backlog.values())
 
     def shares(step: int) -> dict[Key, int]:
-        return {key: ceil_div(rows * step, most) for key, rows in backlog.items()}
+        return {key: ceil_div(rows * step, largest_backlog) for key, rows in backlog.items()}
 
     def size(step: int) -> int:
         return sum(_size_of(runs[key], rows) for key, rows in shares(step).items())
 
-    step = bisect.bisect_right(range(most), limit, key=size)
-    return {key: _leading(runs[key], rows) for key, rows in shares(step).items()}
+    step = bisect.bisect_right(range(largest_backlog), limit, key=size)
+    return {key: _leading_runs(runs[key], rows) for key, rows in shares(step).items()}
 
 
-def _leading(runs: Sequence[tuple[int, int]], rows: int) -> list[tuple[int, int]]:
+def _leading_runs(runs: Sequence[tuple[int, int]], rows: int) -> list[tuple[int, int]]:
     """The runs of the first `rows` rows, assuming equal sizes within a run."""
-    found = []
+    leading_runs = []
     for count, size in runs:
-        taken = min(rows, count)
-        if taken:
-            found.append((taken, ceil_div(size * taken, count)))
-        rows -= taken
-    return found
+        taken_rows = min(rows, count)
+        if taken_rows:
+            leading_runs.append((taken_rows, ceil_div(size * taken_rows, count)))
+        rows -= taken_rows
+    return leading_runs
 
 
 def _size_of(runs: Sequence[tuple[int, int]], rows: int) -> int:
     """Return the bytes of the first `rows` rows."""
-    return sum(size for _, size in _leading(runs, rows))
+    return sum(size for _, size in _leading_runs(runs, rows))
 
 
-def _rows_in(runs: Sequence[tuple[int, int]], room: int) -> int:
-    """Return how many leading rows fit in `room` bytes."""
-    found = 0
+def _rows_in(runs: Sequence[tuple[int, int]], free_bytes: int) -> int:
+    """Return how many leading rows fit in `free_bytes` bytes."""
+    row_count = 0
     for rows, size in runs:
-        if size > room:
-            return found + rows * room // size
-        found += rows
-        room -= size
-    return found
+        if size > free_bytes:
+            return row_count + rows * free_bytes // size
+        row_count += rows
+        free_bytes -= size
+    return row_count
 
 
 class Range(Protocol):
@@ -159,7 +160,7 @@ AnyRange = TypeVar("AnyRange", bound=Range)
 
 
 @dataclass(frozen=True)
-class _Weighted(Generic[AnyRange]):
+class _WeightedRange(Generic[AnyRange]):
     """A range whose size includes the cost of opening it."""
 
     piece: AnyRange
@@ -167,10 +168,10 @@ class _Weighted(Generic[AnyRange]):
     end: int
     bytes: int
 
-    def split(self, at: int) -> tuple[_Weighted[AnyRange], _Weighted[AnyRange]]:
+    def split(self, at: int) -> tuple[_WeightedRange[AnyRange], _WeightedRange[AnyRange]]:
         head, tail = self.piece.split(at)
         size = self.bytes * (at - self.start) // (self.end - self.start)
-        return _Weighted(head, self.start, at, size), _Weighted(tail, at, self.end, self.bytes - size)
+        return _WeightedRange(head, self.start, at, size), _WeightedRange(tail, at, self.end, self.bytes - size)
 
 
 def tasks(
@@ -190,117 +191,121 @@ def tasks(
     TASK_BYTES_MIN.
     """
     few = max(2, min(FEW_TASKS, driver_cores))
-    least = min_bytes or TASK_BYTES_MIN
-    weighted = [
-        [_Weighted(piece, piece.start, piece.end, piece.bytes + open_bytes(piece)) for piece in pieces]
-        for pieces in ranges
+    least_bytes = min_bytes or TASK_BYTES_MIN
+    weighted_ranges = [
+        [_WeightedRange(chunk, chunk.start, chunk.end, chunk.bytes + open_bytes(chunk)) for chunk in slices]
+        for slices in ranges
     ]
-    weighted_tasks = _by_size(weighted, at_least=1, few=few, read_share=read_share, min_bytes=least)
-    done = [tuple(weighted_piece.piece for weighted_piece in task) for task in weighted_tasks]
-    if len(done) < at_least:
-        finer = _by_size(ranges, at_least=at_least, few=few, read_share=read_share, min_bytes=least)
-        done = _halve_largest(max(done, finer, key=len), at_least)
+    weighted_tasks = _divide_by_size(weighted_ranges, at_least=1, few=few, read_share=read_share, min_bytes=least_bytes)
+    groups = [tuple(weighted_range.piece for weighted_range in task) for task in weighted_tasks]
+    if len(groups) < at_least:
+        finer_tasks = _divide_by_size(ranges, at_least=at_least, few=few, read_share=read_share, min_bytes=least_bytes)
+        groups = _halve_largest(max(groups, finer_tasks, key=len), at_least)
     if max_rows is not None:
-        done = [part for task in done for part in cut_rows(task, max_rows)]
-    return done
+        groups = [subtask for task in groups for subtask in cut_rows(task, max_rows)]
+    return groups
 
 
-def _halve_largest(done: list[tuple[AnyRange, ...]], at_least: int) -> list[tuple[AnyRange, ...]]:
+def _halve_largest(groups: list[tuple[AnyRange, ...]], at_least: int) -> list[tuple[AnyRange, ...]]:
     """Split tasks until there are `at_least`. Sizes alone can give fewer, because a record cannot be split."""
-    while len(done) < at_least:
-        rows = [sum(piece.end - piece.start for piece in task) for task in done]
-        sizes = {index: sum(piece.bytes for piece in task) for index, task in enumerate(done) if rows[index] > 1}
-        largest = set(heapq.nlargest(at_least - len(done), sizes, key=sizes.__getitem__))
-        if not largest:
+    while len(groups) < at_least:
+        rows = [sum(chunk.end - chunk.start for chunk in task) for task in groups]
+        sizes = {index: sum(chunk.bytes for chunk in task) for index, task in enumerate(groups) if rows[index] > 1}
+        largest_indexes = set(heapq.nlargest(at_least - len(groups), sizes, key=sizes.__getitem__))
+        if not largest_indexes:
             break
-        halved: list[tuple[AnyRange, ...]] = []
-        for index, task in enumerate(done):
-            if index in largest:
-                halved += cut_rows(task, ceil_div(rows[index], 2))
+        halved_tasks: list[tuple[AnyRange, ...]] = []
+        for index, task in enumerate(groups):
+            if index in largest_indexes:
+                halved_tasks += cut_rows(task, ceil_div(rows[index], 2))
             else:
-                halved.append(task)
-        done = halved
-    return done
+                halved_tasks.append(task)
+        groups = halved_tasks
+    return groups
 
 
-def _by_size(
+def _divide_by_size(
     ranges: Sequence[Sequence[AnyRange]], at_least: int, few: int, read_share: float, min_bytes: int
 ) -> list[tuple[AnyRange, ...]]:
     """Cut large partitions and pack small ones into even tasks, of which `few` are expected to run at once."""
-    sized = [(pieces, sum(piece.bytes for piece in pieces)) for pieces in ranges if pieces]
-    total = sum(size for _, size in sized)
-    per_core = int(total * _UNEVEN / few)
+    sized_groups = [(slices, sum(chunk.bytes for chunk in slices)) for slices in ranges if slices]
+    total_bytes = sum(size for _, size in sized_groups)
+    per_core = int(total_bytes * _IMBALANCE_FACTOR / few)
     waves = max(1, math.ceil(per_core * read_share / TASK_BYTES_MAX))
     usual_bytes = max(min(TASK_BYTES_MAX, max(min_bytes, per_core)), per_core // waves)
     target_bytes = usual_bytes
     if at_least > 1:
-        target_bytes = max(1, min(usual_bytes, ceil_div(total, at_least)))
+        target_bytes = max(1, min(usual_bytes, ceil_div(total_bytes, at_least)))
     packing_limit = min(PACKED_BYTES, target_bytes)
-    done = [task for pieces, size in sized if size >= packing_limit for task in cut(pieces, target_bytes)]
-    small = [(pieces, size) for pieces, size in sized if size < packing_limit]
-    small_bytes = sum(size for _, size in small) or 1
+    groups = [task for slices, size in sized_groups if size >= packing_limit for task in cut(slices, target_bytes)]
+    small_groups = [(slices, size) for slices, size in sized_groups if size < packing_limit]
+    small_bytes = sum(size for _, size in small_groups) or 1
     count = ceil_div(small_bytes, packing_limit)
     # A partition joins the task in which its midpoint lies, which keeps the tasks even.
-    packed: dict[int, list[AnyRange]] = {}
-    before = 0
-    for pieces, size in small:
-        midpoint = before + size // 2
+    packed_tasks: dict[int, list[AnyRange]] = {}
+    bytes_before = 0
+    for slices, size in small_groups:
+        midpoint = bytes_before + size // 2
         task_index = min(count - 1, midpoint * count // small_bytes)
-        packed.setdefault(task_index, []).extend(pieces)
-        before += size
-    return [*done, *map(tuple, packed.values())]
+        packed_tasks.setdefault(task_index, []).extend(slices)
+        bytes_before += size
+    return [*groups, *map(tuple, packed_tasks.values())]
 
 
-def cut(pieces: Sequence[AnyRange], task_bytes: int) -> list[tuple[AnyRange, ...]]:
+def cut(slices: Sequence[AnyRange], task_bytes: int) -> list[tuple[AnyRange, ...]]:
     """Split one partition's slices into roughly equal parts of about `task_bytes`."""
-    rest_bytes = sum(piece.bytes for piece in pieces)
-    parts = max(1, ceil_div(rest_bytes, task_bytes))
-    done: list[tuple[AnyRange, ...]] = []
-    current: list[AnyRange] = []
-    room = ceil_div(rest_bytes, parts)
-    for piece in pieces:
-        rest = piece
-        while len(done) < parts - 1 and rest.bytes >= max(1, room) and rest.end - rest.start > 1:
-            rows = rest.end - rest.start
-            fitting_rows = room * rows // rest.bytes
+    rest_bytes = sum(chunk.bytes for chunk in slices)
+    task_count = max(1, ceil_div(rest_bytes, task_bytes))
+    groups: list[tuple[AnyRange, ...]] = []
+    open_task: list[AnyRange] = []
+    free_bytes = ceil_div(rest_bytes, task_count)
+    for chunk in slices:
+        remainder = chunk
+        while (
+            len(groups) < task_count - 1
+            and remainder.bytes >= max(1, free_bytes)
+            and remainder.end - remainder.start > 1
+        ):
+            rows = remainder.end - remainder.start
+            fitting_rows = free_bytes * rows // remainder.bytes
             head_rows = max(1, min(rows - 1, fitting_rows))
-            head, rest = rest.split(rest.start + head_rows)
-            done.append((*current, head))
-            rest_bytes -= sum(taken.bytes for taken in done[-1])
-            current = []
-            room = ceil_div(rest_bytes, parts - len(done))
-        current.append(rest)
-        room -= rest.bytes
-        if room <= 0 and len(done) < parts - 1:
-            done.append(tuple(current))
-            rest_bytes -= sum(taken.bytes for taken in current)
-            current = []
-            room = ceil_div(rest_bytes, parts - len(done))
-    if current:
-        done.append(tuple(current))
-    return done
+            head, remainder = remainder.split(remainder.start + head_rows)
+            groups.append((*open_task, head))
+            rest_bytes -= sum(task_slice.bytes for task_slice in groups[-1])
+            open_task = []
+            free_bytes = ceil_div(rest_bytes, task_count - len(groups))
+        open_task.append(remainder)
+        free_bytes -= remainder.bytes
+        if free_bytes <= 0 and len(groups) < task_count - 1:
+            groups.append(tuple(open_task))
+            rest_bytes -= sum(task_slice.bytes for task_slice in open_task)
+            open_task = []
+            free_bytes = ceil_div(rest_bytes, task_count - len(groups))
+    if open_task:
+        groups.append(tuple(open_task))
+    return groups
 
 
-def cut_rows(task: Sequence[AnyRange], most: int) -> list[tuple[AnyRange, ...]]:
-    """Split a task into roughly equal parts of at most `most` records."""
-    total = sum(piece.end - piece.start for piece in task)
-    count = max(1, ceil_div(total, most))
-    done: list[tuple[AnyRange, ...]] = []
-    current: list[AnyRange] = []
-    room = ceil_div(total, count)
-    for piece in task:
-        rest = piece
-        while rest.end - rest.start > room:
-            head, rest = rest.split(rest.start + room)
-            done.append((*current, head))
-            current = []
-            room = ceil_div(total, count)
-        current.append(rest)
-        room -= rest.end - rest.start
-        if room == 0:
-            done.append(tuple(current))
-            current = []
-            room = ceil_div(total, count)
-    if current:
-        done.append(tuple(current))
-    return done
+def cut_rows(task: Sequence[AnyRange], max_rows: int) -> list[tuple[AnyRange, ...]]:
+    """Split a task into roughly equal parts of at most `max_rows` records."""
+    total_rows = sum(chunk.end - chunk.start for chunk in task)
+    count = max(1, ceil_div(total_rows, max_rows))
+    groups: list[tuple[AnyRange, ...]] = []
+    open_task: list[AnyRange] = []
+    free_rows = ceil_div(total_rows, count)
+    for chunk in task:
+        remainder = chunk
+        while remainder.end - remainder.start > free_rows:
+            head, remainder = remainder.split(remainder.start + free_rows)
+            groups.append((*open_task, head))
+            open_task = []
+            free_rows = ceil_div(total_rows, count)
+        open_task.append(remainder)
+        free_rows -= remainder.end - remainder.start
+        if free_rows == 0:
+            groups.append(tuple(open_task))
+            open_task = []
+            free_rows = ceil_div(total_rows, count)
+    if open_task:
+        groups.append(tuple(open_task))
+    return groups

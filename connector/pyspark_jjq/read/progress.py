@@ -79,30 +79,30 @@ class CheckpointTracker:
             self._expected_commit = start
         self._first_trigger = False
         if end.since and self.offsets is not None:  # a restart needs newly discovered topics from their beginning
-            self.offsets = _completed(self.offsets, end.since)
+            self.offsets = _add_missing_positions(self.offsets, end.since)
 
     def committed(self, end: Offsets) -> None:
         """Records that Spark will never ask for anything before `end` again."""
         if end == self._expected_commit:
             self._expected_commit = None
-        previous = self.offsets or end
-        self.offsets = _completed(end, previous.topics)
+        previous_offsets = self.offsets or end
+        self.offsets = _add_missing_positions(end, previous_offsets.topics)
         self.is_provisional = False
 
 
-def _completed(offsets: Offsets, others: Mapping[str, TopicPositions]) -> Offsets:
-    """Add the topics and partitions that only `others` has."""
-    topics = {**others, **offsets.topics}
-    for name, other in others.items():
-        own = topics[name]
-        if own.id == other.id and other.partitions.keys() - own.partitions.keys():
-            topics[name] = replace(own, partitions={**other.partitions, **own.partitions})
+def _add_missing_positions(offsets: Offsets, other_topics: Mapping[str, TopicPositions]) -> Offsets:
+    """Add the topics and partitions that only `other_topics` has."""
+    topics = {**other_topics, **offsets.topics}
+    for name, other_topic in other_topics.items():
+        topic = topics[name]
+        if topic.id == other_topic.id and other_topic.partitions.keys() - topic.partitions.keys():
+            topics[name] = replace(topic, partitions={**other_topic.partitions, **topic.partitions})
     return Offsets(topics)
 
 
-def _clamped(positions: TopicPositions, bounds: Mapping[int, PartitionOffsets]) -> dict[int, int]:
+def _clamp_offsets(positions: TopicPositions, bounds: Mapping[int, PartitionOffsets]) -> dict[int, int]:
     """Return the nearest offsets that exist. Retention may have passed a query, and a restored store may end before it."""
-    return {p: min(max(positions.partitions[p].offset, now.start), now.end) for p, now in bounds.items()}
+    return {p: min(max(positions.partitions[p].offset, extent.start), extent.end) for p, extent in bounds.items()}
 
 
 def _is_lost(topic: Topic, bounds: PartitionOffsets, position: Position, cursor: int) -> bool:
@@ -155,17 +155,17 @@ class ProgressReporter:
         self._prepared: set[str] = set()  # the topics whose provisional offsets were reported
         self._has_reported = False
 
-    def report(self, at: Offsets, *, is_provisional: bool, respects_owner: bool) -> None:
-        """Move the subscribers to `at`, forwards or backwards, creating any that are missing.
+    def report(self, offsets: Offsets, *, is_provisional: bool, respects_owner: bool) -> None:
+        """Move the subscribers to `offsets`, forwards or backwards, creating any that are missing.
 
         Provisional offsets leave existing subscribers as they are.
         Raises StoreReadOnly, or InvalidArgument if a subscriber belongs to another topic.
         """
         if not self._has_reported and not is_provisional:
-            self._warn_of_abandoned(at)
+            self._warn_of_abandoned(offsets)
         self._has_reported = True
         moved_topics = {}
-        for topic, positions in at.topics.items():
+        for topic, positions in offsets.topics.items():
             if positions.gone or not self._selection.wants(topic) or self._at.get(topic) == positions:
                 continue
             if is_provisional and topic in self._prepared:
@@ -176,7 +176,7 @@ class ProgressReporter:
             try:
                 owner = owners.get(self.name_for(topic))
                 if is_provisional or owner is None or self._is_committed(owner, topic, positions):
-                    self._move(topic, positions, is_provisional)
+                    self._move_subscriber(topic, positions, is_provisional)
                 if is_provisional:
                     self._prepared.add(topic)
                 else:
@@ -205,10 +205,12 @@ class ProgressReporter:
         if not sources:  # the offsets before and after a correction cannot be compared
             return all(source.name != topic for source in owner.sources)
         for source in sources:
-            ahead = {p for p, position in positions.partitions.items() if position.offset > source.offsets.get(p, 0)}
+            leading_partitions = {
+                p for p, position in positions.partitions.items() if position.offset > source.offsets.get(p, 0)
+            }
             if self._selection.assigned:
-                ahead &= source.offsets.keys()  # the others are newly assigned, and at their start
-            if not ahead:
+                leading_partitions &= source.offsets.keys()  # the others are newly assigned, and at their start
+            if not leading_partitions:
                 return True
         self._warn_once(
             "subscriber %r belongs to writer %r, which has not committed as far as this query, so this query does not "
@@ -230,8 +232,8 @@ class ProgressReporter:
         if self._single_topic:
             names = [_qualified_name(self._name, topic) for topic in checkpoint.topics]
         else:
-            dropped = [topic for topic in checkpoint.topics if not self._selection.wants(topic)]
-            names = [self._name, *(_qualified_name(self._name, topic) for topic in dropped)]
+            dropped_topics = [topic for topic in checkpoint.topics if not self._selection.wants(topic)]
+            names = [self._name, *(_qualified_name(self._name, topic) for topic in dropped_topics)]
         for name in names:
             with contextlib.suppress(JjqError):  # usually, it does not exist
                 if open_store(self._path).subscriber(name).topic.name in checkpoint.topics:
@@ -242,19 +244,19 @@ class ProgressReporter:
                         name,
                     )
 
-    def _move(self, name: str, positions: TopicPositions, is_provisional: bool) -> None:
+    def _move_subscriber(self, name: str, positions: TopicPositions, is_provisional: bool) -> None:
         """Move the subscriber of the topic `name`, and open or create it if necessary."""
         topic = find_topic(open_store(self._path), name)
         if topic is None or not topic.row.keeps_offsets_of(positions.id):
             return
         positions, _ = moved(positions, topic)
-        bounds = {now.partition: now for now in topic.offsets() if now.partition in positions.partitions}
-        known = self._subscribers.get(name)
-        if known is not None and known.topic.id == topic.id:
+        bounds = {extent.partition: extent for extent in topic.offsets() if extent.partition in positions.partitions}
+        cached_subscriber = self._subscribers.get(name)
+        if cached_subscriber is not None and cached_subscriber.topic.id == topic.id:
             with contextlib.suppress(SubscriberNotFound):  # deleted in the meantime; recreate it
-                self._seek(known, topic, positions, bounds)
+                self._seek(cached_subscriber, topic, positions, bounds)
                 return
-        subscriber, is_new = self._open(topic, _clamped(positions, bounds))
+        subscriber, is_new = self._open_subscriber(topic, _clamp_offsets(positions, bounds))
         if is_provisional and not is_new:
             return
         self._subscribers[name] = subscriber
@@ -267,32 +269,34 @@ class ProgressReporter:
     ) -> None:
         """Move a subscriber, except in the partitions where the query has yet to pass a loss."""
         cursors = subscriber.positions()
-        self._warn_if_moved(subscriber, cursors, {p: now.start for p, now in bounds.items()})
+        self._warn_if_moved(subscriber, cursors, {p: extent.start for p, extent in bounds.items()})
         targets = {
             p: offset
-            for p, offset in _clamped(positions, bounds).items()
+            for p, offset in _clamp_offsets(positions, bounds).items()
             if not _is_lost(topic, bounds[p], positions.partitions[p], cursors.get(p, offset))
         }
         if targets:
             subscriber.seek(targets)
         self._last_seek[topic.name] = targets
 
-    def _warn_if_moved(self, subscriber: Subscriber, now: Mapping[int, int], earliest: Mapping[int, int]) -> None:
+    def _warn_if_moved(
+        self, subscriber: Subscriber, cursors: Mapping[int, int], start_offsets: Mapping[int, int]
+    ) -> None:
         """Warn if something else moved the subscriber. Emptying the topic moves it to the start, which is expected."""
-        sought = self._last_seek.get(subscriber.topic.name, {})
-        if any(now.get(p, at) not in (at, earliest.get(p)) for p, at in sought.items()):
+        seek_targets = self._last_seek.get(subscriber.topic.name, {})
+        if any(cursors.get(p, offset) not in (offset, start_offsets.get(p)) for p, offset in seek_targets.items()):
             self._warn_once(
                 "another query or client has moved subscriber %r, so its lag is unreliable; "
                 "give each query a subscriber of its own",
                 subscriber.name,
             )
 
-    def _open(self, topic: Topic, start: dict[int, int]) -> tuple[Subscriber, bool]:
+    def _open_subscriber(self, topic: Topic, start: dict[int, int]) -> tuple[Subscriber, bool]:
         """Return a topic's subscriber, and whether it had to be created at `start`."""
         name = self.name_for(topic.name)
         # Unassigned partitions start at their end, so they add no lag.
-        everywhere = {bounds.partition: bounds.end for bounds in topic.offsets()} | start
-        create = functools.partial(open_store(self._path).create_subscriber, topic.name, name, start=everywhere)
+        start_offsets = {bounds.partition: bounds.end for bounds in topic.offsets()} | start
+        create = functools.partial(open_store(self._path).create_subscriber, topic.name, name, start=start_offsets)
         try:
             with contextlib.suppress(SubscriberExists):
                 return create(on_data_loss="skip"), True

@@ -35,11 +35,11 @@ class FilteringReader(BatchReader):
     def pushFilters(self, filters: list[datasource.Filter]) -> Iterable[datasource.Filter]:
         """Add the filters to the option `where`. Spark applies all of them again, including the untranslated ones."""
         fields = {field.name: field for field in self.rows.schema}
-        translated = (translate(pushed, fields) for pushed in filters)
-        parts = tuple(predicate for predicate in translated if predicate)
-        self._pushed = Junction(every=True, parts=parts)
+        predicates = (translate(spark_filter, fields) for spark_filter in filters)
+        terms = tuple(predicate for predicate in predicates if predicate)
+        self._pushed = Junction(every=True, parts=terms)
         if self._where is not None:
-            parts = (self._where, *parts)
-        where = Junction(every=True, parts=parts) if parts else None
+            terms = (self._where, *terms)
+        where = Junction(every=True, parts=terms) if terms else None
         self.rows = replace(self.rows, where=where)
         return filters

@@ -29,15 +29,15 @@ class LossPolicy:
         self.fail = fail
         self._warned: set[tuple[object, ...]] = set()
 
-    def lost(self, what: str, **details: object) -> None:
+    def lost(self, message: str, **details: object) -> None:
         """Raise DataLoss, or log one warning per distinct loss."""
         if self.fail:
             # `pyspark_jjq.jobs` replaces the end of this sentence with its own flag.
-            raise DataLoss(f"{what}. To continue anyway, set the option failOnDataLoss to false", **details)
+            raise DataLoss(f"{message}. To continue anyway, set the option failOnDataLoss to false", **details)
         key = tuple(sorted(details.items()))
         if key not in self._warned:
             self._warned.add(key)
-            log.warning("%s; continuing because failOnDataLoss is false", what)
+            log.warning("%s; continuing because failOnDataLoss is false", message)
 
 
 def positions(view: TopicView, end: bool) -> TopicPositions:
@@ -56,12 +56,17 @@ def check_topics(boundary: Boundary, views: Mapping[str, TopicView], options: So
     _check_names(boundary.topics, views, f"the topics that {options.selection} matches now", end=end)
 
 
-def _check_names(given: Mapping[Any, object], actual: Mapping[Any, object], what: str, *, end: bool) -> None:
-    differences = {"missing": actual.keys() - given.keys(), "unexpected": given.keys() - actual.keys()}
-    parts = [f"{label}: {', '.join(map(str, sorted(keys)))}" for label, keys in differences.items() if keys]
-    if parts:
+def _check_names(
+    option_values: Mapping[Any, object], store_values: Mapping[Any, object], description: str, *, end: bool
+) -> None:
+    differences = {
+        "missing": store_values.keys() - option_values.keys(),
+        "unexpected": option_values.keys() - store_values.keys(),
+    }
+    problems = [f"{label}: {', '.join(map(str, sorted(keys)))}" for label, keys in differences.items() if keys]
+    if problems:
         side = "ending" if end else "starting"
-        raise InvalidArgument(f"{side} offsets must name exactly {what}; {'; '.join(parts)}")
+        raise InvalidArgument(f"{side} offsets must name exactly {description}; {'; '.join(problems)}")
 
 
 def resolve(topic: TopicView, boundary: Boundary, options: SourceOptions, *, end: bool) -> TopicPositions:
@@ -70,87 +75,99 @@ def resolve(topic: TopicView, boundary: Boundary, options: SourceOptions, *, end
     Raises OffsetOutOfRange for an offset beyond the end. Raises InvalidArgument for missing or unknown partitions, and
     for a starting time after the last record unless the strategy is `latest`.
     """
-    now = topic.offsets
+    extents = topic.offsets
     if isinstance(boundary, Edge):
         return positions(topic, end=boundary == LATEST)
     if isinstance(boundary, Version):
         offsets = feed_ranges.at_version(options, boundary, topic)
         if isinstance(offsets, str):  # "earliest", after an accepted loss
             return positions(topic, end=False)
-        return TopicPositions(topic.id, {p: Position(offsets[p], at.lineage) for p, at in now.items()})
+        return TopicPositions(topic.id, {p: Position(offsets[p], bounds.lineage) for p, bounds in extents.items()})
     if isinstance(boundary, ByTopic):
-        inside = boundary.topics[topic.name]
-        if isinstance(inside, Edge):
-            return positions(topic, end=inside == LATEST)
-        _check_partitions(topic, inside, end=end)
-        reported = None if boundary.reported is None else Offsets.from_json(boundary.reported).topics[topic.name]
-        inside, reported = given_offsets(options.path, topic, inside, reported)
-        if reported is not None:
-            _check_reported(topic, reported)
+        topic_offsets = boundary.topics[topic.name]
+        if isinstance(topic_offsets, Edge):
+            return positions(topic, end=topic_offsets == LATEST)
+        _check_partitions(topic, topic_offsets, end=end)
+        report = None if boundary.reported is None else Offsets.from_json(boundary.reported).topics[topic.name]
+        topic_offsets, report = given_offsets(options.path, topic, topic_offsets, report)
+        if report is not None:
+            _check_reported(topic, report)
         return TopicPositions(
-            topic.id, {p: Position(_offset(topic.name, inside[p], at, end), at.lineage) for p, at in now.items()}
+            topic.id,
+            {
+                p: Position(_resolve_offset(topic.name, topic_offsets[p], bounds, end), bounds.lineage)
+                for p, bounds in extents.items()
+            },
         )
     if isinstance(boundary, Instant):
-        times: Mapping[int, int] = dict.fromkeys(now, boundary.at_us(store_time_us(open_store(options.path))))
+        times: Mapping[int, int] = dict.fromkeys(extents, boundary.at_us(store_time_us(open_store(options.path))))
     else:
         times = boundary.topics[topic.name]
         _check_partitions(topic, times, end=end)
-    return _at_times(topic, times, options, end=end)
+    return _resolve_times(topic, times, options, end=end)
 
 
-def _at_times(topic: TopicView, times: Mapping[int, int], options: SourceOptions, *, end: bool) -> TopicPositions:
+def _resolve_times(topic: TopicView, times: Mapping[int, int], options: SourceOptions, *, end: bool) -> TopicPositions:
     """Return the position of each partition at its time. A change feed goes by when changes became visible."""
-    now = topic.offsets
-    visible = feed_ranges.at_times(options, times, topic, end=end) if options.change_feed else None
-    if visible is None:
-        found = {p: topic.reader.seek_time(p, us) for p, us in times.items()}
+    extents = topic.offsets
+    visible_offsets = feed_ranges.at_times(options, times, topic, end=end) if options.change_feed else None
+    if visible_offsets is None:
+        matched_offsets = {p: topic.reader.seek_time(p, us) for p, us in times.items()}
     else:
-        found = {p: offset if offset < now[p].end else None for p, offset in visible.items()}
-    unmatched = [p for p, offset in found.items() if offset is None]
-    if unmatched and not end and options.starting_without_match == "error":
+        matched_offsets = {p: offset if offset < extents[p].end else None for p, offset in visible_offsets.items()}
+    unmatched_partitions = [p for p, offset in matched_offsets.items() if offset is None]
+    if unmatched_partitions and not end and options.starting_without_match == "error":
         raise InvalidArgument(
-            f"topic {topic.name!r} has no record at or after the starting time in partition {', '.join(map(str, unmatched))}; start earlier, or set startingOffsetsByTimestampStrategy to latest"
+            f"topic {topic.name!r} has no record at or after the starting time in partition {', '.join(map(str, unmatched_partitions))}; start earlier, or set startingOffsetsByTimestampStrategy to latest"
         )
-    if visible is not None:
-        return TopicPositions(topic.id, {p: Position(visible[p], at.lineage) for p, at in now.items()})
-    chosen: dict[int, Position] = {}
-    for p, at in now.items():
-        offset = found.get(p)
-        if offset is None or offset > at.end:
-            offset = at.end
-        chosen[p] = Position(offset, at.lineage)
-    return TopicPositions(topic.id, chosen)
+    if visible_offsets is not None:
+        return TopicPositions(
+            topic.id, {p: Position(visible_offsets[p], bounds.lineage) for p, bounds in extents.items()}
+        )
+    partitions: dict[int, Position] = {}
+    for p, bounds in extents.items():
+        offset = matched_offsets.get(p)
+        if offset is None or offset > bounds.end:
+            offset = bounds.end
+        partitions[p] = Position(offset, bounds.lineage)
+    return TopicPositions(topic.id, partitions)
 
 
-def _check_reported(topic: TopicView, reported: TopicPositions) -> None:
+def _check_reported(topic: TopicView, report: TopicPositions) -> None:
     """Raise OffsetOutOfRange if a progress report's offsets may name other records now."""
-    earlier = ((p, at) for p, at in reported.partitions.items() if at.lineage != topic.offsets[p].lineage)
-    if reported.id != topic.id or any(first_reused_offset(topic, p, at) is not None for p, at in earlier):
+    stale_positions = (
+        (p, position) for p, position in report.partitions.items() if position.lineage != topic.offsets[p].lineage
+    )
+    if report.id != topic.id or any(
+        first_reused_offset(topic, p, position) is not None for p, position in stale_positions
+    ):
         raise OffsetOutOfRange(
             f"topic {topic.name!r} was replaced, corrected or truncated after this progress report, so its offsets may "
             "name other records; use a later report, a timestamp, earliest or latest"
         )
 
 
-def _check_partitions(topic: TopicView, given: Mapping[int, int], *, end: bool) -> None:
+def _check_partitions(topic: TopicView, option_values: Mapping[int, int], *, end: bool) -> None:
     count = len(topic.offsets)
-    which = f"partitions 0 to {count - 1}" if list(topic.offsets) == list(range(count)) else "the assigned partitions"
-    _check_names(given, topic.offsets, f"{which} of topic {topic.name!r}", end=end)
+    description = (
+        f"partitions 0 to {count - 1}" if list(topic.offsets) == list(range(count)) else "the assigned partitions"
+    )
+    _check_names(option_values, topic.offsets, f"{description} of topic {topic.name!r}", end=end)
 
 
-def _offset(name: str, asked: int, at: PartitionOffsets, end: bool) -> int:
+def _resolve_offset(name: str, offset: int, bounds: PartitionOffsets, end: bool) -> int:
     """Resolve one offset of an option. Raises OffsetOutOfRange if it is beyond the partition's end."""
-    if asked == EARLIEST_OFFSET:
-        return at.start
-    if asked == LATEST_OFFSET:
-        return at.end
-    if asked > at.end:
+    if offset == EARLIEST_OFFSET:
+        return bounds.start
+    if offset == LATEST_OFFSET:
+        return bounds.end
+    if offset > bounds.end:
         side = "ending" if end else "starting"
         raise OffsetOutOfRange(
-            f"{side} offset {asked} of topic {name!r}, partition {at.partition}, is beyond its end {at.end}; "
+            f"{side} offset {offset} of topic {name!r}, partition {bounds.partition}, is beyond its end {bounds.end}; "
             "use latest (-1) for the end"
         )
-    return asked
+    return offset
 
 
 def batch_ranges(
@@ -161,7 +178,7 @@ def batch_ranges(
     ending = options.ending or LATEST
     check_topics(starting, views, options, end=False)
     check_topics(ending, views, options, end=True)
-    found = []
+    topic_ranges = []
     if _is_empty(starting, ending):
         log.warning(
             "the batch read of %s is empty whatever the topics hold, because its start is not before its end; check the starting and ending options",
@@ -171,15 +188,15 @@ def batch_ranges(
         start = resolve(topic, starting, options, end=False)
         end = resolve(topic, ending, options, end=True)
         if isinstance(starting, ByTopic) and isinstance(ending, ByTopic):
-            for p, at in start.partitions.items():
-                if at.offset > end.partitions[p].offset:
+            for p, position in start.partitions.items():
+                if position.offset > end.partitions[p].offset:
                     raise InvalidArgument(
                         f"partition {p} of topic {topic.name!r} would end at {end.partitions[p].offset}, "
-                        f"before it starts at {at.offset}; end offsets are exclusive and not below the start"
+                        f"before it starts at {position.offset}; end offsets are exclusive and not below the start"
                     )
         check_ranges(options.path, topic, starting, ending)
-        found.append((topic, start, end))
-    return found
+        topic_ranges.append((topic, start, end))
+    return topic_ranges
 
 
 def _is_empty(starting: Any, ending: Any) -> bool:
@@ -197,32 +214,36 @@ def _is_empty(starting: Any, ending: Any) -> bool:
     return isinstance(starting, int) and isinstance(ending, int) and 0 <= ending <= starting
 
 
-def first_reused_offset(topic: TopicView, partition: int, at: Position) -> int | None:
-    """Return the first offset before `at` that was reused after a power failure, or None if `at` is still valid."""
-    return topic.reader.check_lineage(partition, at.offset, at.lineage)
+def first_reused_offset(topic: TopicView, partition: int, position: Position) -> int | None:
+    """Return the first offset before `position` that was reused after a power failure, or None if `position` is still valid."""
+    return topic.reader.check_lineage(partition, position.offset, position.lineage)
 
 
 def between(start: TopicPositions, end: TopicPositions) -> dict[int, tuple[Position, Position]]:
     """Return the start and end of each partition whose range is not empty."""
-    return {p: (at, end.partitions[p]) for p, at in start.partitions.items() if at.offset < end.partitions[p].offset}
+    return {
+        p: (first, end.partitions[p])
+        for p, first in start.partitions.items()
+        if first.offset < end.partitions[p].offset
+    }
 
 
 def plan_all(
-    topic: TopicView, wanted: Mapping[int, tuple[Position, Position]], policy: LossPolicy
+    topic: TopicView, offset_ranges: Mapping[int, tuple[Position, Position]], policy: LossPolicy
 ) -> dict[int, list[Slice]]:
     """Plan all partitions in one request, falling back to `plan` for those that have lost records."""
-    asked = [(p, start.offset, start.lineage, end.offset, end.lineage) for p, (start, end) in wanted.items()]
+    requests = [(p, start.offset, start.lineage, end.offset, end.lineage) for p, (start, end) in offset_ranges.items()]
     try:
-        found = topic.reader.plan_all(asked)
+        slice_groups = topic.reader.plan_all(requests)
     except TopicDeleted:
-        found = [None] * len(asked)
-    planned = {}
-    for p, slices in zip(wanted, found, strict=True):
+        slice_groups = [None] * len(requests)
+    slices_by_partition = {}
+    for p, slices in zip(offset_ranges, slice_groups, strict=True):
         if slices is None:
-            start, end = wanted[p]
+            start, end = offset_ranges[p]
             slices = plan(topic, p, start, end, policy)
-        planned[p] = slices
-    return planned
+        slices_by_partition[p] = slices
+    return slices_by_partition
 
 
 def plan(topic: TopicView, partition: int, start: Position, end: Position, policy: LossPolicy) -> list[Slice]:
@@ -232,41 +253,43 @@ def plan(topic: TopicView, partition: int, start: Position, end: Position, polic
     next micro-batch begins with the new records.
     """
     try:
-        return _plan(topic, partition, start, end, policy)
+        return _plan_surviving(topic, partition, start, end, policy)
     except TopicDeleted:
         policy.lost(f"topic {topic.name!r} was deleted", topic=topic.name)
         return []
 
 
-def _plan(topic: TopicView, partition: int, start: Position, end: Position, policy: LossPolicy) -> list[Slice]:
-    first = start.offset
-    last = end.offset
+def _plan_surviving(
+    topic: TopicView, partition: int, start: Position, end: Position, policy: LossPolicy
+) -> list[Slice]:
+    start_offset = start.offset
+    end_offset = end.offset
     if start.lineage < end.lineage:
-        reused = first_reused_offset(topic, partition, start)
-        if reused is not None:
-            _report_reuse(topic, partition, start, reused, policy)
-            first = reused
-    reused = first_reused_offset(topic, partition, end)
-    if reused is not None:
-        _report_reuse(topic, partition, end, reused, policy)
-        last = reused
-    if last <= first:
+        reused_offset = first_reused_offset(topic, partition, start)
+        if reused_offset is not None:
+            _report_reuse(topic, partition, start, reused_offset, policy)
+            start_offset = reused_offset
+    reused_offset = first_reused_offset(topic, partition, end)
+    if reused_offset is not None:
+        _report_reuse(topic, partition, end, reused_offset, policy)
+        end_offset = reused_offset
+    if end_offset <= start_offset:
         return []
     try:
-        return list(topic.reader.plan(partition, first, last))
+        return list(topic.reader.plan(partition, start_offset, end_offset))
     except DataLoss as loss:
         policy.lost(
             str(loss), topic=topic.name, partition=partition, asked=loss.asked, earliest=loss.earliest, lost=loss.lost
         )
-        return list(topic.reader.plan(partition, first, last, skip_lost=True))
+        return list(topic.reader.plan(partition, start_offset, end_offset, skip_lost=True))
 
 
-def _report_reuse(topic: TopicView, partition: int, at: Position, reused: int, policy: LossPolicy) -> None:
+def _report_reuse(topic: TopicView, partition: int, position: Position, reused_offset: int, policy: LossPolicy) -> None:
     policy.lost(
-        f"partition {partition} of topic {topic.name!r} was truncated by a power cut: offsets from {reused} on were reused for other records, but this query has reached {at.offset}",
+        f"partition {partition} of topic {topic.name!r} was truncated by a power cut: offsets from {reused_offset} on were reused for other records, but this query has reached {position.offset}",
         topic=topic.name,
         partition=partition,
-        asked=at.offset,
-        earliest=reused,
-        lost=at.offset - reused,
+        asked=position.offset,
+        earliest=reused_offset,
+        lost=position.offset - reused_offset,
     )

@@ -84,7 +84,7 @@ class SlicePartition(_Task):
         self.broker = broker
         self.parts = parts
         self.times = times
-        self.topics = {piece.topic_id: topics.get(piece.topic_id) for piece in slices}
+        self.topics = {chunk.topic_id: topics.get(chunk.topic_id) for chunk in slices}
 
 
 class LivePartition(_Task):
@@ -106,29 +106,29 @@ def input_partitions(
 ) -> list[InputPartition]:
     """Pack slices into tasks by their stored sizes."""
     topics = definitions(options, slices)
-    return [SlicePartition(pieces, topics) for pieces in layouts.pack(options, slices, read_share)]
+    return [SlicePartition(task, topics) for task in layouts.pack(options, slices, read_share)]
 
 
 def filled_tasks(
     options: SourceOptions,
     layout: layouts.Layout,
     slices: Sequence[Sequence[Slice]],
-    divided: Sequence[Divided],
+    table_scans: Sequence[Divided],
     *,
     exact: bool = True,
     times: TimeRange | None = None,
 ) -> list[SlicePartition]:
     """Divide a plan among a layout's tasks; see `layouts.fill`."""
-    topics = definitions(options, [*slices, *(table.pieces for table in divided if table.part.log is not None)])
-    filled = layouts.fill(layout, slices, divided, exact=exact)
+    topics = definitions(options, [*slices, *(table.pieces for table in table_scans if table.part.log is not None)])
+    task_inputs = layouts.fill(layout, slices, table_scans, exact=exact)
     broker = None
     if isinstance(options.path, BrokerUrl) and options.path.access.tls_ca:
         broker = options.path
-    return [SlicePartition(pieces, topics, parts, times, broker) for pieces, parts in filled]
+    return [SlicePartition(task_slices, topics, parts, times, broker) for task_slices, parts in task_inputs]
 
 
-def _warn_of_oversized(options: SourceOptions, planned: Sequence[SlicePartition]) -> None:
-    sizes = [sum(piece.bytes for piece in task.value) for task in planned]
+def _warn_of_oversized(options: SourceOptions, tasks: Sequence[SlicePartition]) -> None:
+    sizes = [sum(chunk.bytes for chunk in task.value) for task in tasks]
     if max(sizes, default=0) > _OVERSIZED_TASK_BYTES and not table_tasks.sets_task_size(options):
         _log.warning(
             "a task of the read of %s has %d MiB, because tasks follow the number of records; set minPartitions to %d "
@@ -144,21 +144,21 @@ def definitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) -> di
     topics = {}
     if isinstance(options.path, SharedUrl):
         store = open_store(options.path)
-        for topic_id in {pieces[0].topic_id for pieces in slices if pieces}:
+        for topic_id in {group[0].topic_id for group in slices if group}:
             with contextlib.suppress(TopicDeleted):  # the tasks report it
                 topics[topic_id] = store.topic_by_id(topic_id).row
     return topics
 
 
 def prune_slices(
-    options: SourceOptions, rows: Rows, topic: TopicView, planned: Iterable[list[Slice]]
+    options: SourceOptions, rows: Rows, topic: TopicView, slice_groups: Iterable[list[Slice]]
 ) -> list[list[Slice]]:
     """Drop the parts of each partition's slices that the `where` option rules out."""
     if rows.where is not None:
         with contextlib.suppress(TopicDeleted):  # the tasks report it
-            stored = rows.prunable_names(open_store(options.path).topic_by_id(topic.id))
-            return Filter(rows.where, stored).prune_all(planned, topic.reader)
-    return list(planned)
+            stored_names = rows.prunable_names(open_store(options.path).topic_by_id(topic.id))
+            return Filter(rows.where, stored_names).prune_all(slice_groups, topic.reader)
+    return list(slice_groups)
 
 
 def read_slices(
@@ -170,12 +170,12 @@ def read_slices(
     if task.broker is not None:
         options = replace(options, path=task.broker)
     with message_first():
-        for topic, pieces in itertools.groupby(task.value, key=lambda piece: piece.topic):
+        for topic, slices in itertools.groupby(task.value, key=lambda chunk: chunk.topic):
             try:
-                yield from _read_topic(options, rows, policy, list(pieces), task)
+                yield from _read_topic(options, rows, policy, list(slices), task)
             except TopicDeleted:
-                what = f"topic {topic!r} was deleted during the read, and its remaining records are lost"
-                policy.lost(what, topic=topic)
+                message = f"topic {topic!r} was deleted during the read, and its remaining records are lost"
+                policy.lost(message, topic=topic)
 
 
 def _read_topic(
@@ -209,9 +209,9 @@ def _read_topic(
     if rows.commit_columns:
         batches = map(CommitColumns(log, feed_ranges.spans_of(slices)).add_to, batches)
     for batch in batches:
-        converted = converter.convert(batch)
-        if converted.num_rows:
-            yield converted
+        spark_batch = converter.convert(batch)
+        if spark_batch.num_rows:
+            yield spark_batch
 
 
 def _read_times(
@@ -233,8 +233,8 @@ def _read_times(
             skips_nulls = True
         yield times.filter(column, batch)
     if skips_nulls and log.may_have_replanned():  # a redaction may have replaced the planned files
-        read = [(piece.partition, piece.start, piece.end) for piece in slices]
-        report_erased_times(_open_in_task(options).topic_by_id(slices[0].topic_id), times, read, policy)
+        read_ranges = [(chunk.partition, chunk.start, chunk.end) for chunk in slices]
+        report_erased_times(_open_in_task(options).topic_by_id(slices[0].topic_id), times, read_ranges, policy)
 
 
 def _range_of(table: Divided) -> Slice:
@@ -279,19 +279,19 @@ class BatchReader(DataSourceReader):
 
     @message_first()
     def partitions(self) -> Sequence[InputPartition]:
-        planned = with_retries(self._partitions)
+        tasks = with_retries(self._plan_tasks)
         if self.options.live_read:
-            planned = self._live_tasks(planned)
-        if planned and self.large_table is not None and self._counts_scans_in_tasks:
-            cast(_Task, planned[0]).large_table = self.large_table
-        return planned
+            tasks = self._live_tasks(tasks)
+        if tasks and self.large_table is not None and self._counts_scans_in_tasks:
+            cast(_Task, tasks[0]).large_table = self.large_table
+        return tasks
 
-    def _live_tasks(self, planned: Sequence[InputPartition]) -> list[InputPartition]:
+    def _live_tasks(self, tasks: Sequence[InputPartition]) -> list[InputPartition]:
         # Every task plans again, and only a single task sees one state of all partitions, so they are kept few.
-        slices = [piece for task in planned for piece in task.value]
-        partitions = {(piece.topic_id, piece.partition) for piece in slices}
-        useful = min(len(planned), len(partitions), 1 + sum(piece.bytes for piece in slices) // PACKED_BYTES)
-        count = max(useful, self.options.min_partitions or 1)
+        slices = [chunk for task in tasks for chunk in task.value]
+        partitions = {(chunk.topic_id, chunk.partition) for chunk in slices}
+        useful_count = min(len(tasks), len(partitions), 1 + sum(chunk.bytes for chunk in slices) // PACKED_BYTES)
+        count = max(useful_count, self.options.min_partitions or 1)
         return [LivePartition(index, count) for index in range(count)]
 
     def _views(self) -> dict[str, TopicView]:
@@ -302,31 +302,31 @@ class BatchReader(DataSourceReader):
     def _ranges(self, views: Mapping[str, TopicView]) -> list[tuple[TopicView, TopicPositions, TopicPositions]]:
         return ranges.batch_ranges(self.options, views)
 
-    def _partitions(self, share: LivePartition | None = None) -> list[InputPartition]:
+    def _plan_tasks(self, share: LivePartition | None = None) -> list[InputPartition]:
         """Plan the tasks of the whole read, or only of the partitions that one liveRead task owns."""
         options = self.options
         if share is not None:  # this task reads all the parts, so splitting would only repeat work
             options = replace(options, min_partitions=None, max_records_per_partition=None)
-        slices, divided = self._plan(share)
+        slices, table_scans = self._plan(share)
         if share is None:
-            self.large_table = repeated_scans.find_large_table(options, divided)
-        return self._tasks(options, slices, divided)
+            self.large_table = repeated_scans.find_large_table(options, table_scans)
+        return self._tasks(options, slices, table_scans)
 
     def _tasks(
-        self, options: SourceOptions, slices: Sequence[Sequence[Slice]], divided: Sequence[Divided]
+        self, options: SourceOptions, slices: Sequence[Sequence[Slice]], table_scans: Sequence[Divided]
     ) -> list[InputPartition]:
         """Divide a plan into tasks.
 
         Maintenance must not move a row to another task, so only the options and the offsets decide.
         """
         if options.live_read:
-            layout = layouts.of_sizes(options, slices, divided, self._read_share)
-            return [*filled_tasks(options, layout, slices, divided, exact=False)]
-        wholes = [*self._unpruned, *map(_range_of, divided)]
-        layout = layouts.of_ranges(options, wholes, divided, is_filtered=self.rows.where is not None)
-        planned = filled_tasks(options, layout, slices, divided)
-        _warn_of_oversized(options, planned)
-        return [*planned]
+            layout = layouts.of_sizes(options, slices, table_scans, self._read_share)
+            return [*filled_tasks(options, layout, slices, table_scans, exact=False)]
+        full_ranges = [*self._unpruned, *map(_range_of, table_scans)]
+        layout = layouts.of_ranges(options, full_ranges, table_scans, is_filtered=self.rows.where is not None)
+        tasks = filled_tasks(options, layout, slices, table_scans)
+        _warn_of_oversized(options, tasks)
+        return [*tasks]
 
     def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
         """Return each partition's records if they are read as they are, and otherwise its part of a scan."""
@@ -334,24 +334,24 @@ class BatchReader(DataSourceReader):
         policy = ranges.LossPolicy(self.options.fail_on_data_loss)
         views = self._views()
         slices: list[list[Slice]] = []
-        divided: list[Divided] = []
+        table_scans: list[Divided] = []
         self._unpruned: list[Slice] = []  # the range of each partition of `slices`
         try:
             for view, start, end in self._ranges(views):
                 partitions = [p for p in view.offsets if share is None or share.owns(view.name, p)]
                 try:
                     if options.live_read:
-                        declared = self._declared or self.rows
-                        declared.check(open_store(options.path).topic_by_id(view.id))
+                        declared_rows = self._declared or self.rows
+                        declared_rows.check(open_store(options.path).topic_by_id(view.id))
                     if options.latest_by_key or self._with_base:
-                        divided += self._scan(view, partitions, policy)
+                        table_scans += self._scan(view, partitions, policy)
                     else:
                         self._check_base(view, partitions)
-                        planned = self._slices_in_range(view, start, end, policy)
-                        logs = [planned[p] for p in partitions if planned.get(p)]
+                        slices_by_partition = self._slices_in_range(view, start, end, policy)
+                        logs = [slices_by_partition[p] for p in partitions if slices_by_partition.get(p)]
                         self._unpruned += [
-                            layouts.offset_range(view.id, pieces[0].partition, pieces[0].start, pieces[-1].end)
-                            for pieces in logs
+                            layouts.offset_range(view.id, group[0].partition, group[0].start, group[-1].end)
+                            for group in logs
                         ]
                         slices += prune_slices(options, self.rows, view, logs)
                 except TopicDeleted:
@@ -360,7 +360,7 @@ class BatchReader(DataSourceReader):
             release_readers(views.values())
         if options.selection.version is not None:  # records may have been removed during the planning
             open_topics(options.path, options.selection)
-        return slices, divided
+        return slices, table_scans
 
     def _check_base(self, view: TopicView, partitions: Sequence[int]) -> None:
         """Warn if the read omits the rows of a base, or raise if it is the read of a version."""
@@ -373,9 +373,9 @@ class BatchReader(DataSourceReader):
         """Plan the partitions with the library's scan, for latestByKey, change feeds and bases."""
         options = self.options
         log = scans.SparkLog.of(self.options, view, policy)
-        ends = {p: (bounds.end, bounds.lineage) for p, bounds in view.offsets.items()}
+        end_positions = {p: (bounds.end, bounds.lineage) for p, bounds in view.offsets.items()}
         if not options.selection.assigned:  # partitions that were added since the view count as empty
-            ends = dict.fromkeys(range(log.topic.partitions), (0, 0)) | ends
+            end_positions = dict.fromkeys(range(log.topic.partitions), (0, 0)) | end_positions
         scan = Scan(
             log.topic,
             scans.position(options, options.starting or EARLIEST, view),
@@ -386,29 +386,31 @@ class BatchReader(DataSourceReader):
             with_base=self._with_base,
             changes=options.change_feed,
             skip=log.skip,
-            ends=ends,
+            ends=end_positions,
         )
         if options.change_feed:
             scan = feed_ranges.with_whole_versions(scan, options, bool(self.rows.commit_columns))
-        divided = plan_pieces(scan, log, self.rows.filter(log.topic), table_tasks.split_bytes(options))
+        table_scans = plan_pieces(scan, log, self.rows.filter(log.topic), table_tasks.split_bytes(options))
         if options.change_feed and self._is_reused and not options.live_read:
-            return [replace(table, part=replace(table.part, is_fixed=True)) for table in divided]
-        return divided
+            return [replace(table, part=replace(table.part, is_fixed=True)) for table in table_scans]
+        return table_scans
 
     def _slices_in_range(
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
     ) -> dict[int, list[Slice]]:
         """Plan each partition. A range of time can have backdated rows after its end, and lack some before that."""
-        by_time = backdated.batch_spans(self.options, topic, start, end, policy)
-        ends = dict(end.partitions)
-        for p, spans in by_time.items():
-            if spans:
-                _, last = spans[-1]
-                ends[p] = replace(ends[p], offset=last)
-        planned = self._slices(topic, start, replace(end, partitions=ends), policy)
-        return planned | {p: intersect(planned.get(p, ()), spans) for p, spans in by_time.items()}
+        time_ranges = backdated.batch_spans(self.options, topic, start, end, policy)
+        end_positions = dict(end.partitions)
+        for p, offset_ranges in time_ranges.items():
+            if offset_ranges:
+                _, last_offset = offset_ranges[-1]
+                end_positions[p] = replace(end_positions[p], offset=last_offset)
+        slices_by_partition = self._plan_slices(topic, start, replace(end, partitions=end_positions), policy)
+        return slices_by_partition | {
+            p: intersect(slices_by_partition.get(p, ()), offset_ranges) for p, offset_ranges in time_ranges.items()
+        }
 
-    def _slices(
+    def _plan_slices(
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
     ) -> dict[int, list[Slice]]:
         """Plan each partition. Ranges that pushed filters exclude are not checked for data loss."""
@@ -417,25 +419,30 @@ class BatchReader(DataSourceReader):
         names = {name: name for name in _POSITION_COLUMNS}
         if self.rows.kafka:
             names = {name.removeprefix("_"): name for name in _POSITION_COLUMNS}
-        wanted: dict[int, tuple[Position, Position]] = {}
-        for p, first in start.partitions.items():
-            last = end.partitions[p]
-            if first.offset < last.offset:
-                requested = Slice(topic.id, topic.name, p, first.offset, last.offset, last.lineage, bytes=0)
-                kept = Filter(self._pushed, names).prune([requested], topic.reader)
-                if kept:
-                    wanted[p] = replace(first, offset=kept[0].start), replace(last, offset=kept[-1].end)
-        return ranges.plan_all(topic, wanted, policy)
+        offset_ranges: dict[int, tuple[Position, Position]] = {}
+        for p, start_position in start.partitions.items():
+            end_position = end.partitions[p]
+            if start_position.offset < end_position.offset:
+                full_range = Slice(
+                    topic.id, topic.name, p, start_position.offset, end_position.offset, end_position.lineage, bytes=0
+                )
+                matching_slices = Filter(self._pushed, names).prune([full_range], topic.reader)
+                if matching_slices:
+                    offset_ranges[p] = (
+                        replace(start_position, offset=matching_slices[0].start),
+                        replace(end_position, offset=matching_slices[-1].end),
+                    )
+        return ranges.plan_all(topic, offset_ranges, policy)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         if isinstance(partition, _Task) and partition.large_table is not None:
             repeated_scans.record_in_task(partition.large_table)
-        planned = [partition]
+        tasks = [partition]
         if isinstance(partition, LivePartition):
             with message_first():
                 _open_in_task(self.options)
-                planned = with_retries(lambda: self._partitions(partition))
+                tasks = with_retries(lambda: self._plan_tasks(partition))
         policy = ranges.LossPolicy(self.options.fail_on_data_loss)
-        for task in planned:
+        for task in tasks:
             if isinstance(task, SlicePartition):  # Spark supplies a placeholder partition for an empty plan
                 yield from read_slices(self.options, self.rows, policy, task)

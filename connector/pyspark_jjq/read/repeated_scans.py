@@ -26,12 +26,12 @@ log = logging.getLogger("jjq.spark")
 LARGE_ROWS = 250_000  # a smaller scan adds less than a second to a micro-batch
 
 
-def find_large_table(options: SourceOptions, divided: Sequence[Divided]) -> str | None:
+def find_large_table(options: SourceOptions, table_scans: Sequence[Divided]) -> str | None:
     """Return the name of a large keyed topic whose current rows a plan scans, so that `lookup` could replace it."""
     if options.ending is not None or options.selection.version is not None or options.include_deletes:
         return None
     rows_by_topic_id = Counter[str]()
-    for table in divided:
+    for table in table_scans:
         if table.part.current and table.part.rows.keys is None:
             rows_by_topic_id[table.part.topic_id] += sum(map(table.rows_in, table.pieces))
     for topic_id, rows in rows_by_topic_id.items():

@@ -67,10 +67,10 @@ class ResumingStreamReader(BaseStreamReader):
             self._mark = with_retries(lambda: _last_position(self.options, writer))
         return self._mark
 
-    def _is_query_start(self, at: Offsets) -> bool:
+    def _is_query_start(self, offsets: Offsets) -> bool:
         if self._mark is None or self._given_start is None:
-            return super()._is_query_start(at)
-        return at == Offsets.from_json(self._given_start)
+            return super()._is_query_start(offsets)
+        return offsets == Offsets.from_json(self._given_start)
 
     def _next_end(self, start: Json, *, limited: bool) -> Json:
         end = super()._next_end(start, limited=limited)
@@ -125,17 +125,17 @@ class ResumingStreamReader(BaseStreamReader):
         return super().partitions(start, end)
 
 
-def _recorded_start(given: Json, end: Json) -> Json:
+def _recorded_start(given_start: Json, end: Json) -> Json:
     """Return the start that the first micro-batch was planned with. The writer may have moved on before a repeat."""
-    planned = ResumeMark.of(end)
-    if planned is not None and planned.start is not None:
-        return planned.added_to(json.loads(planned.start))
-    current = ResumeMark.of(given)
-    if current is None or current.start is None:
-        return given
-    initial = end.get(INITIAL)
-    if isinstance(initial, dict):
-        return initial
+    planned_mark = ResumeMark.of(end)
+    if planned_mark is not None and planned_mark.start is not None:
+        return planned_mark.added_to(json.loads(planned_mark.start))
+    current_mark = ResumeMark.of(given_start)
+    if current_mark is None or current_mark.start is None:
+        return given_start
+    initial_offsets = end.get(INITIAL)
+    if isinstance(initial_offsets, dict):
+        return initial_offsets
     return NO_OFFSETS.to_json()  # the end has the start of each partition
 
 
@@ -147,24 +147,27 @@ def _last_position(options: SourceOptions, writer: str) -> ResumeMark:
         return ResumeMark(writer, store.id, None)
     record = RunId.parse(run_id).query
     if record is None or not record.info.source_offsets:
-        raise _refusal(
+        raise _resume_error(
             writer,
             "its last commit has no source offsets. If its checkpoint still exists, run one more micro-batch from that, "
             f"with this version of jjq and after pyspark_jjq.register(spark). {_START_OVER}",
         )
     if record.has_state:
-        raise _refusal(writer, f"its query had state, which only its checkpoint holds. {_START_OVER}")
+        raise _resume_error(writer, f"its query had state, which only its checkpoint holds. {_START_OVER}")
     if not record.is_sink:
-        raise _refusal(writer, f"it writes in foreachBatch, whose other writes may be unfinished. {_by_hand(writer)}")
+        raise _resume_error(
+            writer, f"it writes in foreachBatch, whose other writes may be unfinished. {_manual_resume_advice(writer)}"
+        )
     candidates = _offsets_of_source(options, record.info.source_offsets)
     if not candidates:
-        raise _refusal(
+        raise _resume_error(
             writer,
             f"its query did not read {options.selection}. Resume with the sources that `jjq writer show {writer}` lists",
         )
     if len(candidates) > 1:
-        raise _refusal(
-            writer, f"several of its sources read {options.selection}, up to different offsets. {_by_hand(writer)}"
+        raise _resume_error(
+            writer,
+            f"several of its sources read {options.selection}, up to different offsets. {_manual_resume_advice(writer)}",
         )
     return ResumeMark(writer, store.id, candidates.pop())
 
@@ -173,27 +176,27 @@ def _offsets_of_source(options: SourceOptions, source_offsets: Sequence[str]) ->
     """Return the offsets that can be this source's. Spark does not tell a source which of the query's it is."""
     selection = options.selection
     current_names = {view.id: name for name, view in snapshot(options.path, selection).items()}
-    matching = set()
-    without_topics = set()
+    matching_offsets = set()
+    empty_offsets = set()
     for offsets in source_offsets:
         topics = topics_in(offsets)
         if topics == []:
-            without_topics.add(offsets)
+            empty_offsets.add(offsets)
         for topic in topics or ():
             name = current_names.get(topic.id, topic.name)
             if not selection.wants(name):
                 continue
             if selection.assigned is None or not topic.offsets.keys().isdisjoint(selection.assigned[name]):
-                matching.add(offsets)
-    return matching or without_topics
+                matching_offsets.add(offsets)
+    return matching_offsets or empty_offsets
 
 
-def _by_hand(writer: str) -> str:
+def _manual_resume_advice(writer: str) -> str:
     return (
         f"To continue from its last commit, stop its query, and give each source the startingOffsets that `jjq writer show "
         f"{writer}` prints instead of resumeWriter, with a new checkpoint and a new writerId"
     )
 
 
-def _refusal(writer: str, reason: str) -> InvalidArgument:
+def _resume_error(writer: str, reason: str) -> InvalidArgument:
     return InvalidArgument(f"cannot resume writer {writer!r}, because {reason}", option="resumeWriter", writer=writer)

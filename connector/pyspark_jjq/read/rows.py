@@ -75,49 +75,49 @@ def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
 
     Raises InvalidArgument if the topics have incompatible schemas or an option names an unknown column.
     """
-    available = _Columns(topics, options.change_feed)
-    subject = _name(topics)
-    commits = commit_fields(topics).names if options.change_feed else []
+    fields = _ReadableColumns(topics, options.change_feed)
+    subject = _describe_topics(topics)
+    commit_names = commit_fields(topics).names if options.change_feed else []
     if not topics or topics[0].schema is None:
-        if set(options.metadata) - set(commits):
-            has = f"{subject} has none" if topics else f"no topic matches {options.selection} yet"
+        if set(options.metadata) - set(commit_names):
+            reason = f"{subject} has none" if topics else f"no topic matches {options.selection} yet"
             raise InvalidArgument(
-                f"metadata is for topics with a schema, but {has}; remove the option, as the rows already include "
+                f"metadata is for topics with a schema, but {reason}; remove the option, as the rows already include "
                 "topic, partition, offset, timestamp and key"
             )
         names = options.columns or tuple(name for name in KAFKA_TYPES if name != "headers")
-        wanted = list(options.metadata)
+        extra_names = list(options.metadata)
         if options.include_headers:
-            wanted.insert(0, "headers")
+            extra_names.insert(0, "headers")
     else:
-        names = options.columns or tuple(name for name in available if name not in (*METADATA_TYPES, *commits))
-        wanted = list(options.metadata)
+        names = options.columns or tuple(name for name in fields if name not in (*METADATA_TYPES, *commit_names))
+        extra_names = list(options.metadata)
         if options.include_headers:
-            wanted.append("_headers")
+            extra_names.append("_headers")
         if _has_deletes(options) and any(topic.key for topic in topics):
-            deleted_column = next(name for name in available if name.lower() == DELETED)
-            wanted.insert(0, deleted_column)
+            deleted_column = next(name for name in fields if name.lower() == DELETED)
+            extra_names.insert(0, deleted_column)
         elif not options.columns and not any(DELETED in _data_columns(topic) for topic in topics):
             names = tuple(name for name in names if name != DELETED)
-    added = tuple(name for name in dict.fromkeys(wanted) if name not in names)
+    added_names = tuple(name for name in dict.fromkeys(extra_names) if name not in names)
     if options.change_feed and CHANGE_TYPE not in names:
         names = (*names, CHANGE_TYPE)
     if options.by_version and not options.columns:  # as in Delta Lake
-        added = tuple(dict.fromkeys((*commits, *added)))
+        added_names = tuple(dict.fromkeys((*commit_names, *added_names)))
     for topic in topics:
         check_commit_columns(topic, options.metadata)
     for name in names:
-        if name not in available:
-            raise InvalidArgument(f"columns: {subject} has no column {name!r}; {suggest_name(name, list(available))}")
+        if name not in fields:
+            raise InvalidArgument(f"columns: {subject} has no column {name!r}; {suggest_name(name, list(fields))}")
     if topics:
-        _where(options, available)  # fail at load() rather than at the first action
-    return StructType([available[name] for name in (*names, *added)])
+        _parse_filter(options, fields)  # fail at load() rather than at the first action
+    return StructType([fields[name] for name in (*names, *added_names)])
 
 
 def commit_fields(topics: Sequence[Topic]) -> StructType:
     """The commit columns that a change feed can add. A topic's own column of such a name takes its place."""
-    own = {name for topic in topics for name in _data_columns(topic)}
-    return StructType([StructField(name, kind) for name, kind in _COMMIT_TYPES.items() if name not in own])
+    data_names = {name for topic in topics for name in _data_columns(topic)}
+    return StructType([StructField(name, kind) for name, kind in _COMMIT_TYPES.items() if name not in data_names])
 
 
 def _has_deletes(options: SourceOptions) -> bool:
@@ -130,17 +130,17 @@ def _data_columns(topic: Topic) -> set[str]:
     return {field.name.lower() for field in topic.schema or () if not (topic.key and field.name == DELETED)}
 
 
-class _Columns(Mapping[str, StructField]):
+class _ReadableColumns(Mapping[str, StructField]):
     """All readable columns of some topics. Types are resolved on access, so unread columns cannot fail a query."""
 
     def __init__(self, topics: Sequence[Topic], change_feed: bool) -> None:
-        typed = [topic.name for topic in topics if topic.schema is not None]
-        plain = [topic.name for topic in topics if topic.schema is None]
-        if typed and plain:
+        typed_topics = [topic.name for topic in topics if topic.schema is not None]
+        raw_topics = [topic.name for topic in topics if topic.schema is None]
+        if typed_topics and raw_topics:
             raise InvalidArgument(
-                f"topic {typed[0]!r} has a schema and {plain[0]!r} has none, so their rows differ; read them as two DataFrames"
+                f"topic {typed_topics[0]!r} has a schema and {raw_topics[0]!r} has none, so their rows differ; read them as two DataFrames"
             )
-        self._fixed = METADATA_TYPES if typed else KAFKA_TYPES
+        self._fixed = METADATA_TYPES if typed_topics else KAFKA_TYPES
         if change_feed:
             self._fixed = self._fixed | _FEED_TYPES | {field.name: field.dataType for field in commit_fields(topics)}
             for topic in topics:
@@ -150,7 +150,7 @@ class _Columns(Mapping[str, StructField]):
         for topic in topics:
             if spellings and not spellings.keys() & _data_columns(topic):
                 raise InvalidArgument(
-                    f"topics {typed[0]!r} and {topic.name!r} have different schemas with no column in common; read them as two DataFrames"
+                    f"topics {typed_topics[0]!r} and {topic.name!r} have different schemas with no column in common; read them as two DataFrames"
                 )
             for field in topic.schema or ():
                 name = spellings.setdefault(field.name.lower(), field.name)
@@ -159,11 +159,11 @@ class _Columns(Mapping[str, StructField]):
     def __getitem__(self, name: str) -> StructField:
         if name in self._fixed:
             return StructField(name, self._fixed[name])
-        (_, merged), *others = self._stored[name]
-        for topic, field in others:
-            merged = _merge(merged, field, topic)
-            check_details(field, merged)
-        return spark_field(merged)
+        (_, merged_field), *other_fields = self._stored[name]
+        for topic, field in other_fields:
+            merged_field = _merge_fields(merged_field, field, topic)
+            check_details(field, merged_field)
+        return spark_field(merged_field)
 
     def __iter__(self) -> Iterator[str]:
         return iter((*self._stored, *self._fixed))
@@ -172,26 +172,26 @@ class _Columns(Mapping[str, StructField]):
         return len(self._stored) + len(self._fixed)
 
 
-def _merge(known: pa.Field, field: pa.Field, topic: str) -> pa.Field:
+def _merge_fields(read_field: pa.Field, field: pa.Field, topic: str) -> pa.Field:
     """Return a column that holds the values of both. Raises InvalidArgument if there is none."""
-    if known.type == field.type:
-        return known
-    merged = merge_schemas(pa.schema([known]), pa.schema([field])).field(0)
-    if not holds(merged.type, field.type):
+    if read_field.type == field.type:
+        return read_field
+    merged_field = merge_schemas(pa.schema([read_field]), pa.schema([field])).field(0)
+    if not holds(merged_field.type, field.type):
         raise InvalidArgument(
-            f"column {field.name!r} of topic {topic!r} is {spark_field(field).dataType.simpleString()}, not {spark_field(known).dataType.simpleString()} as in the rest of the read; "
+            f"column {field.name!r} of topic {topic!r} is {spark_field(field).dataType.simpleString()}, not {spark_field(read_field).dataType.simpleString()} as in the rest of the read; "
             "leave it out with the columns option, or read the topic separately"
         )
-    return merged
+    return merged_field
 
 
-def _where(options: SourceOptions, available: Mapping[str, StructField]) -> Predicate | None:
+def _parse_filter(options: SourceOptions, fields: Mapping[str, StructField]) -> Predicate | None:
     if options.where is None:
         return None
-    return parse_where(options.where, ArrowFields(available), limited=False, doubled_quotes=versions.SPARK >= (4, 1))
+    return parse_where(options.where, ArrowFields(fields), limited=False, doubled_quotes=versions.SPARK >= (4, 1))
 
 
-def _name(topics: Sequence[Topic]) -> str:
+def _describe_topics(topics: Sequence[Topic]) -> str:
     return f"topic {topics[0].name!r}" if topics else "a topic without a schema"
 
 
@@ -237,38 +237,43 @@ class Rows:
                     f"column {field.name!r} is declared NOT NULL, but all topic columns are nullable; remove NOT NULL or "
                     "leave the schema out"
                 )
-        available: Mapping[str, StructField] = _Columns(topics, options.change_feed)
+        fields: Mapping[str, StructField] = _ReadableColumns(topics, options.change_feed)
         if topics:
             kafka = topics[0].schema is None
             if kafka and pruned:  # the target of an UPDATE also has metadata columns, which identify its rows
-                available = {**available, **{name: StructField(name, kind) for name, kind in METADATA_TYPES.items()}}
-            _check(schema, available, _name(topics), table=pruned or is_table(schema), inferred=inferred)
+                fields = {
+                    **fields,
+                    **{name: StructField(name, kind) for name, kind in METADATA_TYPES.items()},
+                }
+            _check_schema(schema, fields, _describe_topics(topics), table=pruned or is_table(schema), inferred=inferred)
         else:
             kafka = all(
-                field.name in available and field.dataType == available[field.name].dataType for field in schema.fields
+                field.name in fields and field.dataType == fields[field.name].dataType for field in schema.fields
             )
             if not kafka:
-                available = {name: StructField(name, kind) for name, kind in METADATA_TYPES.items()}
-        implied: list[str] = []  # the columns that the read has even if no option names them
+                fields = {name: StructField(name, kind) for name, kind in METADATA_TYPES.items()}
+        implied_names: list[str] = []  # the columns that the read has even if no option names them
         if any(topic.key for topic in topics) and _has_deletes(options):
-            implied += [name for name in names if name.lower() == DELETED]
+            implied_names += [name for name in names if name.lower() == DELETED]
         if options.change_feed and CHANGE_TYPE in names:
-            implied.append(CHANGE_TYPE)
+            implied_names.append(CHANGE_TYPE)
         headers = "headers" if kafka else "_headers"
-        _check_options(names, options, headers, implied)
-        available = ChainMap({field.name: field for field in schema}, available)  # type: ignore[arg-type]
-        where = _where(options, available)
-        filter_only = sorted({path[0] for path in paths(where)} - set(names)) if where else []
-        arrow = pa.schema([(name, versions.arrow_type(available[name].dataType)) for name in (*names, *filter_only)])
+        _check_options(names, options, headers, implied_names)
+        fields = ChainMap({field.name: field for field in schema}, fields)  # type: ignore[arg-type]
+        where = _parse_filter(options, fields)
+        filter_names = sorted({path[0] for path in paths(where)} - set(names)) if where else []
+        arrow_schema = pa.schema(
+            [(name, versions.arrow_type(fields[name].dataType)) for name in (*names, *filter_names)]
+        )
         if where is not None:
             whole_columns = [(name,) for name in names]
-            arrow = narrowed(arrow, whole_columns, paths(where))
+            arrow_schema = narrowed(arrow_schema, whole_columns, paths(where))
         commit_columns: tuple[str, ...] = ()
         if options.change_feed:
-            commit_columns = tuple(name for name in commit_fields(topics).names if name in arrow.names)
+            commit_columns = tuple(name for name in commit_fields(topics).names if name in arrow_schema.names)
         rows = cls(
             schema=schema,
-            arrow_schema=arrow,
+            arrow_schema=arrow_schema,
             where=where,
             kafka=kafka,
             latest=not _has_deletes(options),
@@ -276,7 +281,7 @@ class Rows:
             change_feed=options.change_feed,
             commit_columns=commit_columns,
         )
-        if options.change_feed and not pruned and CHANGE_TYPE not in arrow.names:
+        if options.change_feed and not pruned and CHANGE_TYPE not in arrow_schema.names:
             raise InvalidArgument(
                 f"the earlier values in a change feed would look like new rows without the column {CHANGE_TYPE}; add "
                 f"{CHANGE_TYPE} STRING to the schema of the read, or leave the schema out",
@@ -299,46 +304,46 @@ class Rows:
     def check(self, topic: Topic) -> None:
         """Raise InvalidArgument if a topic discovered during the query does not fit the query's schema."""
         if self.kafka != (topic.schema is None):
-            has = "a schema" if self.kafka else "no schema"
-            wanted = "without" if self.kafka else "with"
+            topic_kind = "a schema" if self.kafka else "no schema"
+            preposition = "without" if self.kafka else "with"
             raise InvalidArgument(
-                f"topic {topic.name!r} has {has}, but this query reads topics {wanted} one; exclude it from the "
+                f"topic {topic.name!r} has {topic_kind}, but this query reads topics {preposition} one; exclude it from the "
                 "subscription and read it with another query"
             )
-        ignored = (*METADATA_TYPES, DELETED) if topic.key else METADATA_TYPES
+        ignored_names = (*METADATA_TYPES, DELETED) if topic.key else METADATA_TYPES
         if self.change_feed:
             check_feed(topic)
             check_commit_columns(topic, self.commit_columns)
-            ignored = (*ignored, CHANGE_TYPE, *self.commit_columns)
-        columns = [name for name in self.arrow_schema.names if name not in ignored]
+            ignored_names = (*ignored_names, CHANGE_TYPE, *self.commit_columns)
+        columns = [name for name in self.arrow_schema.names if name not in ignored_names]
         if not self.kafka and columns and not self.stored_names(topic).keys() & columns:
             raise InvalidArgument(
                 f"topic {topic.name!r} has none of the columns that this query reads ({', '.join(map(repr, columns))}); exclude it from the subscription"
             )
         self._check_deletes(topic)
         self.check_types(topic)
-        stored = self.stored_names(topic)
+        stored_names = self.stored_names(topic)
         for field in topic_schema(self.schema):
             if (
                 topic.schema is not None
                 and pa.types.is_nested(field.type)
-                and stored.get(field.name) in topic.schema.names
+                and stored_names.get(field.name) in topic.schema.names
             ):
-                check_details(topic.schema.field(stored[field.name]), field)
+                check_details(topic.schema.field(stored_names[field.name]), field)
 
     def check_types(self, topic: Topic) -> None:
         """Raise InvalidArgument if a column of the topic has a type unrelated to the query's."""
-        for name, stored in self.stored_names(topic).items():
-            if topic.schema is not None and stored not in METADATA_TYPES:
-                _merge(self.arrow_schema.field(name), topic.schema.field(stored), topic.name)
+        for name, stored_name in self.stored_names(topic).items():
+            if topic.schema is not None and stored_name not in METADATA_TYPES:
+                _merge_fields(self.arrow_schema.field(name), topic.schema.field(stored_name), topic.name)
 
     def stored_names(self, topic: Topic) -> dict[str, str]:
         """Map the names of the columns that this topic supplies to their names in it."""
         if topic.schema is None:
-            known = {"value": "value", "_partition": "_partition", "_offset": "_offset", **_KAFKA_TO_ENGINE}
+            spellings = {"value": "value", "_partition": "_partition", "_offset": "_offset", **_KAFKA_TO_ENGINE}
         else:
-            known = {name.lower(): name for name in (*topic.schema.names, *METADATA_TYPES)}
-        return {name: known[name.lower()] for name in self.arrow_schema.names if name.lower() in known}
+            spellings = {name.lower(): name for name in (*topic.schema.names, *METADATA_TYPES)}
+        return {name: spellings[name.lower()] for name in self.arrow_schema.names if name.lower() in spellings}
 
     def filter(self, topic: Topic) -> Filter | None:
         return None if self.where is None else Filter(self.where, self.prunable_names(topic))
@@ -351,75 +356,80 @@ class Rows:
         columns = narrowed(topic.schema or (), leaf_paths(self.arrow_schema))
         is_renamed = self.topic_names.get(topic.id, topic.name) != topic.name
         return {
-            name: stored
-            for name, stored in self.stored_names(topic).items()
-            if (stored in METADATA_TYPES and not (is_renamed and stored == "_topic"))
-            or (stored in columns.names and holds(self.arrow_schema.field(name).type, columns.field(stored).type))
+            name: stored_name
+            for name, stored_name in self.stored_names(topic).items()
+            if (stored_name in METADATA_TYPES and not (is_renamed and stored_name == "_topic"))
+            or (
+                stored_name in columns.names
+                and holds(self.arrow_schema.field(name).type, columns.field(stored_name).type)
+            )
         }
 
 
-def _check_options(names: Sequence[str], options: SourceOptions, headers: str, implied: Sequence[str]) -> None:
+def _check_options(names: Sequence[str], options: SourceOptions, headers: str, implied_names: Sequence[str]) -> None:
     """Require the options to agree with an explicit schema, which Spark would otherwise silently prefer."""
-    selected = [*(options.columns or names), *implied, *options.metadata]
+    selected_names = [*(options.columns or names), *implied_names, *options.metadata]
     if options.include_headers:
-        selected.append(headers)
-    asked = dict.fromkeys(selected)
-    if set(asked) != set(names):
+        selected_names.append(headers)
+    option_names = dict.fromkeys(selected_names)
+    if set(option_names) != set(names):
         raise InvalidArgument(
-            f"the schema of the read has {', '.join(names)}, but the options ({', '.join(COLUMN_OPTIONS)}) select {', '.join(asked)}; choose columns with either the schema or the options"
+            f"the schema of the read has {', '.join(names)}, but the options ({', '.join(COLUMN_OPTIONS)}) select {', '.join(option_names)}; choose columns with either the schema or the options"
         )
 
 
-def _check(
-    schema: StructType, available: Mapping[str, StructField], subject: str, *, table: bool, inferred: bool
+def _check_schema(
+    schema: StructType, fields: Mapping[str, StructField], subject: str, *, table: bool, inferred: bool
 ) -> None:
     """Raise InvalidArgument unless each column of `schema` is available in a matching type.
 
     A table keeps its types when the topic is widened, like a running stream, and is readable while values fit.
     """
     for field in schema.fields:
-        if field.name not in available:
+        if field.name not in fields:
             raise InvalidArgument(
                 f"the schema of the read has column {field.name!r}, which {subject} does not have; "
-                f"{suggest_name(field.name, list(available))}"
+                f"{suggest_name(field.name, list(fields))}"
             )
-        actual = available[field.name].dataType
-        if table and isinstance(actual, NumericType) and _selects(actual, field.dataType, narrower=True):
+        actual_type = fields[field.name].dataType
+        if table and isinstance(actual_type, NumericType) and _matches_type(actual_type, field.dataType, narrower=True):
             continue  # the table was replaced by one with a narrower type
-        if not _selects(field.dataType, actual, narrower=table):
-            if field.dataType.simpleString() == actual.simpleString():
+        if not _matches_type(field.dataType, actual_type, narrower=table):
+            if field.dataType.simpleString() == actual_type.simpleString():
                 raise InvalidArgument(
                     f"column {field.name!r} declares nested values NOT NULL, but they are nullable; remove NOT NULL or "
                     "leave the schema out"
                 )
-            advice = f"leave the schema out and cast afterwards. {widening_advice(field.name, actual)}"
+            advice = f"leave the schema out and cast afterwards. {widening_advice(field.name, actual_type)}"
             if inferred and not table:
                 advice = "it has changed since load(), so call load() again. A query can restart from its checkpoint"
             raise InvalidArgument(
-                f"column {field.name!r} of {subject} is {actual.simpleString()}, not {field.dataType.simpleString()}; {advice}"
+                f"column {field.name!r} of {subject} is {actual_type.simpleString()}, not {field.dataType.simpleString()}; {advice}"
             )
 
 
-def _selects(declared: DataType, actual: DataType, *, narrower: bool) -> bool:
+def _matches_type(declared_type: DataType, actual_type: DataType, *, narrower: bool) -> bool:
     """Return whether a declared type is the actual one, apart from struct fields that it omits or reorders.
 
     With `narrower`, it may also have the numeric types from which the actual ones could have been widened.
     """
-    if isinstance(declared, StructType) and isinstance(actual, StructType):
+    if isinstance(declared_type, StructType) and isinstance(actual_type, StructType):
         return all(
             field.nullable
-            and field.name in actual.names
-            and _selects(field.dataType, actual[field.name].dataType, narrower=narrower)
-            for field in declared
+            and field.name in actual_type.names
+            and _matches_type(field.dataType, actual_type[field.name].dataType, narrower=narrower)
+            for field in declared_type
         )
-    if isinstance(declared, ArrayType) and isinstance(actual, ArrayType):
-        return declared.containsNull and _selects(declared.elementType, actual.elementType, narrower=narrower)
-    if isinstance(declared, MapType) and isinstance(actual, MapType):
+    if isinstance(declared_type, ArrayType) and isinstance(actual_type, ArrayType):
+        return declared_type.containsNull and _matches_type(
+            declared_type.elementType, actual_type.elementType, narrower=narrower
+        )
+    if isinstance(declared_type, MapType) and isinstance(actual_type, MapType):
         return (
-            declared.valueContainsNull
-            and _selects(declared.keyType, actual.keyType, narrower=narrower)
-            and _selects(declared.valueType, actual.valueType, narrower=narrower)
+            declared_type.valueContainsNull
+            and _matches_type(declared_type.keyType, actual_type.keyType, narrower=narrower)
+            and _matches_type(declared_type.valueType, actual_type.valueType, narrower=narrower)
         )
-    if narrower and isinstance(declared, NumericType) and isinstance(actual, NumericType):
-        return holds(versions.arrow_type(actual), versions.arrow_type(declared))
-    return declared == actual
+    if narrower and isinstance(declared_type, NumericType) and isinstance(actual_type, NumericType):
+        return holds(versions.arrow_type(actual_type), versions.arrow_type(declared_type))
+    return declared_type == actual_type

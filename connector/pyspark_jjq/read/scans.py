@@ -43,9 +43,9 @@ def await_ending(options: SourceOptions) -> None:
             us = max(ending.topics.get(topic.name, {}).values(), default=0)
         if 0 < us < feed_ranges.LAST_US:
             time = feed_ranges.time_of(us)
-            pinned = topic.pinned()
-            until = resolve_times(topic, time, end=True) if options.change_feed else time
-            pinned.resolve(until, end=True)
+            pinned_handle = topic.pinned()
+            end = resolve_times(topic, time, end=True) if options.change_feed else time
+            pinned_handle.resolve(end, end=True)
 
 
 def position(options: SourceOptions, boundary: Boundary, view: TopicView) -> object:
@@ -56,11 +56,11 @@ def position(options: SourceOptions, boundary: Boundary, view: TopicView) -> obj
         return feed_ranges.time_of(boundary.at_us(store_time_us(open_store(options.path))))
     if isinstance(boundary, TimesByTopic):
         return {p: feed_ranges.time_of(us) for p, us in boundary.topics[view.name].items()}
-    inside = boundary.topics[view.name] if isinstance(boundary, ByTopic) else boundary
-    if isinstance(inside, Edge):
-        return inside.word
+    topic_offsets = boundary.topics[view.name] if isinstance(boundary, ByTopic) else boundary
+    if isinstance(topic_offsets, Edge):
+        return topic_offsets.word
     words = {ranges.EARLIEST_OFFSET: EARLIEST.word, ranges.LATEST_OFFSET: LATEST.word}
-    return {p: words.get(offset, offset) for p, offset in inside.items()}
+    return {p: words.get(offset, offset) for p, offset in topic_offsets.items()}
 
 
 def before_bases(
@@ -75,11 +75,13 @@ def before_bases(
                 check_feed_start(log.topic, position(options, boundary, view), view.offsets)
             except DataLoss as error:
                 log.lost(error)
-    moved: dict[int, int] = {}
+    table_starts: dict[int, int] = {}
     if boundary != LATEST and any(bounds.start for bounds in view.offsets.values()):
         with contextlib.suppress(TopicDeleted):  # reported when its records are planned
-            moved = stream_starts(SparkLog.of(options, view, policy), position(options, boundary, view), view.offsets)
-    partitions = {p: replace(at, offset=moved.get(p, at.offset)) for p, at in start.partitions.items()}
+            table_starts = stream_starts(
+                SparkLog.of(options, view, policy), position(options, boundary, view), view.offsets
+            )
+    partitions = {p: replace(first, offset=table_starts.get(p, first.offset)) for p, first in start.partitions.items()}
     return replace(start, partitions=partitions)
 
 
@@ -111,22 +113,22 @@ class SparkLog(LogAccess):
         self._policy.lost(error.message_for("spark"), topic=self.topic.name, partition=error.partition)
 
     def slices(self, wanted: Sequence[tuple[TablePart, int, int]], /) -> list[list[Slice]]:
-        between = {
+        offset_ranges = {
             part.partition: (Position(start, part.lineage or 0), Position(end, part.lineage or 0))
             for part, start, end in wanted
             if start < end
         }
         view = TopicView(self.topic.id, self.topic.name, {}, self.topic.reader)
-        found = ranges.plan_all(view, between, self._policy) if between else {}
-        return [found.get(part.partition, []) for part, _, _ in wanted]
+        slices_by_partition = ranges.plan_all(view, offset_ranges, self._policy) if offset_ranges else {}
+        return [slices_by_partition.get(part.partition, []) for part, _, _ in wanted]
 
     def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        remaining = list(slices)
-        while remaining:
+        remaining_slices = list(slices)
+        while remaining_slices:
             rows_read = 0
             try:
                 for batch in self._store.read_slices(
-                    remaining, schema=user, metadata=metadata, target_bytes=SEALED_BATCH_BYTES
+                    remaining_slices, schema=user, metadata=metadata, target_bytes=SEALED_BATCH_BYTES
                 ):
                     rows_read += batch.num_rows
                     yield batch
@@ -136,17 +138,17 @@ class SparkLog(LogAccess):
                 self._policy.lost(
                     str(loss), topic=topic, partition=loss.partition, asked=loss.asked, earliest=loss.earliest
                 )
-                rest = behind(remaining, rows_read)
-                remaining = [kept for piece in rest for kept in _after(piece, loss)]
-                if remaining == rest:
+                unread_slices = behind(remaining_slices, rows_read)
+                remaining_slices = [survivor for log_slice in unread_slices for survivor in _skip_loss(log_slice, loss)]
+                if remaining_slices == unread_slices:
                     raise  # nothing was skipped, so retrying would loop forever
 
 
-def _after(piece: Slice, loss: DataLoss) -> list[Slice]:
+def _skip_loss(log_slice: Slice, loss: DataLoss) -> list[Slice]:
     """Return the part of a slice that survives a loss."""
-    if piece.partition != loss.partition or piece.start >= loss.earliest:
-        return [piece]
-    if piece.end <= loss.earliest:
+    if log_slice.partition != loss.partition or log_slice.start >= loss.earliest:
+        return [log_slice]
+    if log_slice.end <= loss.earliest:
         return []
-    _, surviving = piece.split(loss.earliest)
-    return [surviving]
+    _, tail = log_slice.split(loss.earliest)
+    return [tail]

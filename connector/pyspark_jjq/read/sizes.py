@@ -14,60 +14,69 @@ FIRST_STEP_ROWS = 4096
 
 
 def measure(
-    max_bytes: int, views: Mapping[str, TopicView], bases: Mapping[limits.TopicPartition, Position], rows: limits.Rows
+    max_bytes: int,
+    views: Mapping[str, TopicView],
+    start_positions: Mapping[limits.TopicPartition, Position],
+    rows: limits.Rows,
 ) -> limits.Runs:
     """Measure the backlog as (rows, bytes) per segment. Lost rows count as zero bytes."""
-    found: dict[limits.TopicPartition, list[tuple[int, int]]] = {}
+    runs_by_key: dict[limits.TopicPartition, list[tuple[int, int]]] = {}
     for name, view in views.items():
-        starts = {p: bases[name, p].offset for p in view.offsets if (name, p) in rows}
-        ends = {p: start + rows[name, p] for p, start in starts.items()}
-        runs = _runs_of(max_bytes, view, starts, ends)
-        found |= {(name, p): partition_runs for p, partition_runs in runs.items()}
+        starts = {p: start_positions[name, p].offset for p in view.offsets if (name, p) in rows}
+        end_offsets = {p: start + rows[name, p] for p, start in starts.items()}
+        runs = _measure_runs(max_bytes, view, starts, end_offsets)
+        runs_by_key |= {(name, p): partition_runs for p, partition_runs in runs.items()}
     release_readers(views[name] for name, _ in rows)
-    return {key: found[key] for key in rows}
+    return {key: runs_by_key[key] for key in rows}
 
 
-def _runs_of(
-    max_bytes: int, view: TopicView, starts: Mapping[int, int], ends: Mapping[int, int]
+def _measure_runs(
+    max_bytes: int, view: TopicView, starts: Mapping[int, int], end_offsets: Mapping[int, int]
 ) -> dict[int, list[tuple[int, int]]]:
     """Return each partition's runs: the (rows, bytes) of its consecutive slices, and of the gaps between them.
 
     It measures only as much as fits in one micro-batch, so that a long backlog is not planned on every trigger.
     """
     runs: dict[int, list[tuple[int, int]]] = {p: [] for p in starts}
-    at = dict(starts)
-    room = dict.fromkeys(starts, max_bytes)
+    cursors = dict(starts)
+    free_bytes = dict.fromkeys(starts, max_bytes)
     step = FIRST_STEP_ROWS
     while True:
-        wanted = {p: (at[p], min(end, at[p] + step)) for p, end in ends.items() if at[p] < end and room[p] >= 0}
-        if not wanted:
+        windows = {
+            p: (cursors[p], min(end, cursors[p] + step))
+            for p, end in end_offsets.items()
+            if cursors[p] < end and free_bytes[p] >= 0
+        }
+        if not windows:
             return runs
-        for p, slices in zip(wanted, plan_remaining(view, wanted), strict=True):
-            for piece in slices:
-                lost_before = piece.start - at[p]
+        for p, slices in zip(windows, plan_remaining(view, windows), strict=True):
+            for log_slice in slices:
+                lost_before = log_slice.start - cursors[p]
                 if lost_before > 0:
                     runs[p].append((lost_before, 0))
-                runs[p].append((piece.end - piece.start, piece.bytes))
-                at[p] = piece.end
-                room[p] -= piece.bytes
-            _, stop = wanted[p]
-            lost_after = stop - at[p]
+                runs[p].append((log_slice.end - log_slice.start, log_slice.bytes))
+                cursors[p] = log_slice.end
+                free_bytes[p] -= log_slice.bytes
+            _, stop = windows[p]
+            lost_after = stop - cursors[p]
             if lost_after > 0:
                 runs[p].append((lost_after, 0))
-            at[p] = stop
+            cursors[p] = stop
         step *= 4
 
 
-def plan_remaining(view: TopicView, wanted: Mapping[int, tuple[int, int]]) -> list[list[Slice]]:
+def plan_remaining(view: TopicView, windows: Mapping[int, tuple[int, int]]) -> list[list[Slice]]:
     """Plan the records that still exist in each partition's range, in one request unless some are lost."""
-    asked = [(p, start, view.offsets[p].lineage, end, view.offsets[p].lineage) for p, (start, end) in wanted.items()]
+    requests = [
+        (p, start, view.offsets[p].lineage, end, view.offsets[p].lineage) for p, (start, end) in windows.items()
+    ]
     try:
-        planned = []
-        for p, slices in zip(wanted, view.reader.plan_all(asked), strict=True):
+        slice_groups = []
+        for p, slices in zip(windows, view.reader.plan_all(requests), strict=True):
             if slices is None:
-                start, end = wanted[p]
+                start, end = windows[p]
                 slices = view.reader.plan(p, start, end, skip_lost=True)
-            planned.append(slices)
-        return planned
+            slice_groups.append(slices)
+        return slice_groups
     except TopicDeleted:
-        return [[] for _ in wanted]
+        return [[] for _ in windows]

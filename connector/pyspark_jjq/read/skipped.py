@@ -15,18 +15,20 @@ log = logging.getLogger("jjq.spark")
 
 
 def warn_of_skipped_records(options: SourceOptions, start: Offsets) -> None:
-    skipped = 0
+    skipped_count = 0
     with contextlib.suppress(JjqError):  # the read reports it
         for name, view in snapshot(options.path, options.selection).items():
-            begin = start.topics[name].partitions if name in start.topics else {}
-            skipped += sum(max(0, begin[p].offset - now.start) for p, now in view.offsets.items() if p in begin)
-            if any(now.start for now in view.offsets.values()):
+            starts = start.topics[name].partitions if name in start.topics else {}
+            skipped_count += sum(
+                max(0, starts[p].offset - bounds.start) for p, bounds in view.offsets.items() if p in starts
+            )
+            if any(bounds.start for bounds in view.offsets.values()):
                 snapshots = open_store(options.path).topic_by_id(view.id).table_snapshots()
-                skipped += sum(base.rows for base in snapshots if base.is_base and base.partition in begin)
-    if skipped:
+                skipped_count += sum(base.rows for base in snapshots if base.is_base and base.partition in starts)
+    if skipped_count:
         log.warning(
             "this new stream of %s reads only new records, and skips %s; to read all records, set startingOffsets to "
             "earliest and use a new checkpoint and target. Setting it to latest turns off this warning",
             options.selection,
-            counted(skipped, "existing record"),
+            counted(skipped_count, "existing record"),
         )

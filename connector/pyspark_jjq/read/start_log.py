@@ -28,22 +28,22 @@ def log_start(options: SourceOptions, start: Offsets, mark: ResumeMark | None, *
         reason = f"after the last commit of writer {mark.writer!r}, because its checkpoint is new"
     # Spark's Python processes show only warnings, and Spark's own log explains a start without resumeWriter.
     level = logging.INFO if options.resume_writer is None else logging.WARNING
-    log.log(level, "the stream of %s starts at %s, %s", options.selection, _shown(start), reason)
+    log.log(level, "the stream of %s starts at %s, %s", options.selection, _format_positions(start), reason)
     if options.resume_writer is not None:
         with contextlib.suppress(JjqError):  # a warning must not stop the query
             _warn_of_removals(options.path, options.resume_writer)
 
 
-def _shown(start: Offsets) -> str:
+def _format_positions(start: Offsets) -> str:
     positions = [
         f"{name}/{partition}@{position.offset}"
         for name, topic in start.topics.items()
         for partition, position in topic.partitions.items()
     ]
-    shown = " ".join(positions[:_SHOWN_PARTITIONS])
+    text = " ".join(positions[:_SHOWN_PARTITIONS])
     if len(positions) > _SHOWN_PARTITIONS:
-        shown += f" and {len(positions) - _SHOWN_PARTITIONS} more"
-    return shown or "its first offsets"
+        text += f" and {len(positions) - _SHOWN_PARTITIONS} more"
+    return text or "its first offsets"
 
 
 def _warn_of_removals(path: str, writer: str) -> None:

@@ -95,17 +95,17 @@ class BaseStreamReader(DataSourceStreamReader):
         self._checkpoint.asked_for_start()
         if self._initial is None:  # Spark asks twice, and "latest" must not move in between
             try:
-                found = with_retries(lambda: self._resolve(self.options.starting or LATEST, end=False))
+                start = with_retries(lambda: self._resolve(self.options.starting or LATEST, end=False))
             except JjqError as error:
                 self._initial_error = error
                 return NO_OFFSETS.to_json()
             # With no new records, this also becomes the end of the first micro-batch.
-            self._initial = replace(found, since=found.topics)
+            self._initial = replace(start, since=start.topics)
         return self._initial.to_json()
 
-    def _is_query_start(self, at: Offsets) -> bool:
+    def _is_query_start(self, offsets: Offsets) -> bool:
         """Return whether these are the offsets that `initialOffset` gave."""
-        return at == self._initial
+        return offsets == self._initial
 
     def _begin_query(self, start: Offsets) -> None:
         """Warn once of the records that a new query skips because it has no starting option."""
@@ -119,24 +119,25 @@ class BaseStreamReader(DataSourceStreamReader):
 
     def _parse_start(self, start: dict[str, object]) -> Offsets:
         """Parse offsets from Spark, raising any error that `initialOffset` deferred."""
-        at = Offsets.from_json(start)
-        if self._initial_error is not None and at == NO_OFFSETS:
+        offsets = Offsets.from_json(start)
+        if self._initial_error is not None and offsets == NO_OFFSETS:
             raise self._initial_error
-        return at
+        return offsets
 
     def _resolve(self, boundary: Boundary, *, end: bool) -> Offsets:
         """Return the current offsets of a starting boundary, or with `end` of an ending one."""
         views = snapshot(self.options.path, self.options.selection, must_exist=True)
         ranges.check_topics(boundary, views, self.options, end=end)
-        found = {name: ranges.resolve(view, boundary, self.options, end=end) for name, view in views.items()}
+        by_topic = {name: ranges.resolve(view, boundary, self.options, end=end) for name, view in views.items()}
         if end:
-            for name, at in found.items():
-                backdated.check_stream_end(self.options, views[name], boundary, at, self.policy)
-            return Offsets(found)
-        for name, at in found.items():
-            backdated.check_stream_start(self.options, views[name], boundary, at)
+            for name, positions in by_topic.items():
+                backdated.check_stream_end(self.options, views[name], boundary, positions, self.policy)
+            return Offsets(by_topic)
+        for name, positions in by_topic.items():
+            backdated.check_stream_start(self.options, views[name], boundary, positions)
         starts = {
-            name: scans.before_bases(self.options, views[name], at, boundary, self.policy) for name, at in found.items()
+            name: scans.before_bases(self.options, views[name], positions, boundary, self.policy)
+            for name, positions in by_topic.items()
         }
         return self._corrections.with_versions(Offsets(starts))
 
@@ -144,20 +145,20 @@ class BaseStreamReader(DataSourceStreamReader):
         """Return the end of the next micro-batch, or `start` unchanged if there is nothing to read."""
         # Pause before polling, not after: processAllAvailable must see records pushed before it was called.
         self._idle.wait()
-        began = time.monotonic()
-        at = self._parse_start(start)
-        if at == self._initial:
-            self._begin_query(at)
-        self._check_selection(at)
-        self._checkpoint.started(at)
+        began_at = time.monotonic()
+        start_offsets = self._parse_start(start)
+        if start_offsets == self._initial:
+            self._begin_query(start_offsets)
+        self._check_selection(start_offsets)
+        self._checkpoint.started(start_offsets)
         self._report_progress()
-        end = with_retries(lambda: self._advance(at, limited))
-        self._checkpoint.planned(at, end, new_query=self._is_query_start(at))
-        if end == at:
-            self._idle.schedule(time.monotonic() - began, wake_on_write=self._seen == at)
+        end = with_retries(lambda: self._advance(start_offsets, limited))
+        self._checkpoint.planned(start_offsets, end, new_query=self._is_query_start(start_offsets))
+        if end == start_offsets:
+            self._idle.schedule(time.monotonic() - began_at, wake_on_write=self._seen == start_offsets)
             return start
         self._idle.found_records()
-        return self._tasks.record(at, end)
+        return self._tasks.record(start_offsets, end)
 
     def _advance(self, start: Offsets, limited: bool, before: int | None = None, *, waits: bool = True) -> Offsets:
         """Poll the topics, and return the end of the micro-batch that begins at `start`.
@@ -173,60 +174,60 @@ class BaseStreamReader(DataSourceStreamReader):
         self._idle.watch(views.values())
         self._check_rows(views)
         self._seen = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
-        start = self._renamed(start, self._seen)
-        self._follow_replaced_target(views)
+        start = self._apply_renames(start, self._seen)
+        self._move_replaced_target(views)
         if start.backlog is None:
             if self.options.change_feed:
                 self._emptied.check(start, views)
             return self._admit(start, views, limited=limited and before is None, before=before, waits=waits)
         [start] = self._corrections.in_kept_topics(start)
         assert start.backlog is not None
-        until = Offsets(start.backlog.until)
-        self._check_backlog_selected(start, until)
+        backlog_end = Offsets(start.backlog.until)
+        self._check_backlog_selected(start, backlog_end)
         if before is not None and before <= start.backlog.time:
             return start
         if limited and self._limits.has_maximum:  # also if the option was removed
-            return self._batches.replay(start, until, start.backlog).advance(start.backlog, before)
-        return self._admit(until, views, limited=False)
+            return self._batches.replay(start, backlog_end, start.backlog).advance(start.backlog, before)
+        return self._admit(backlog_end, views, limited=False)
 
-    def _follow_replaced_target(self, views: Mapping[str, TopicView]) -> None:
+    def _move_replaced_target(self, views: Mapping[str, TopicView]) -> None:
         """Move the end of an AvailableNow query to the successors of replaced topics that are no longer kept."""
         if self._target is None:
             return
-        fixed = self._target.topics
-        any_replaced = any(name in fixed and fixed[name].id != view.id for name, view in views.items())
+        targets = self._target.topics
+        any_replaced = any(name in targets and targets[name].id != view.id for name, view in views.items())
         if any_replaced:
             [self._target] = self._corrections.in_kept_topics(self._target, is_target=True)
 
-    def _check_backlog_selected(self, start: Offsets, until: Offsets) -> None:
+    def _check_backlog_selected(self, start: Offsets, backlog_end: Offsets) -> None:
         """Refuse to remove a partition that is read up to a time, because no offset could record its position."""
         selection = self.options.selection
-        for name, topic in until.topics.items():
-            at = start.topics[name].partitions
-            unread = {p for p, end in topic.partitions.items() if at.get(p) != end}
+        for name, topic in backlog_end.topics.items():
+            start_positions = start.topics[name].partitions
+            unread_partitions = {p for p, end in topic.partitions.items() if start_positions.get(p) != end}
             if selection.wants(name):
                 if not selection.assigned:
                     continue  # all partitions are selected
-                unread -= set(selection.assigned[name])
-            if unread and current_name(self.options.path, topic.id) is not None:
+                unread_partitions -= set(selection.assigned[name])
+            if unread_partitions and current_name(self.options.path, topic.id) is not None:
                 raise InvalidArgument(
-                    f"eventTimeOrder has not finished the backlog of topic {name!r}, partition {min(unread)}, which "
+                    f"eventTimeOrder has not finished the backlog of topic {name!r}, partition {min(unread_partitions)}, which "
                     "this source no longer selects; select it until the query has caught up, or use a new checkpoint "
                     "with startingOffsets=earliest and a new target",
                     option="eventTimeOrder",
                 )
 
-    def _renamed(self, start: Offsets, current: Offsets) -> Offsets:
+    def _apply_renames(self, start: Offsets, current_ends: Offsets) -> Offsets:
         """Return `start` with each topic under its current name, matching topics by ID.
 
         If topic A was deleted and topic B was renamed to A, B's entry replaces A's. The old A is reported as deleted.
         """
-        renamed = start.renamed({topic.id: name for name, topic in current.topics.items()})
-        kept = {topic.id for topic in renamed.topics.values()}
+        renamed_start = start.renamed({topic.id: name for name, topic in current_ends.topics.items()})
+        remaining_ids = {topic.id for topic in renamed_start.topics.values()}
         for name, topic in start.topics.items():
-            if topic.id not in kept and not topic.gone:
+            if topic.id not in remaining_ids and not topic.gone:
                 self.policy.deleted(name, topic.id)
-        return renamed
+        return renamed_start
 
     def _admit(
         self,
@@ -241,30 +242,30 @@ class BaseStreamReader(DataSourceStreamReader):
         views = self._corrections.views(start, views, self._target)
         if self._seen is not None:
             self._seen = self._corrections.latest(self._seen)
-        gone = self._deleted_topics(start, views)
+        gone_topics = self._deleted_topics(start, views)
         since: dict[str, TopicPositions] = {}
-        reached: dict[str, dict[int, Position]] = {}
+        end_positions: dict[str, dict[int, Position]] = {}
         backlog: dict[limits.TopicPartition, int] = {}
         first_unread: dict[limits.TopicPartition, Position] = {}
         for name, view in views.items():
             if not self._is_due(view):
-                gone |= self._replaced(start, view)
+                gone_topics |= self._report_replaced_topic(start, view)
                 continue
-            begin = self._begin(start, view)
-            new = self._new_positions(start, view, begin)
-            if new.partitions:
-                since[name] = new
+            starts = self._start_positions(start, view)
+            new_positions = self._new_positions(start, view, starts)
+            if new_positions.partitions:
+                since[name] = new_positions
             for p, bounds in view.offsets.items():
-                at = self._resume_position(view, bounds, begin[p])
-                last = self._end_offset(view, bounds)
-                first_available = min(bounds.start, last)
-                if at.offset < first_available:
+                position = self._resume_position(view, bounds, starts[p])
+                end_offset = self._end_offset(view, bounds)
+                first_available = min(bounds.start, end_offset)
+                if position.offset < first_available:
                     # Advance past removed records even if none follow, so that planning reports the loss.
-                    at = Position(first_available, bounds.lineage)
-                begin[p] = at
-                first_unread[name, p] = Position(at.offset, bounds.lineage)
-                backlog[name, p] = max(0, last - at.offset)
-            reached[name] = begin
+                    position = Position(first_available, bounds.lineage)
+                starts[p] = position
+                first_unread[name, p] = Position(position.offset, bounds.lineage)
+                backlog[name, p] = max(0, end_offset - position.offset)
+            end_positions[name] = starts
         backlog = self._commits.backlog(views, first_unread, backlog)
         shares: Mapping[limits.TopicPartition, int] = backlog
         if limited:
@@ -272,7 +273,7 @@ class BaseStreamReader(DataSourceStreamReader):
             if waits and self._target is None and self._limits.should_wait(sum(backlog.values())):
                 return start
             if any(backlog.values()):
-                rows_read = sum(at.offset for begin in reached.values() for at in begin.values())
+                rows_read = sum(position.offset for starts in end_positions.values() for position in starts.values())
                 measure = functools.partial(sizes.measure, self.options.max_bytes_per_trigger or 0, views, first_unread)
                 divide = functools.partial(self._limits.admit, read_before=rows_read, runs=measure)
                 fits = self._limits.fits(backlog, measure)
@@ -280,29 +281,30 @@ class BaseStreamReader(DataSourceStreamReader):
         is_divided = shares != backlog or (before is not None and any(backlog.values()))
         time_column = self.options.event_time_order if is_divided else None
         # A backlog that is divided by time is admitted in full here, and cut into ranges of time below.
-        admitted = shares if time_column is None else backlog
-        for (name, p), rows in admitted.items():
+        admitted_rows = shares if time_column is None else backlog
+        for (name, p), rows in admitted_rows.items():
             if rows > 0:
-                reached[name][p] = Position(first_unread[name, p].offset + rows, first_unread[name, p].lineage)
+                end_positions[name][p] = Position(first_unread[name, p].offset + rows, first_unread[name, p].lineage)
 
-        passed_versions = {name: at.version for name, at in self._corrections.starts.items()}
+        passed_versions = {name: topic.version for name, topic in self._corrections.starts.items()}
         positions = {
-            name: TopicPositions(views[name].id, at, version=passed_versions.get(name)) for name, at in reached.items()
+            name: TopicPositions(views[name].id, partitions, version=passed_versions.get(name))
+            for name, partitions in end_positions.items()
         }
-        versioned = self._corrections.with_versions(Offsets(positions))
+        versioned_ends = self._corrections.with_versions(Offsets(positions))
         # Keep absent topics, or they would be read from the start if they returned.
-        end = Offsets({**start.topics, **gone, **versioned.topics}, since)
+        end = Offsets({**start.topics, **gone_topics, **versioned_ends.topics}, since)
         if time_column is not None:
             unread_names = {name for (name, _), rows in backlog.items() if rows}
-            unread = [views[name] for name in unread_names]
-            fixed = Backlog(time_column, NULL_TIME, end.topics, self._batches.last_redactions(unread))
-            replay = self._batches.replay(start, end, fixed)
-            return replace(replay.advance(fixed, before), since=since)
+            unread_views = [views[name] for name in unread_names]
+            time_backlog = Backlog(time_column, NULL_TIME, end.topics, self._batches.last_redactions(unread_views))
+            replay = self._batches.replay(start, end, time_backlog)
+            return replace(replay.advance(time_backlog, before), since=since)
         if shares != backlog:
-            self._disorder.check(end, lambda: self._planned(views, first_unread, backlog))
+            self._disorder.check(end, lambda: self._plan_backlog(views, first_unread, backlog))
         return end
 
-    def _planned(
+    def _plan_backlog(
         self,
         views: Mapping[str, TopicView],
         first_unread: Mapping[limits.TopicPartition, Position],
@@ -311,23 +313,23 @@ class BaseStreamReader(DataSourceStreamReader):
         """Yield each topic that has a backlog, with the slices of its partitions."""
         for name, view in views.items():
             starts = {p: first_unread[name, p].offset for p in view.offsets if backlog.get((name, p))}
-            wanted = {p: (at, at + backlog[name, p]) for p, at in starts.items()}
-            if wanted:
-                yield open_store(self.options.path).topic_by_id(view.id), sizes.plan_remaining(view, wanted)
+            offset_ranges = {p: (start, start + backlog[name, p]) for p, start in starts.items()}
+            if offset_ranges:
+                yield open_store(self.options.path).topic_by_id(view.id), sizes.plan_remaining(view, offset_ranges)
 
-    def _check_selection(self, at: Offsets) -> None:
+    def _check_selection(self, offsets: Offsets) -> None:
         """Require a selected topic in the checkpoint. Otherwise, reordered sources would silently start over."""
-        if not at.topics or any(self.options.selection.wants(name) for name in at.topics):
+        if not offsets.topics or any(self.options.selection.wants(name) for name in offsets.topics):
             return
         views = with_retries(lambda: snapshot(self.options.path, self.options.selection))
-        if {view.id for view in views.values()} & {topic.id for topic in at.topics.values()}:  # it was renamed
+        if {view.id for view in views.values()} & {topic.id for topic in offsets.topics.values()}:  # it was renamed
             return
-        names = sorted(at.topics)
-        listed = ", ".join(names[:5])
+        names = sorted(offsets.topics)
+        name_list = ", ".join(names[:5])
         if len(names) > 5:
-            listed += " and others"
+            name_list += " and others"
         self.policy.lost(
-            f"the checkpoint belongs to {listed}, but this source reads {self.options.selection}, "
+            f"the checkpoint belongs to {name_list}, but this source reads {self.options.selection}, "
             "so their unread records are skipped. Use one checkpoint per "
             "query and keep its sources in the same order",
             checkpoint=tuple(names),
@@ -349,89 +351,98 @@ class BaseStreamReader(DataSourceStreamReader):
 
     def _deleted_topics(self, start: Offsets, views: Mapping[str, TopicView]) -> dict[str, TopicPositions]:
         """Report newly deleted topics and return their positions, marked as gone."""
-        found = {}
+        gone_topics = {}
         for name in self.options.selection.names or start.topics:
-            known = start.topics.get(name)
+            saved_topic = start.topics.get(name)
             if name in views or not self.options.selection.wants(name):
                 continue
-            if known is None:
+            if saved_topic is None:
                 self.policy.deleted(name)
-            elif not known.gone:
-                self.policy.deleted(name, known.id)
-                found[name] = replace(known, gone=True)
-        return found
+            elif not saved_topic.gone:
+                self.policy.deleted(name, saved_topic.id)
+                gone_topics[name] = replace(saved_topic, gone=True)
+        return gone_topics
 
     def _is_due(self, view: TopicView) -> bool:
         """Return whether this run reads the topic. AvailableNow skips topics created after it began, so that it ends."""
         if self._target is None or view.id in self._corrections.unfinished:
             return True
-        fixed = self._target.topics.get(view.name)
-        return fixed is not None and fixed.id == view.id
+        target = self._target.topics.get(view.name)
+        return target is not None and target.id == view.id
 
-    def _replaced(self, start: Offsets, view: TopicView) -> dict[str, TopicPositions]:
+    def _report_replaced_topic(self, start: Offsets, view: TopicView) -> dict[str, TopicPositions]:
         """Report a topic recreated during an AvailableNow run. The next run reads its new records."""
-        known = start.topics.get(view.name)
-        if known is None or known.gone or known.id == view.id:
+        saved_topic = start.topics.get(view.name)
+        if saved_topic is None or saved_topic.gone or saved_topic.id == view.id:
             return {}
-        self.policy.recreated(view.name, known.id, view.id)
-        return {view.name: replace(known, gone=True)}
+        self.policy.recreated(view.name, saved_topic.id, view.id)
+        return {view.name: replace(saved_topic, gone=True)}
 
-    def _begin(self, start: Offsets, view: TopicView) -> dict[int, Position]:
+    def _start_positions(self, start: Offsets, view: TopicView) -> dict[int, Position]:
         """Return the start of the next micro-batch in each partition.
 
         New topics and newly assigned partitions start at the earliest record. A partition added to the topic starts at
         0, so that records already removed from it count as lost.
         """
-        first = ranges.positions(view, end=False)
-        known = start.topics.get(view.name)
-        known = self._corrections.starts.get(view.name, known)
-        if known is None or known.id != view.id or first.partitions.keys() - known.partitions.keys():
-            first = scans.before_bases(self.options, view, first, EARLIEST, self.policy)
-        earliest = first.partitions
-        if known is None:
-            return dict(earliest)
-        if known.id != view.id:
-            if not known.gone:
-                self.policy.recreated(view.name, known.id, view.id)
-            return dict(earliest)
-        missing = known.partitions.keys() - earliest.keys()
-        if missing and self.options.selection.assigned is None:
-            self.policy.missing_partitions(view.name, missing)
+        first_positions = ranges.positions(view, end=False)
+        saved_topic = start.topics.get(view.name)
+        saved_topic = self._corrections.starts.get(view.name, saved_topic)
+        if (
+            saved_topic is None
+            or saved_topic.id != view.id
+            or first_positions.partitions.keys() - saved_topic.partitions.keys()
+        ):
+            first_positions = scans.before_bases(self.options, view, first_positions, EARLIEST, self.policy)
+        earliest_positions = first_positions.partitions
+        if saved_topic is None:
+            return dict(earliest_positions)
+        if saved_topic.id != view.id:
+            if not saved_topic.gone:
+                self.policy.recreated(view.name, saved_topic.id, view.id)
+            return dict(earliest_positions)
+        lost_partitions = saved_topic.partitions.keys() - earliest_positions.keys()
+        if lost_partitions and self.options.selection.assigned is None:
+            self.policy.missing_partitions(view.name, lost_partitions)
             # Partitions added later under these numbers will hold different records.
-            known = replace(known, partitions={p: at for p, at in known.partitions.items() if p not in missing})
-        added = earliest if self.options.selection.assigned else dict.fromkeys(earliest, Position(0, 0))
-        return {**added, **known.partitions}
+            saved_topic = replace(
+                saved_topic,
+                partitions={p: position for p, position in saved_topic.partitions.items() if p not in lost_partitions},
+            )
+        default_starts = (
+            earliest_positions if self.options.selection.assigned else dict.fromkeys(earliest_positions, Position(0, 0))
+        )
+        return {**default_starts, **saved_topic.partitions}
 
-    def _new_positions(self, start: Offsets, view: TopicView, begin: Mapping[int, Position]) -> TopicPositions:
+    def _new_positions(self, start: Offsets, view: TopicView, starts: Mapping[int, Position]) -> TopicPositions:
         """Return the starting positions that the checkpoint lacks."""
-        known = start.topics.get(view.name)
-        recorded: Mapping[int, Position] = {}
-        if known is not None and known.id == view.id and start != self._initial:
-            recorded = known.partitions
-        if self._corrections.starts.get(view.name, known) != known:
-            recorded = {}  # the stream has passed over the new rows of a correction
-        if self.options.change_feed and start.since.get(view.name) == known:
-            recorded = {}  # shows that nothing has been read, so that an earlier emptying is not a loss
-        return TopicPositions(view.id, {p: begin[p] for p in view.offsets if p not in recorded})
+        saved_topic = start.topics.get(view.name)
+        saved_positions: Mapping[int, Position] = {}
+        if saved_topic is not None and saved_topic.id == view.id and start != self._initial:
+            saved_positions = saved_topic.partitions
+        if self._corrections.starts.get(view.name, saved_topic) != saved_topic:
+            saved_positions = {}  # the stream has passed over the new rows of a correction
+        if self.options.change_feed and start.since.get(view.name) == saved_topic:
+            saved_positions = {}  # shows that nothing has been read, so that an earlier emptying is not a loss
+        return TopicPositions(view.id, {p: starts[p] for p in view.offsets if p not in saved_positions})
 
-    def _resume_position(self, view: TopicView, now: PartitionOffsets, at: Position) -> Position:
-        """Return `at`, or the position to resume from if the partition was truncated."""
-        reused = None
-        if at.lineage < now.lineage:
-            reused = ranges.first_reused_offset(view, now.partition, at)
-        if reused is None and at.offset <= now.end:
-            return at
-        onward = now.end if reused is None else reused
-        self.policy.truncated(view.name, now.partition, at, onward)
-        return Position(onward, now.lineage)
+    def _resume_position(self, view: TopicView, bounds: PartitionOffsets, position: Position) -> Position:
+        """Return `position`, or the position to resume from if the partition was truncated."""
+        reused_offset = None
+        if position.lineage < bounds.lineage:
+            reused_offset = ranges.first_reused_offset(view, bounds.partition, position)
+        if reused_offset is None and position.offset <= bounds.end:
+            return position
+        resume_offset = bounds.end if reused_offset is None else reused_offset
+        self.policy.truncated(view.name, bounds.partition, position, resume_offset)
+        return Position(resume_offset, bounds.lineage)
 
-    def _end_offset(self, view: TopicView, now: PartitionOffsets) -> int:
+    def _end_offset(self, view: TopicView, bounds: PartitionOffsets) -> int:
         """Return the partition's end, capped at the target of an AvailableNow query."""
         target = None if self._target is None else self._target.topics.get(view.name)
         if target is None or target.id != view.id:  # the view of a replaced topic ends with its stretch
-            return now.end
-        fixed = target.partitions
-        return min(now.end, fixed[now.partition].offset) if now.partition in fixed else 0
+            return bounds.end
+        target_positions = target.partitions
+        return min(bounds.end, target_positions[bounds.partition].offset) if bounds.partition in target_positions else 0
 
     @message_first()
     def commit(self, end: dict[str, object]) -> None:
@@ -440,8 +451,8 @@ class BaseStreamReader(DataSourceStreamReader):
         self._report_progress()
 
     def _report_progress(self) -> None:
-        at = self._checkpoint.offsets
-        if self.options.subscriber is None or at is None:
+        offsets = self._checkpoint.offsets
+        if self.options.subscriber is None or offsets is None:
             return
         if self._reporter is None:
             self._reporter = ProgressReporter(
@@ -449,33 +460,42 @@ class BaseStreamReader(DataSourceStreamReader):
             )
         reporter = self._reporter
         is_provisional = self._checkpoint.is_provisional
-        with_retries(lambda: reporter.report(at, is_provisional=is_provisional, respects_owner=not self.is_real_time))
+        with_retries(
+            lambda: reporter.report(offsets, is_provisional=is_provisional, respects_owner=not self.is_real_time)
+        )
 
     @message_first()
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:
         if start == end:  # happens after a restart
             self._checkpoint.replaying(Offsets.from_json(start))
             return []
-        until = Offsets.from_json(end)
+        end_offsets = Offsets.from_json(end)
         if end.get(INITIAL) and (self._initial or self._initial_error):  # Spark asked for the start of a new query
-            begin = Offsets.from_json(end[INITIAL])
-            self._begin_query(begin)
-            ids = {name: topic.id for name, topic in until.topics.items()}
-            until = replace(until, since={name: at for name, at in begin.topics.items() if ids.get(name) == at.id})
-        elif until.since:
-            begin = Offsets.from_json(start)
+            start_offsets = Offsets.from_json(end[INITIAL])
+            self._begin_query(start_offsets)
+            ids = {name: topic.id for name, topic in end_offsets.topics.items()}
+            end_offsets = replace(
+                end_offsets,
+                since={name: topic for name, topic in start_offsets.topics.items() if ids.get(name) == topic.id},
+            )
+        elif end_offsets.since:
+            start_offsets = Offsets.from_json(start)
         else:
-            begin = self._parse_start(start)
-        existing = {name: topic for name, topic in until.topics.items() if not topic.gone}
-        begin = self._renamed(begin, Offsets(existing))
-        begin, until = with_retries(functools.partial(self._corrections.in_kept_topics, begin, until))
-        replaced: list[InputPartition] = []
+            start_offsets = self._parse_start(start)
+        live_topics = {name: topic for name, topic in end_offsets.topics.items() if not topic.gone}
+        start_offsets = self._apply_renames(start_offsets, Offsets(live_topics))
+        start_offsets, end_offsets = with_retries(
+            functools.partial(self._corrections.in_kept_topics, start_offsets, end_offsets)
+        )
+        replaced_tasks: list[InputPartition] = []
         if INITIAL in end:
-            begin, replaced = with_retries(functools.partial(self._plan_replaced, begin, until))
-            self._check_continuity(begin, until)
-        self._check_selection(until)
-        self._checkpoint.replaying(Offsets({**begin.topics, **until.since}))
-        return replaced + with_retries(lambda: self._tasks.tasks(begin, until, end))
+            start_offsets, replaced_tasks = with_retries(
+                functools.partial(self._plan_replaced, start_offsets, end_offsets)
+            )
+            self._check_continuity(start_offsets, end_offsets)
+        self._check_selection(end_offsets)
+        self._checkpoint.replaying(Offsets({**start_offsets.topics, **end_offsets.since}))
+        return replaced_tasks + with_retries(lambda: self._tasks.tasks(start_offsets, end_offsets, end))
 
     def _plan_replaced(self, start: Offsets, end: Offsets) -> tuple[Offsets, list[InputPartition]]:
         """Apply skipChangeCommits to an end that was chosen without the start. Also returns the start that remains."""
@@ -483,10 +503,10 @@ class BaseStreamReader(DataSourceStreamReader):
             return start, []
         topics = dict(start.topics)
         tasks = []
-        for name, known in start.topics.items():
-            last = end.topics.get(name)
-            if last is not None and not known.gone:
-                for stretch, _ in self._corrections.unread(name, known, last.id, last.version):
+        for name, saved_topic in start.topics.items():
+            topic_end = end.topics.get(name)
+            if topic_end is not None and not saved_topic.gone:
+                for stretch, _ in self._corrections.unread(name, saved_topic, topic_end.id, topic_end.version):
                     topics[name] = stretch.start
                     if stretch.end is not None:
                         tasks += self._tasks.tasks(
@@ -497,22 +517,22 @@ class BaseStreamReader(DataSourceStreamReader):
     def _check_continuity(self, start: Offsets, end: Offsets) -> None:
         """Report the losses that `_advance` would have found, for an end that was chosen without the start."""
         self._check_selection(start)
-        for name, first in start.topics.items():
-            if first.gone or not self.options.selection.wants(name):
+        for name, topic_start in start.topics.items():
+            if topic_start.gone or not self.options.selection.wants(name):
                 continue
-            last = end.topics.get(name)
-            if last is None:
-                self.policy.deleted(name, first.id)
-            elif last.id != first.id:
-                self.policy.recreated(name, first.id, last.id)
+            topic_end = end.topics.get(name)
+            if topic_end is None:
+                self.policy.deleted(name, topic_start.id)
+            elif topic_end.id != topic_start.id:
+                self.policy.recreated(name, topic_start.id, topic_end.id)
             else:
-                missing = first.partitions.keys() - last.partitions.keys()
-                if missing and self.options.selection.assigned is None:
-                    self.policy.missing_partitions(name, missing)
-                for p, at in last.partitions.items():
-                    before = first.partitions.get(p, at)
-                    if before.offset > at.offset and before.lineage >= at.lineage:
-                        self.policy.truncated(name, p, before, at.offset)
+                lost_partitions = topic_start.partitions.keys() - topic_end.partitions.keys()
+                if lost_partitions and self.options.selection.assigned is None:
+                    self.policy.missing_partitions(name, lost_partitions)
+                for p, end_position in topic_end.partitions.items():
+                    start_position = topic_start.partitions.get(p, end_position)
+                    if start_position.offset > end_position.offset and start_position.lineage >= end_position.lineage:
+                        self.policy.truncated(name, p, start_position, end_position.offset)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         return read_slices(self.options, self.rows, self.policy, partition)

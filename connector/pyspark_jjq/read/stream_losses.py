@@ -32,9 +32,9 @@ class StreamLosses(LossPolicy):
         self._skips_corrections = skips_corrections
 
     def deleted(self, name: str, topic_id: str | None = None) -> None:
-        self.lost(self._renamed(name, topic_id) or f"topic {name!r} was deleted", topic=name)
+        self.lost(self._describe_rename(name, topic_id) or f"topic {name!r} was deleted", topic=name)
 
-    def recreated(self, name: str, old: str, new: str) -> None:
+    def recreated(self, name: str, old_id: str, new_id: str) -> None:
         """Report that another topic has the name. A query that continues reads all of that one."""
         if self._skips_corrections:
             advice = (
@@ -46,15 +46,15 @@ class StreamLosses(LossPolicy):
                 "while the replaced topic is still kept. The query first finishes that topic, including any deleted "
                 "records; if it fails on one, leave it out with the option where"
             )
-        what = self._renamed(name, old) or (
-            f"topic {name!r} was replaced, rebuilt, or deleted and recreated (id {old}, now {new}), so its unread "
+        problem = self._describe_rename(name, old_id) or (
+            f"topic {name!r} was replaced, rebuilt, or deleted and recreated (id {old_id}, now {new_id}), so its unread "
             f"records are lost. {advice}"
         )
         self.lost(
-            f"{what}. To get each row of the current {name!r} once, {START_OVER}. A query that continues reads that "
+            f"{problem}. To get each row of the current {name!r} once, {START_OVER}. A query that continues reads that "
             "topic from its beginning, so the rows that both topics have are processed twice",
             topic=name,
-            id=new,
+            id=new_id,
             continuing="repeats",
         )
 
@@ -70,32 +70,30 @@ class StreamLosses(LossPolicy):
             continuing="skips",
         )
 
-    def _renamed(self, name: str, topic_id: str | None) -> str | None:
+    def _describe_rename(self, name: str, topic_id: str | None) -> str | None:
         """Return the message for a topic that was renamed, or None if it was not."""
         if topic_id is None:
             return None
-        now = current_name(self._path, topic_id)
-        if now in (None, name):
+        new_name = current_name(self._path, topic_id)
+        if new_name in (None, name):
             return None
-        return (
-            f"topic {name!r} was renamed to {now!r}; to follow it, restart the query with that name and its checkpoint"
-        )
+        return f"topic {name!r} was renamed to {new_name!r}; to follow it, restart the query with that name and its checkpoint"
 
     def missing_partitions(self, name: str, partitions: Collection[int]) -> None:
-        gone = ", ".join(map(str, sorted(partitions)))
+        numbers = ", ".join(map(str, sorted(partitions)))
         self.lost(
-            f"topic {name!r} has no partition {gone}, which this query has read; the store was restored from an "
+            f"topic {name!r} has no partition {numbers}, which this query has read; the store was restored from an "
             "older copy",
             topic=name,
-            partitions=gone,
+            partitions=numbers,
         )
 
-    def truncated(self, name: str, partition: int, at: Position, onward: int) -> None:
+    def truncated(self, name: str, partition: int, position: Position, new_end: int) -> None:
         self.lost(
-            f"this query has read partition {partition} of topic {name!r} up to offset {at.offset}, but its end moved back to {onward}; records were lost in a power cut or by restoring an older copy of the store",
+            f"this query has read partition {partition} of topic {name!r} up to offset {position.offset}, but its end moved back to {new_end}; records were lost in a power cut or by restoring an older copy of the store",
             topic=name,
             partition=partition,
-            asked=at.offset,
-            earliest=onward,
-            lost=at.offset - onward,
+            asked=position.offset,
+            earliest=new_end,
+            lost=position.offset - new_end,
         )

@@ -32,7 +32,7 @@ class Reading(NamedTuple):
     times: TimeRange | None = None
 
 
-class _Prepared(NamedTuple):
+class _CachedPlan(NamedTuple):
     """A plan that was made when the end of its micro-batch was chosen."""
 
     start: Offsets
@@ -45,59 +45,65 @@ class StreamTasks:
         self._options = options
         self._plan = plan
         self._record_bytes: float | None = None  # in the last plan
-        self._prepared: _Prepared | None = None
+        self._prepared: _CachedPlan | None = None
 
     def record(self, start: Offsets, end: Offsets) -> dict[str, Any]:
         """Return the checkpoint form of a micro-batch's end. A large one is planned now, and `tasks` reuses that plan."""
         names = {topic.id: name for name, topic in end.topics.items()}  # a correction may change an ID before a repeat
         start = start.renamed(names)
-        saved = end.to_json()
+        end_json = end.to_json()
         if start.backlog is not None and any(topic.id not in names for topic in start.backlog.until.values()):
-            return saved  # a topic was replaced, and only the caller of `tasks` can move the start to its successor
+            return end_json  # a topic was replaced, and only the caller of `tasks` can move the start to its successor
         by_time = start.backlog is not None or end.backlog is not None  # its offsets say little about its records
-        if not by_time and self._record_bytes is not None and _is_small(_records(start, end) * self._record_bytes):
-            return saved
+        if (
+            not by_time
+            and self._record_bytes is not None
+            and _is_small(_count_records(start, end) * self._record_bytes)
+        ):
+            return end_json
         try:
-            readings = self._measured(start, end)
+            readings = self._plan_and_measure(start, end)
         except JjqError:  # `tasks` reports it, unless it was transient
-            return saved
-        if not by_time and _is_small(_records(start, end) * (self._record_bytes or 0)):
-            return saved
+            return end_json
+        if not by_time and _is_small(_count_records(start, end) * (self._record_bytes or 0)):
+            return end_json
         # A layout has a task even without rows, because a repeat may prune less.
-        chosen = [layouts.of_sizes(self._options, reading.slices, reading.divided) or [[]] for reading in readings]
-        saved[_TASKS] = [
-            [[[names[topic], p, first] for topic, p, first in task] for task in layout] for layout in chosen
+        task_layouts = [
+            layouts.of_sizes(self._options, reading.slices, reading.divided) or [[]] for reading in readings
         ]
-        self._prepared = _Prepared(start, Offsets.from_json(saved), readings)
-        return saved
+        end_json[_TASKS] = [
+            [[[names[topic], p, first] for topic, p, first in task] for task in layout] for layout in task_layouts
+        ]
+        self._prepared = _CachedPlan(start, Offsets.from_json(end_json), readings)
+        return end_json
 
     def tasks(self, start: Offsets, end: Offsets, saved: Mapping[str, Any]) -> list[InputPartition]:
         """Return the tasks of a micro-batch. `saved` is the checkpoint form of its end."""
-        prepared = self._prepared
+        cached_plan = self._prepared
         self._prepared = None
-        if prepared is not None and prepared.start == start and prepared.end == end:
-            readings = prepared.readings
+        if cached_plan is not None and cached_plan.start == start and cached_plan.end == end:
+            readings = cached_plan.readings
         else:
-            readings = self._measured(start, end)
+            readings = self._plan_and_measure(start, end)
         if _TASKS in saved:
-            chosen = _parse(saved[_TASKS], end, len(readings))
+            task_layouts = _parse_layouts(saved[_TASKS], end, len(readings))
         else:
-            chosen = [layouts.of_ranges(self._options, reading.ranges, reading.divided) for reading in readings]
+            task_layouts = [layouts.of_ranges(self._options, reading.ranges, reading.divided) for reading in readings]
         return [
             task
-            for layout, reading in zip(chosen, readings, strict=True)
+            for layout, reading in zip(task_layouts, readings, strict=True)
             for task in filled_tasks(self._options, layout, reading.slices, reading.divided, times=reading.times)
         ]
 
-    def _measured(self, start: Offsets, end: Offsets) -> Sequence[Reading]:
+    def _plan_and_measure(self, start: Offsets, end: Offsets) -> Sequence[Reading]:
         """Plan a micro-batch, and remember the average size of its records."""
         readings = self._plan(start, end)
         logs = [log for reading in readings for log in (*reading.slices, *(table.pieces for table in reading.divided))]
-        pieces = [piece for log in logs for piece in log]
-        records = sum(piece.end - piece.start for piece in pieces)
+        slices = [log_slice for log in logs for log_slice in log]
+        records = sum(log_slice.end - log_slice.start for log_slice in slices)
         if records:
-            size = sum(piece.bytes for piece in pieces)
-            size += sum(planning.OBJECT_OPEN_BYTES for piece in pieces if piece.cold_url)
+            size = sum(log_slice.bytes for log_slice in slices)
+            size += sum(planning.OBJECT_OPEN_BYTES for log_slice in slices if log_slice.cold_url)
             self._record_bytes = max(layouts.RECORD_BYTES, size / records)
         elif self._record_bytes is None and any(reading.ranges for reading in readings):  # a filter left nothing
             self._record_bytes = layouts.RECORD_BYTES
@@ -109,25 +115,29 @@ def _is_small(size: float) -> bool:
     return size < 2 * planning.PACKED_BYTES
 
 
-def _records(start: Offsets, end: Offsets) -> int:
+def _count_records(start: Offsets, end: Offsets) -> int:
     """Count the records between two offsets."""
     count = 0
     for name, topic in end.topics.items():
-        known = [offsets[name] for offsets in (start.topics, end.since) if name in offsets]
-        firsts = {p: at.offset for own in known if own.id == topic.id for p, at in own.partitions.items()}
-        count += sum(max(0, at.offset - firsts.get(p, 0)) for p, at in topic.partitions.items())
+        starts = [offsets[name] for offsets in (start.topics, end.since) if name in offsets]
+        first_offsets = {
+            p: position.offset for entry in starts if entry.id == topic.id for p, position in entry.partitions.items()
+        }
+        count += sum(max(0, position.offset - first_offsets.get(p, 0)) for p, position in topic.partitions.items())
     return count
 
 
-def _parse(saved: Any, end: Offsets, count: int) -> list[layouts.Layout]:
+def _parse_layouts(tasks_json: Any, end: Offsets, count: int) -> list[layouts.Layout]:
     """Parse the `count` layouts of a checkpoint's offsets. Raises InvalidArgument."""
     try:
-        found: list[layouts.Layout] = [
+        task_layouts: list[layouts.Layout] = [
             [[layouts.Run(end.topics[name].id, int(p), int(first)) for name, p, first in task] for task in layout]
-            for layout in saved
+            for layout in tasks_json
         ]
-        if len(found) == count:
-            return found
+        if len(task_layouts) == count:
+            return task_layouts
     except (KeyError, TypeError, ValueError):
         pass
-    raise InvalidArgument(f"the checkpoint's offsets have invalid tasks: {short_repr(saved)}; restore the checkpoint")
+    raise InvalidArgument(
+        f"the checkpoint's offsets have invalid tasks: {short_repr(tasks_json)}; restore the checkpoint"
+    )

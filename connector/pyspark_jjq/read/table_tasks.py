@@ -15,9 +15,9 @@ ByPartition = Mapping[tuple[str, int], Divided]  # by topic ID and partition
 _LONG_TAIL_ROWS = 1_000_000  # the keys of a shorter tail are usually compared in memory
 
 
-def open_bytes(piece: Slice) -> int:
+def open_bytes(chunk: Slice) -> int:
     """Return the cost of opening a slice's file, as the bytes that could be read instead."""
-    return OBJECT_OPEN_BYTES if piece.cold_url else FILE_OPEN_BYTES
+    return OBJECT_OPEN_BYTES if chunk.cold_url else FILE_OPEN_BYTES
 
 
 def sets_task_size(options: SourceOptions) -> bool:
@@ -30,35 +30,37 @@ def split_bytes(options: SourceOptions) -> int:
     return 0 if sets_task_size(options) else TASK_BYTES_MIN
 
 
-def group(options: SourceOptions, divided: Sequence[Divided]) -> list[Sequence[Slice]]:
+def group(options: SourceOptions, table_scans: Sequence[Divided]) -> list[Sequence[Slice]]:
     """Return the pieces of each task."""
-    tables = {_partition(table.pieces[0]): table for table in divided if table.pieces}
-    whole = {key: table for key, table in tables.items() if _stays_whole(options, table.part)}
+    tables = {_partition_key(table.pieces[0]): table for table in table_scans if table.pieces}
+    unsplit_tables = {key: table for key, table in tables.items() if _stays_whole(options, table.part)}
     long_tails: dict[tuple[str, int], int] = {}
     if not sets_task_size(options):
         for key, table in tables.items():
             rows = _tail_rows(table)
             if rows > _LONG_TAIL_ROWS:
                 long_tails[key] = rows
-    divisible = [table.pieces for key, table in tables.items() if key not in whole and key not in long_tails]
-    sized = tasks(divisible, _open_bytes_of_segment, at_least=options.min_partitions or 1)
+    slice_groups = [
+        table.pieces for key, table in tables.items() if key not in unsplit_tables and key not in long_tails
+    ]
+    sized_tasks = tasks(slice_groups, _open_bytes_of_segment, at_least=options.min_partitions or 1)
     # Every task compares all keys of the tail, so tasks of a fixed size would take quadratic time in total.
     for key, rows in long_tails.items():
-        sized += [tuple(task) for task in _limited(tables[key].pieces, tables, most=2 * rows)]
-    most = options.max_records_per_partition or math.inf
-    limited = [task for large in sized for task in _limited(large, tables, most)]
-    return [*limited, *_by_partition(options, whole)]
+        sized_tasks += [tuple(task) for task in _split_by_rows(tables[key].pieces, tables, most=2 * rows)]
+    max_rows = options.max_records_per_partition or math.inf
+    limited_tasks = [task for sized_task in sized_tasks for task in _split_by_rows(sized_task, tables, max_rows)]
+    return [*limited_tasks, *_pack_partitions(options, unsplit_tables)]
 
 
-def _open_bytes_of_segment(piece: Slice) -> int:
-    return open_bytes(piece) if piece.segment else 0
+def _open_bytes_of_segment(chunk: Slice) -> int:
+    return open_bytes(chunk) if chunk.segment else 0
 
 
-def _tail_rows(divided: Divided) -> int:
+def _tail_rows(table: Divided) -> int:
     """The records after the snapshot, if the part scans one."""
-    part = divided.part
+    part = table.part
     scans_snapshot = part.current and part.log is None and part.rows.keys is None
-    return part.rows.end - divided.log_start if scans_snapshot else 0
+    return part.rows.end - table.log_start if scans_snapshot else 0
 
 
 def _stays_whole(options: SourceOptions, part: Part) -> bool:
@@ -74,42 +76,42 @@ def _stays_whole(options: SourceOptions, part: Part) -> bool:
     return is_feed_or_base and bool(part.log) and not sets_task_size(options)
 
 
-def _limited(task: Sequence[Slice], divided: ByPartition, most: float) -> list[list[Slice]]:
+def _split_by_rows(task: Sequence[Slice], tables: ByPartition, most: float) -> list[list[Slice]]:
     """Split a task into tasks of at most `most` rows."""
     groups = list[list[Slice]]()
-    room = 0.0
-    for piece in task:
-        rows = divided[_partition(piece)].rows_in(piece)
+    free_rows = 0.0
+    for chunk in task:
+        rows = tables[_partition_key(chunk)].rows_in(chunk)
         if rows > most:
-            groups = [*groups, *map(list, cut_rows([piece], int(most)))]
-            room = 0
-        elif groups and rows <= room:
-            groups[-1].append(piece)
-            room -= rows
+            groups = [*groups, *map(list, cut_rows([chunk], int(most)))]
+            free_rows = 0
+        elif groups and rows <= free_rows:
+            groups[-1].append(chunk)
+            free_rows -= rows
         else:
-            groups.append([piece])
-            room = most - rows
+            groups.append([chunk])
+            free_rows = most - rows
     return groups
 
 
-def _by_partition(options: SourceOptions, divided: ByPartition) -> Iterator[Sequence[Slice]]:
+def _pack_partitions(options: SourceOptions, tables: ByPartition) -> Iterator[Sequence[Slice]]:
     """Pack whole partitions, and split one only if an option asks for that."""
 
-    def indivisible(table: Divided) -> Slice:
+    def stand_in_for(table: Divided) -> Slice:
         """Return a stand-in for a partition. It has all of its bytes in one record, so it cannot be split."""
-        read = table.only(table.pieces).log if table.part.current else table.pieces
-        size = sum(piece.bytes + open_bytes(piece) for piece in read or ())
+        read_slices = table.only(table.pieces).log if table.part.current else table.pieces
+        size = sum(chunk.bytes + open_bytes(chunk) for chunk in read_slices or ())
         return replace(table.pieces[0], start=0, end=1, bytes=size)
 
-    packed = tasks([[indivisible(table)] for table in divided.values()], open_bytes=lambda _: 0)
-    rows = sum(piece.end - piece.start for table in divided.values() for piece in table.pieces)
+    packed_tasks = tasks([[stand_in_for(table)] for table in tables.values()], open_bytes=lambda _: 0)
+    rows = sum(chunk.end - chunk.start for table in tables.values() for chunk in table.pieces)
     limit = rows
-    if options.min_partitions is not None and len(packed) < options.min_partitions:
+    if options.min_partitions is not None and len(packed_tasks) < options.min_partitions:
         limit = max(1, rows // options.min_partitions)
-    for task in packed:
-        pieces = [piece for stand_in in task for piece in divided[_partition(stand_in)].pieces]
-        yield from cut_rows(pieces, min(limit, options.max_records_per_partition or limit))
+    for task in packed_tasks:
+        slices = [chunk for stand_in in task for chunk in tables[_partition_key(stand_in)].pieces]
+        yield from cut_rows(slices, min(limit, options.max_records_per_partition or limit))
 
 
-def _partition(piece: Slice) -> tuple[str, int]:
-    return piece.topic_id, piece.partition
+def _partition_key(chunk: Slice) -> tuple[str, int]:
+    return chunk.topic_id, chunk.partition

@@ -38,19 +38,19 @@ class WholeCommits:
 
     def backlog(self, views: Mapping[str, TopicView], starts: Starts, backlog: Rows) -> dict[TopicPartition, int]:
         """If the feed shows versions, extend a backlog to the end of its last version, or end one at the ending time."""
-        found = dict(backlog)
+        adjusted_backlog = dict(backlog)
         if not (self._needs_versions or self._ends_version):
-            return found
-        for name in _with_rows(backlog):
-            ends = {p: starts[name, p].offset + backlog[name, p] for p in views[name].offsets}
+            return adjusted_backlog
+        for name in _topics_with_rows(backlog):
+            end_offsets = {p: starts[name, p].offset + backlog[name, p] for p in views[name].offsets}
             with contextlib.suppress(TopicDeleted):  # planning reports it
                 topic = pinned_topic(self._path, views[name].id)
                 if self._ends_version:
-                    end_version_at(topic, ends)
+                    end_version_at(topic, end_offsets)
                     continue
-                for p, end in whole_version_ends(topic, ends).items():
-                    found[name, p] = max(0, end - starts[name, p].offset)
-        return found
+                for p, end in whole_version_ends(topic, end_offsets).items():
+                    adjusted_backlog[name, p] = max(0, end - starts[name, p].offset)
+        return adjusted_backlog
 
     def admit(
         self,
@@ -65,106 +65,108 @@ class WholeCommits:
         if not self._is_active or shares == backlog:
             return shares
         self._rotation += 1
-        names = _with_rows(backlog)
-        taken = dict.fromkeys(backlog, 0)
+        names = _topics_with_rows(backlog)
+        admitted_rows = dict.fromkeys(backlog, 0)
         for name in rotated(names, self._rotation):
             offsets = {p: starts[name, p].offset for p in views[name].offsets}
             share = sum(shares[name, p] for p in offsets)
             is_first = True
             with contextlib.suppress(TopicDeleted):
                 topic = pinned_topic(self._path, views[name].id)
-                for rows, is_push in _commits(topic, name, offsets, backlog):
-                    extended = taken | rows
+                for rows, is_push in _rows_per_commit(topic, name, offsets, backlog):
+                    extended_rows = admitted_rows | rows
                     is_fair = is_first or len(names) == 1 or sum(rows.values()) <= share
-                    if fits(extended) and is_fair:
-                        taken = extended
+                    if fits(extended_rows) and is_fair:
+                        admitted_rows = extended_rows
                         is_first = False
-                    elif any(taken.values()):
+                    elif any(admitted_rows.values()):
                         break
                     else:  # this commit exceeds the limit by itself
-                        part = shares if extended == backlog else divide(extended)
+                        cut_rows = shares if extended_rows == backlog else divide(extended_rows)
                         if is_push:
-                            return self._whole_pushes(topic, starts, rows, part, fits)
-                        return part
-        return taken if any(taken.values()) else shares
+                            return self._round_to_pushes(topic, starts, rows, cut_rows, fits)
+                        return cut_rows
+        return admitted_rows if any(admitted_rows.values()) else shares
 
-    def _whole_pushes(self, topic: Topic, starts: Starts, rows: Rows, part: Rows, fits: Callable[[Rows], bool]) -> Rows:
-        """Move each cut in `part` to the end of a push, unless that push exceeds the limit by itself."""
-        cuts = {key: starts[key].offset + part[key] for key, count in rows.items() if 0 < part[key] < count}
+    def _round_to_pushes(
+        self, topic: Topic, starts: Starts, rows: Rows, cut_rows: Rows, fits: Callable[[Rows], bool]
+    ) -> Rows:
+        """Move each cut in `cut_rows` to the end of a push, unless that push exceeds the limit by itself."""
+        cuts = {key: starts[key].offset + cut_rows[key] for key, count in rows.items() if 0 < cut_rows[key] < count}
         bounds = {}
         for (name, p), cut in cuts.items():
             start = starts[name, p].offset
             bounds[p] = (start, cut, start + rows[name, p])
-        wanted = dict(part)
-        over_share: list[TopicPartition] = []
+        rounded_rows = dict(cut_rows)
+        oversized_keys: list[TopicPartition] = []
         with contextlib.suppress(DataLoss, DamagedSegment):  # planning or the tasks report it
-            pushes = _pushes_at(topic, bounds, most=2 * sum(part.values()))
+            pushes = _find_pushes(topic, bounds, most=2 * sum(cut_rows.values()))
             for key in cuts:
                 _, p = key
                 push_start, push_end = pushes[p]
                 rows_before_push = push_start - starts[key].offset
                 rows_with_push = push_end - starts[key].offset
                 if rows_before_push:
-                    wanted[key] = rows_before_push
+                    rounded_rows[key] = rows_before_push
                 elif fits({key: rows_with_push}):
-                    wanted[key] = rows_with_push
-                    over_share.append(key)
+                    rounded_rows[key] = rows_with_push
+                    oversized_keys.append(key)
         # A partition whose next push exceeds its share goes first, in turn, or it would never be read.
-        others = [key for key in wanted if key not in over_share]
-        taken = dict.fromkeys(part, 0)
-        for key in rotated(over_share, self._rotation) + others:
-            if fits(taken | {key: wanted[key]}):
-                taken[key] = wanted[key]
-        return taken if any(taken.values()) else part
+        other_keys = [key for key in rounded_rows if key not in oversized_keys]
+        admitted_rows = dict.fromkeys(cut_rows, 0)
+        for key in rotated(oversized_keys, self._rotation) + other_keys:
+            if fits(admitted_rows | {key: rounded_rows[key]}):
+                admitted_rows[key] = rounded_rows[key]
+        return admitted_rows if any(admitted_rows.values()) else cut_rows
 
 
-def _with_rows(backlog: Rows) -> list[str]:
+def _topics_with_rows(backlog: Rows) -> list[str]:
     """Return the names of the topics that have a backlog."""
     return list(dict.fromkeys(name for (name, _), rows in backlog.items() if rows))
 
 
-def _commits(
+def _rows_per_commit(
     topic: Topic, name: str, starts: Mapping[int, int], backlog: Rows
 ) -> Iterator[tuple[dict[TopicPartition, int], bool]]:
     """Yield the rows of the backlog up to each of its commits, and whether that one consists of separate pushes."""
-    whole = {(name, p): backlog[name, p] for p in starts}
+    all_rows = {(name, p): backlog[name, p] for p in starts}
     for version in versions_after(topic, starts):
-        rows = {(name, p): min(max(0, version.end(p) - start), whole[name, p]) for p, start in starts.items()}
+        rows = {(name, p): min(max(0, version.end(p) - start), all_rows[name, p]) for p, start in starts.items()}
         if any(rows.values()):
             yield rows, version.is_push
-        if rows == whole:
+        if rows == all_rows:
             return
-    yield whole, True
+    yield all_rows, True
 
 
-def _pushes_at(topic: Topic, bounds: Mapping[int, tuple[int, int, int]], most: int) -> dict[int, tuple[int, int]]:
+def _find_pushes(topic: Topic, bounds: Mapping[int, tuple[int, int, int]], most: int) -> dict[int, tuple[int, int]]:
     """Return the range of the push at each cut, given `(start, cut, end)`. The records of a push share a timestamp.
 
     A push that reaches more than `most` records from its cut counts as reaching the start or the end.
     """
-    found = dict[int, tuple[int, int]]()
-    left = dict(bounds)
+    push_ranges = dict[int, tuple[int, int]]()
+    open_bounds = dict(bounds)
     window = min(_FIRST_WINDOW, most)
-    while left:
-        lows = {p: max(start, cut - window) for p, (start, cut, _) in left.items()}
-        highs = {p: min(end, cut + window) for p, (_, cut, end) in left.items()}
-        reader = topic.read(lows, highs, columns=[], metadata=["_timestamp"], partitions=list(left))
+    while open_bounds:
+        lows = {p: max(start, cut - window) for p, (start, cut, _) in open_bounds.items()}
+        highs = {p: min(end, cut + window) for p, (_, cut, end) in open_bounds.items()}
+        reader = topic.read(lows, highs, columns=[], metadata=["_timestamp"], partitions=list(open_bounds))
         times = reader.read_all()["_timestamp"]
-        at = 0
-        for p, (start, cut, end) in list(left.items()):
+        first_row = 0
+        for p, (start, cut, end) in list(open_bounds.items()):
             count = highs[p] - lows[p]
-            window_times = times[at : at + count].cast(pa.int64())
-            at += count
+            window_times = times[first_row : first_row + count].cast(pa.int64())
+            first_row += count
             differs_from_next = pc.not_equal(window_times[1:], window_times[:-1]).combine_chunks()
             changes = pc.indices_nonzero(differs_from_next).to_pylist()
             edges = [start, *(lows[p] + index + 1 for index in changes), end]
-            after = bisect.bisect_right(edges, cut)
-            push_start = edges[after - 1]
-            push_end = edges[after]
-            found[p] = (push_start, push_end)
+            edge_index = bisect.bisect_right(edges, cut)
+            push_start = edges[edge_index - 1]
+            push_end = edges[edge_index]
+            push_ranges[p] = (push_start, push_end)
             follows_another_push = push_start > start
             is_inside_window = lows[p] == start and push_end <= highs[p]
             if window >= most or follows_another_push or is_inside_window:
-                del left[p]
+                del open_bounds[p]
         window *= 16
-    return found
+    return push_ranges

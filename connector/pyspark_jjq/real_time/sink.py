@@ -65,17 +65,17 @@ class Sink:
             with plan.aborting(store, files):
                 plan.commit(store, files, admitted=staging.admitted)
         except InvalidArgument:  # a repeated task collides with its own rows
-            new = _without_stored(staging.topic(str(self._options.topic)), self._target.wanted, batch)
-            if len(new) == len(batch):
+            new_rows = _without_stored(staging.topic(str(self._options.topic)), self._target.wanted, batch)
+            if len(new_rows) == len(batch):
                 raise
-            if len(new):
-                self._write_by_plan(new)
+            if len(new_rows):
+                self._write_by_plan(new_rows)
 
 
-def _without_stored(topic: Topic, wanted: pa.Schema, batch: pa.RecordBatch) -> pa.RecordBatch:
+def _without_stored(topic: Topic, target_schema: pa.Schema, batch: pa.RecordBatch) -> pa.RecordBatch:
     """Remove the rows that a keyed topic already has with the same values."""
-    schema = pa.schema(field for field in wanted if field.name != DELETED)
-    known = [i for i, name in enumerate(match_names(batch.schema.names, schema.names)) if name in schema.names]
-    rows = conform(pa.Table.from_batches([batch.select(known)]), schema)
-    stored = set(map(repr, conform(topic.get_many(rows.select(topic.key)), schema).to_pylist()))  # NaN equals NaN
-    return batch.filter([repr(row) not in stored for row in rows.to_pylist()])
+    schema = pa.schema(field for field in target_schema if field.name != DELETED)
+    column_indices = [i for i, name in enumerate(match_names(batch.schema.names, schema.names)) if name in schema.names]
+    rows = conform(pa.Table.from_batches([batch.select(column_indices)]), schema)
+    stored_rows = set(map(repr, conform(topic.get_many(rows.select(topic.key)), schema).to_pylist()))  # NaN equals NaN
+    return batch.filter([repr(row) not in stored_rows for row in rows.to_pylist()])

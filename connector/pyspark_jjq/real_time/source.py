@@ -54,9 +54,9 @@ class Source(BaseStreamReader):
         """Start task `index` of `count`. `latest` is where a micro-batch would end, and has the topic to follow."""
         if self._driver_path is not None:
             self._driver_path.check_visible(self.options.path)
-        first = Offsets.from_json(start)
-        last = Offsets.from_json(latest)
-        if first.backlog is not None:
+        start_offsets = Offsets.from_json(start)
+        latest_offsets = Offsets.from_json(latest)
+        if start_offsets.backlog is not None:
             raise InvalidArgument(
                 "the checkpoint is inside a backlog that eventTimeOrder reads; finish that with "
                 ".trigger(availableNow=True), and then start real-time mode",
@@ -73,15 +73,22 @@ class Source(BaseStreamReader):
         self._sent: pa.RecordBatch | None = None  # its rows that passed `where`, until Spark has taken them all
         self._log: SparkLog | None = None
         self._needs_sweep = True
-        self._is_new = self._name in last.since  # nothing was read, so an earlier emptying does not matter
-        topic = last.topics.get(self._name)
+        self._is_new = self._name in latest_offsets.since  # nothing was read, so an earlier emptying does not matter
+        topic = latest_offsets.topics.get(self._name)
         self._id = None if topic is None or topic.gone else topic.id
         if topic is not None and not topic.gone:
-            for known in (first.renamed({topic.id: self._name}).topics.get(self._name), last.since.get(self._name)):
-                if known is not None and known.id == topic.id:
-                    self._at |= {p: at for p, at in known.partitions.items() if self._owns(p) and p in topic.partitions}
+            for saved_topic in (
+                start_offsets.renamed({topic.id: self._name}).topics.get(self._name),
+                latest_offsets.since.get(self._name),
+            ):
+                if saved_topic is not None and saved_topic.id == topic.id:
+                    self._at |= {
+                        p: position
+                        for p, position in saved_topic.partitions.items()
+                        if self._owns_partition(p) and p in topic.partitions
+                    }
 
-    def _owns(self, partition: int) -> bool:
+    def _owns_partition(self, partition: int) -> bool:
         return partition % self._count == self._index
 
     def next_message(self, seconds: float) -> Any:
@@ -101,13 +108,13 @@ class Source(BaseStreamReader):
             self._at |= self._ends
             self._ends = {}
             self._stored = None
-            if (left := deadline - time.monotonic()) <= 0:
+            if (remaining_s := deadline - time.monotonic()) <= 0:
                 return b""
             if self._log and self._at and not (self._needs_sweep or isinstance(self.options.path, BrokerUrl)):
-                self._sweep = self._tail(self._log.topic, left)
+                self._sweep = self._tail(self._log.topic, remaining_s)
                 self._needs_sweep = True
                 continue
-            view = with_retries(lambda: self._poll(left))
+            view = with_retries(lambda: self._poll(remaining_s))
             if (view and view.id) != self._id:
                 self._report_change(view)
                 return None
@@ -126,7 +133,7 @@ class Source(BaseStreamReader):
                 "free core, so lower minPartitions or add cores",
                 self._name,
             )
-        reached = dict(self._at)
+        positions = dict(self._at)
         if self._stored is not None:
             batch, row = (self._stored, -1) if self._sent is None else (self._sent, taken - 1)
             prefix = "_" if "_offset" in batch.schema.names else ""
@@ -137,17 +144,19 @@ class Source(BaseStreamReader):
                     "first; catch up with .trigger(availableNow=True), and then start real-time mode"
                 }
             for p, end in self._ends.items():
-                reached[p] = end if p != partition else Position(offset + 1, end.lineage)
+                positions[p] = end if p != partition else Position(offset + 1, end.lineage)
                 if p == partition:
                     break
         self._sweep = iter(())
-        return {"partitions": {p: (at.offset, at.lineage) for p, at in reached.items()}}
+        return {"partitions": {p: (position.offset, position.lineage) for p, position in positions.items()}}
 
     def _tail(self, topic: Topic, seconds: float) -> Iterator[pa.RecordBatch]:
-        places = {p: (at.offset, at.lineage) for p, at in self._at.items()}
+        positions = {p: (position.offset, position.lineage) for p, position in self._at.items()}
         store = polled_store(self.options.path)
         converter = self._converter
-        for partition, end, slices, batch in tail(store, topic, places, converter.columns, converter.metadata, seconds):
+        for partition, end, slices, batch in tail(
+            store, topic, positions, converter.columns, converter.metadata, seconds
+        ):
             self._new_columns.check(slices)
             self._at |= self._ends
             self._ends = {partition: Position(*end)}
@@ -158,12 +167,12 @@ class Source(BaseStreamReader):
         if self._id is None or not self._at:
             time.sleep(seconds)
         elif not self._needs_sweep:
-            ends = [(self._id, p, at.offset) for p, at in self._at.items()]
-            if len(ends) > _MAX_AWAITED:
-                ends = ends[:_MAX_AWAITED]
+            awaited_offsets = [(self._id, p, position.offset) for p, position in self._at.items()]
+            if len(awaited_offsets) > _MAX_AWAITED:
+                awaited_offsets = awaited_offsets[:_MAX_AWAITED]
                 seconds = min(seconds, _POLL_S)
             with contextlib.suppress(TopicDeleted):
-                polled_store(self.options.path).await_records(ends, seconds)
+                polled_store(self.options.path).await_records(awaited_offsets, seconds)
         return snapshot(self.options.path, self.options.selection).get(self._name)
 
     def _report_change(self, view: TopicView | None) -> None:
@@ -179,51 +188,60 @@ class Source(BaseStreamReader):
         except TopicDeleted:
             self.policy.deleted(self._name)
 
-    def _due(self, view: TopicView) -> dict[int, tuple[Position, Position]]:
+    def _plan_sweep(self, view: TopicView) -> dict[int, tuple[Position, Position]]:
         """Return the ranges of a sweep. The longest backlog comes first, because a batch may end during the sweep."""
-        own = [each for p, each in view.offsets.items() if self._owns(p)]
-        for now in own:
-            self._at[now.partition] = self._resume_position(view, now, self._at.get(now.partition, Position(0, 0)))
-        lags = {now.partition: lag for now in own if (lag := now.end - self._at[now.partition].offset)}
-        due = {}
+        owned_offsets = [offsets for p, offsets in view.offsets.items() if self._owns_partition(p)]
+        for offsets in owned_offsets:
+            self._at[offsets.partition] = self._resume_position(
+                view, offsets, self._at.get(offsets.partition, Position(0, 0))
+            )
+        lags = {
+            offsets.partition: lag
+            for offsets in owned_offsets
+            if (lag := offsets.end - self._at[offsets.partition].offset)
+        }
+        sweep_ranges = {}
         for p in sorted(lags, key=lambda p: -lags[p]):
-            at = self._at[p]
-            now = view.offsets[p]
-            due[p] = at, Position(min(now.end, max(at.offset, now.start) + SWEEP_ROWS // len(lags)), now.lineage)
-        self._needs_sweep = any(end.offset < view.offsets[p].end for p, (_, end) in due.items())
-        return due
+            start = self._at[p]
+            offsets = view.offsets[p]
+            end_offset = min(offsets.end, max(start.offset, offsets.start) + SWEEP_ROWS // len(lags))
+            sweep_ranges[p] = start, Position(end_offset, offsets.lineage)
+        self._needs_sweep = any(end.offset < view.offsets[p].end for p, (_, end) in sweep_ranges.items())
+        return sweep_ranges
 
     def _read_sweep(self, view: TopicView) -> Iterator[pa.RecordBatch]:
         if self._log is None:
             self._log = SparkLog.of(self.options, view, self.policy)
             self._converter = Converter(self._sent_rows, self._log.topic)
-        if not (due := self._due(view)):
+        if not (sweep_ranges := self._plan_sweep(view)):
             return
         source = self._log
         metadata = self._converter.metadata
         if not self._is_new:
             report_if_emptied(self.options, view, self._at, self.policy)
         self._is_new = False
-        early = [
+        early_ranges = [
             TablePart(p, start.offset, end.offset, end.lineage, ((start.offset, end.offset),))
-            for p, (start, end) in due.items()
+            for p, (start, end) in sweep_ranges.items()
             if start.offset < (view.offsets[p].start or 1)
         ]
-        parts = (
-            retry_for_new_bases(source.topic, lambda: plan_first_batch(source, early, current=False)) if early else []
+        base_scans = (
+            retry_for_new_bases(source.topic, lambda: plan_first_batch(source, early_ranges, current=False))
+            if early_ranges
+            else []
         )
-        self._ends = {part.rows.partition: due[part.rows.partition][1] for part in parts}
-        self._base_ends = {part.rows.partition: part.base_end or 0 for part in parts}
-        rest = {p: between for p, between in due.items() if p not in self._ends}
-        self._ends |= {p: end for p, (_, end) in rest.items()}
-        planned = list(with_retries(lambda: ranges.plan_all(view, rest, self.policy)).values())
-        if sum(end.offset - start.offset for start, end in rest.values()) >= _PRUNED_ROWS:
-            planned = prune_slices(self.options, self.rows, view, planned)
-        slices = [piece for own in planned for piece in own]
-        self._new_columns.check([*slices, *(piece for part in parts for piece in part.log or ())])
-        if parts:
+        self._ends = {scan.rows.partition: sweep_ranges[scan.rows.partition][1] for scan in base_scans}
+        self._base_ends = {scan.rows.partition: scan.base_end or 0 for scan in base_scans}
+        log_ranges = {p: offset_range for p, offset_range in sweep_ranges.items() if p not in self._ends}
+        self._ends |= {p: end for p, (_, end) in log_ranges.items()}
+        slice_groups = list(with_retries(lambda: ranges.plan_all(view, log_ranges, self.policy)).values())
+        if sum(end.offset - start.offset for start, end in log_ranges.values()) >= _PRUNED_ROWS:
+            slice_groups = prune_slices(self.options, self.rows, view, slice_groups)
+        slices = [log_slice for group in slice_groups for log_slice in group]
+        self._new_columns.check([*slices, *(log_slice for scan in base_scans for log_slice in scan.log or ())])
+        if base_scans:
             source.topic.refresh()  # a base may have a widened column
         columns = source.topic.select(self._converter.columns)
-        for part in parts:
-            yield from filter(len, read_parts(source, [part], columns, metadata, SEALED_BATCH_BYTES))
+        for scan in base_scans:
+            yield from filter(len, read_parts(source, [scan], columns, metadata, SEALED_BATCH_BYTES))
         yield from filter(len, source.read(slices, columns, metadata))

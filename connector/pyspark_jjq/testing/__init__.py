@@ -45,9 +45,9 @@ def session(settings: Mapping[str, str] | None = None) -> Iterator[SparkSession]
     """
     from pyspark.sql import SparkSession
 
-    is_own = SparkSession.getActiveSession() is None
+    owns_session = SparkSession.getActiveSession() is None
     configuration: dict[str, Any] = dict(settings or {})
-    if is_own:
+    if owns_session:
         os.environ.setdefault("PYSPARK_PYTHON", sys.executable)  # for the job's own Python functions
         configuration = _SESSION_SETTINGS | configuration
     spark = SparkSession.builder.config(map=configuration).getOrCreate()
@@ -55,7 +55,7 @@ def session(settings: Mapping[str, str] | None = None) -> Iterator[SparkSession]
         register(spark)
         yield spark
     finally:
-        if is_own:
+        if owns_session:
             spark.stop()
 
 
@@ -68,8 +68,8 @@ def topics(spark: SparkSession, path: str | Path | None = None) -> Iterator[Topi
     with contextlib.ExitStack() as stack:
         if path is None:
             # Python workers keep the store open and may still write while the directory is removed.
-            temporary = tempfile.TemporaryDirectory(prefix="jjq-topics-", ignore_cleanup_errors=True)
-            path = stack.enter_context(temporary)
+            directory = tempfile.TemporaryDirectory(prefix="jjq-topics-", ignore_cleanup_errors=True)
+            path = stack.enter_context(directory)
         store = stack.enter_context(jjq.open(Path(path) / "store"))
         yield Topics(spark, store, Path(path) / "checkpoints")
 
@@ -103,11 +103,11 @@ class Topics:
         from pyspark_jjq.stores import find_topic
         from pyspark_jjq.testing.rows import prepare, push
 
-        found = find_topic(self.store, topic)
-        records, columns = prepare(self.spark, rows, schema, is_new=found is None)
-        if found is None or columns is not None or settings:  # raises if an existing topic differs
-            found = self.store.create_topic(topic, schema=columns, exist_ok=True, **settings)
-        push(self.spark, found, records, keys=keys, headers=headers)
+        target_topic = find_topic(self.store, topic)
+        records, columns = prepare(self.spark, rows, schema, is_new=target_topic is None)
+        if target_topic is None or columns is not None or settings:  # raises if an existing topic differs
+            target_topic = self.store.create_topic(topic, schema=columns, exist_ok=True, **settings)
+        push(self.spark, target_topic, records, keys=keys, headers=headers)
 
     def stream(self, topic: str, **options: Any) -> DataFrame:
         """Read a topic as a stream, by default from its earliest record."""
@@ -134,8 +134,8 @@ class Topics:
             raise InvalidArgument(
                 "pass into= with the target topic, or name= with a checkpoint name if the query has its own sink"
             )
-        given: Any = query
-        writer = given if hasattr(given, "foreachBatch") else given.writeStream
+        frame_or_writer: Any = query
+        writer = frame_or_writer if hasattr(frame_or_writer, "foreachBatch") else frame_or_writer.writeStream
         if into is not None:
             writer = writer.format("jjq").options(path=self.path, topic=into, **options)
         elif options:
@@ -145,9 +145,9 @@ class Topics:
         writer = writer.option("checkpointLocation", str(self._checkpoints / name))
         for batch in self._earlier_batches.pop(name, ()):
             self._repeat_earlier_batch(writer, name, batch)
-        running: StreamingQuery = writer.trigger(availableNow=True).start()
-        running.awaitTermination()
-        return running
+        started_query: StreamingQuery = writer.trigger(availableNow=True).start()
+        started_query.awaitTermination()
+        return started_query
 
     def repeat_last_batch(self, name: str) -> None:
         """Make the next run repeat the last micro-batch, as if the driver had died before checkpointing its commit.
@@ -156,11 +156,11 @@ class Topics:
         An exactly-once job gives the same result. Raises InvalidArgument if no micro-batch has finished.
         """
         checkpoint = Checkpoint(self._checkpoints / name)
-        last = checkpoint.last_finished()
-        if last is None:
+        last_batch = checkpoint.last_finished()
+        if last_batch is None:
             raise InvalidArgument(f"no query named {name!r} has finished a micro-batch")
-        self._earlier_batches[name] = range(checkpoint.last_with_records(last), last)
-        checkpoint.forget_commit(last)
+        self._earlier_batches[name] = range(checkpoint.last_with_records(last_batch), last_batch)
+        checkpoint.forget_commit(last_batch)
 
     def _repeat_earlier_batch(self, writer: DataStreamWriter, name: str, batch: int) -> None:
         """Run one micro-batch again, while both Spark and this store's writers take it for the last one."""

@@ -18,29 +18,29 @@ class Checkpoint:
         return str(json.loads((self._path / "metadata").read_bytes())["id"])
 
     def last_finished(self) -> int | None:
-        return max(self._entries("commits"), default=None)
+        return max(self._log_files("commits"), default=None)
 
     def forget_commit(self, batch: int) -> None:
-        _remove(self._entries("commits")[batch])
+        _remove_entry(self._log_files("commits")[batch])
 
-    def last_with_records(self, last: int) -> int:
-        """Return the last micro-batch up to `last` that read records, or `last` if the log no longer shows one."""
-        logged = self._entries("offsets")
-        for batch in range(last, 0, -1):
-            if batch - 1 not in logged:
-                return last
-            if _source_offsets(logged[batch]) != _source_offsets(logged[batch - 1]):
+    def last_with_records(self, last_batch: int) -> int:
+        """Return the last micro-batch up to `last_batch` that read records, or `last_batch` if the log no longer shows one."""
+        offset_files = self._log_files("offsets")
+        for batch in range(last_batch, 0, -1):
+            if batch - 1 not in offset_files:
+                return last_batch
+            if _source_offsets(offset_files[batch]) != _source_offsets(offset_files[batch - 1]):
                 return batch
         return 0
 
     @contextlib.contextmanager
     def interrupted_in(self, batch: int) -> Iterator[None]:
         """Make a micro-batch the unfinished last one during the block."""
-        later = [file for number, file in self._entries("offsets").items() if number > batch]
-        later += [file for number, file in self._entries("commits").items() if number >= batch]
-        contents = {file: file.read_bytes() for file in later}
-        for file in later:
-            _remove(file)
+        later_files = [file for number, file in self._log_files("offsets").items() if number > batch]
+        later_files += [file for number, file in self._log_files("commits").items() if number >= batch]
+        contents = {file: file.read_bytes() for file in later_files}
+        for file in later_files:
+            _remove_entry(file)
         try:
             yield
         finally:
@@ -48,7 +48,7 @@ class Checkpoint:
                 if not file.exists():  # a new commit names the state that was written again
                     file.write_bytes(content)
 
-    def _entries(self, log: str) -> dict[int, Path]:
+    def _log_files(self, log: str) -> dict[int, Path]:
         return {int(file.name): file for file in (self._path / log).glob("*") if file.name.isdigit()}
 
 
@@ -57,6 +57,6 @@ def _source_offsets(entry: Path) -> list[bytes]:
     return entry.read_bytes().splitlines()[2:]
 
 
-def _remove(entry: Path) -> None:
+def _remove_entry(entry: Path) -> None:
     entry.unlink()
     entry.with_name(f".{entry.name}.crc").unlink(missing_ok=True)

@@ -25,32 +25,32 @@ def prepare(spark: SparkSession, data: Any, schema: Any, *, is_new: bool) -> tup
             return [_with_names(record, schema) for record in data], topic_schema(schema)
         is_raw = all(record is None or isinstance(record, bytes | bytearray | memoryview | str) for record in data)
         if schema is None and (is_raw or not is_new):
-            return [_by_name(record) for record in data], None
+            return [_row_to_dict(record) for record in data], None
     frame = _as_frame(spark, data, schema)
     if schema is None and not is_new:
-        return _records(frame), None
-    return _records(frame), topic_schema(frame.schema)
+        return _collect_records(frame), None
+    return _collect_records(frame), topic_schema(frame.schema)
 
 
-def push(spark: SparkSession, topic: Topic, records: list[Any], **parts: Any) -> None:
+def push(spark: SparkSession, topic: Topic, records: list[Any], **push_options: Any) -> None:
     """Push records. Spark converts those that jjq refuses, such as tuples and naive times."""
     try:
-        topic.push_many(records, **parts)
+        topic.push_many(records, **push_options)
     except (SchemaMismatch, InvalidArgument) as refusal:
         if topic.schema is None:
             raise
-        named = {name for record in records if isinstance(record, Mapping) for name in record}
-        if not named <= set(topic.schema.names):  # Spark would drop the other values
+        field_names = {name for record in records if isinstance(record, Mapping) for name in record}
+        if not field_names <= set(topic.schema.names):  # Spark would drop the other values
             raise
-        has_flags = DELETED in named or any(_has_all_columns(record, topic.schema) for record in records)
+        has_flags = DELETED in field_names or any(_has_all_columns(record, topic.schema) for record in records)
         fields = [field for field in topic.schema if field.name != DELETED or has_flags]
         try:
             frame = spark.createDataFrame(records, StructType([spark_field(field) for field in fields]))
         except PySparkException as error:
-            if named:
+            if field_names:
                 raise refusal from None
             raise SchemaMismatch(f"the rows do not fit topic {topic.name!r}: {error}", topic=topic.name) from None
-        topic.push_many(_records(frame), **parts)
+        topic.push_many(_collect_records(frame), **push_options)
 
 
 def _has_all_columns(record: Any, schema: pa.Schema | StructType) -> bool:
@@ -64,7 +64,7 @@ def _with_names(record: Any, schema: StructType) -> Any:
     return record
 
 
-def _by_name(record: Any) -> Any:
+def _row_to_dict(record: Any) -> Any:
     """Turn a Row with names into a dictionary, since its order may differ from the topic's."""
     if isinstance(record, Row) and hasattr(record, "__fields__"):
         return record.asDict(recursive=True)
@@ -79,5 +79,5 @@ def _as_frame(spark: SparkSession, data: Any, schema: Any) -> DataFrame:
     return spark.createDataFrame(data, schema)
 
 
-def _records(frame: DataFrame) -> list[Any]:
+def _collect_records(frame: DataFrame) -> list[Any]:
     return list(frame.toArrow().to_pylist())

@@ -17,7 +17,7 @@ from pyspark_jjq.write.dead_letters import LetterOrigin, stage_letters, takes_de
 from pyspark_jjq.write.destination import Destination, Staging
 
 _ROW_ERRORS = (InvalidArgument, TopicNotFound)  # a row can name a missing topic
-_SINGLY = 8  # this many rows cost less to check one by one than to halve
+_MAX_LINEAR_SEARCH_ROWS = 8  # this many rows cost less to check one by one than to halve
 
 
 class BadRow(NamedTuple):
@@ -34,10 +34,10 @@ def stage_rows(target: Destination, staging: Staging, batch: pa.RecordBatch, tas
     try:
         target.write(staging, batch, task)
     except _ROW_ERRORS as error:
-        explained = _explain(target, staging, batch, error)
-        if explained is None:
+        row_error = _explain_error(target, staging, batch, error)
+        if row_error is None:
             raise
-        raise explained from None
+        raise row_error from None
 
 
 def _without_bad_rows(
@@ -45,19 +45,19 @@ def _without_bad_rows(
 ) -> pa.RecordBatch:
     """Stage the bad rows as dead letters, and return the others. A refused write could end a stage, so this comes first."""
     reasons = {}
-    for bad in _bad_rows(target, staging, batch):
-        reasons[bad.position] = _reason(bad.error, batch.slice(bad.position, 1))
+    for bad_row in _find_bad_rows(target, staging, batch):
+        reasons[bad_row.position] = _refusal_reason(bad_row.error, batch.slice(bad_row.position, 1))
     if not reasons:
         return batch
     stage_letters(target, staging, batch.take(list(reasons)), list(reasons.values()), origin)
     return batch.filter([position not in reasons for position in range(len(batch))])
 
 
-def _bad_rows(target: Destination, staging: Staging, batch: pa.RecordBatch) -> Iterator[BadRow]:
+def _find_bad_rows(target: Destination, staging: Staging, batch: pa.RecordBatch) -> Iterator[BadRow]:
     """Yield the bad rows in order. There are none if the fault is in the columns or the topic, and not in the values."""
     stage = CheckingStage(staging.store, topics=staging.topics)
 
-    def refusal(start: int, end: int) -> JjqError | None:
+    def find_error(start: int, end: int) -> JjqError | None:
         rows = batch
         if end - start < len(batch):  # a slice of a list column would still have the other rows' elements
             rows = pa.concat_batches([batch.slice(start, end - start)])
@@ -67,53 +67,53 @@ def _bad_rows(target: Destination, staging: Staging, batch: pa.RecordBatch) -> I
             return error
         return None
 
-    def search(start: int, end: int, error: JjqError) -> Iterator[BadRow]:
+    def search_rows(start: int, end: int, error: JjqError) -> Iterator[BadRow]:
         count = end - start
         if count == 1:
             yield BadRow(start, error)
             return
-        step = 1 if count <= _SINGLY else (count + 1) // 2
-        for part_start in range(start, end, step):
-            part_end = min(part_start + step, end)
-            part_error = refusal(part_start, part_end)
-            if part_error is not None:
-                yield from search(part_start, part_end, part_error)
+        step = 1 if count <= _MAX_LINEAR_SEARCH_ROWS else (count + 1) // 2
+        for range_start in range(start, end, step):
+            range_end = min(range_start + step, end)
+            range_error = find_error(range_start, range_end)
+            if range_error is not None:
+                yield from search_rows(range_start, range_end, range_error)
 
-    error = refusal(0, len(batch))
-    if error is not None and refusal(0, 0) is None:
-        yield from search(0, len(batch), error)
+    error = find_error(0, len(batch))
+    if error is not None and find_error(0, 0) is None:
+        yield from search_rows(0, len(batch), error)
 
 
-def _reason(error: JjqError, row: pa.RecordBatch) -> str:
+def _refusal_reason(error: JjqError, row: pa.RecordBatch) -> str:
     """Return why a row was refused, without the hint."""
     hint = error.details.get("hint", {}).get("python")
     reason = error.message.removesuffix(f"; {hint}")
     if isinstance(error, RecordTooLarge):
-        largest = max(row.schema.names, key=lambda name: row[name].nbytes)
-        return f"{reason}, and its largest column is {largest!r}"
+        largest_column = max(row.schema.names, key=lambda name: row[name].nbytes)
+        return f"{reason}, and its largest column is {largest_column!r}"
     return reason
 
 
-def _explain(target: Destination, staging: Staging, batch: pa.RecordBatch, error: JjqError) -> JjqError | None:
+def _explain_error(target: Destination, staging: Staging, batch: pa.RecordBatch, error: JjqError) -> JjqError | None:
     """Return an error that names the topic, and no position in an Arrow batch. None if it is not about a row."""
-    bad = None
+    bad_row = None
     if takes_dead_letters(target):
-        bad = next(_bad_rows(target, staging, batch), None)
-    if bad is not None:
-        row = batch.slice(bad.position, 1)
-        hints = bad.error.details.get("hint", {})
+        bad_row = next(_find_bad_rows(target, staging, batch), None)
+    if bad_row is not None:
+        row = batch.slice(bad_row.position, 1)
+        hints = bad_row.error.details.get("hint", {})
         hint = hints.get("spark", hints.get("python"))
-        problem = "; ".join(filter(None, [_reason(bad.error, row), hint]))
+        problem = "; ".join(filter(None, [_refusal_reason(bad_row.error, row), hint]))
         advice = 'To set such rows aside and write the others, add .option("deadLetter", "TOPIC")'
-        return _about_row(bad.error, topic_of_row(target, row), f"{problem}. {advice}")
+        return _row_error(bad_row.error, topic_of_row(target, row), f"{problem}. {advice}")
     if isinstance(error, SchemaMismatch | RecordTooLarge):
         problem = re.sub(r"^record \d+: ", "", error.message_for("spark"))
         problem = re.sub(r"^record \d+ ", "the record ", problem)
-        return _about_row(error, target.options.topic, problem)
+        return _row_error(error, target.options.topic, problem)
     return None
 
 
-def _about_row(error: JjqError, topic: str | None, problem: str) -> JjqError:
+def _row_error(error: JjqError, topic: str | None, problem: str) -> JjqError:
     details = {name: value for name, value in error.details.items() if name not in ("hint", "record")}
     if topic is None:
         return type(error)(problem, **details)

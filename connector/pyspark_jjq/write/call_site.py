@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
-_SHOWN = 80  # characters of a name that are for error messages
+_LABEL_CHARS = 80  # characters of a name that are for error messages
 _CONDITION = re.compile(r"^[ \t:+-]*((?:Filter|Join) .*)$", re.MULTILINE)
-_UNSTABLE = re.compile(r"(_\d+)?#\d+L?|(?<=rand\()-?\d+|(?<=randn\()-?\d+")  # expression IDs and random seeds
+_UNSTABLE_TEXT = re.compile(r"(_\d+)?#\d+L?|(?<=rand\()-?\d+|(?<=randn\()-?\d+")  # expression IDs and random seeds
 
 
 class _Call(NamedTuple):
@@ -33,13 +33,13 @@ def name_of_call(frame: DataFrame) -> str | None:
     calls, is_thread = _user_calls()
     if not calls:
         return None
-    parts: list[object] = [(call.words, call.earlier_twins) for call in calls]
+    fingerprint: list[object] = [(call.words, call.earlier_twins) for call in calls]
     if is_thread or any(call.is_in_loop for call in calls):  # one call then makes several writes
-        parts += [_UNSTABLE.sub("", condition) for condition in _CONDITION.findall(_plan(frame))]
-    digest = hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
+        fingerprint += [_UNSTABLE_TEXT.sub("", condition) for condition in _CONDITION.findall(_plan_text(frame))]
+    digest = hashlib.sha256(repr(fingerprint).encode()).hexdigest()[:16]
     identifiers = [" ".join(filter(str.isidentifier, call.words)) for call in calls]
-    shown = " in ".join(identifiers)
-    return f"{shown[:_SHOWN]} ({digest})"
+    label = " in ".join(identifiers)
+    return f"{label[:_LABEL_CHARS]} ({digest})"
 
 
 def _user_calls() -> tuple[list[_Call], bool]:
@@ -47,16 +47,16 @@ def _user_calls() -> tuple[list[_Call], bool]:
     calls_inside_spark = 0
     is_thread = False
     frame = inspect.currentframe()
-    places: list[tuple[CodeType, int]] = []
+    call_sites: list[tuple[CodeType, int]] = []
     while frame is not None:
         package = str(frame.f_globals.get("__package__")).partition(".")[0]
         if package == "pyspark":
-            calls_inside_spark = len(places)
+            calls_inside_spark = len(call_sites)
             is_thread = frame.f_globals.get("__name__") == "pyspark.util"
         elif package != "pyspark_jjq":
-            places.append((frame.f_code, frame.f_lasti))
+            call_sites.append((frame.f_code, frame.f_lasti))
         frame = frame.f_back
-    return [_call_at(code, offset) for code, offset in places[:calls_inside_spark]], is_thread
+    return [_call_at(code, offset) for code, offset in call_sites[:calls_inside_spark]], is_thread
 
 
 @functools.lru_cache(maxsize=256)
@@ -66,31 +66,35 @@ def _call_at(code: CodeType, offset: int) -> _Call:
     This uses bytecode, because the source may be missing, as on Spark Connect, or replaced while the job runs.
     """
     steps = list(dis.get_instructions(code))
-    current = [step for step in steps if step.offset <= offset][-1]
-    words = _words(steps, current)
-    earlier = {_span(step): step for step in steps if step.opname.startswith("CALL") and _span(step) < _span(current)}
-    twins = [step for step in earlier.values() if _words(steps, step) == words]
+    call = [step for step in steps if step.offset <= offset][-1]
+    words = _call_words(steps, call)
+    earlier_calls = {
+        _source_range(step): step
+        for step in steps
+        if step.opname.startswith("CALL") and _source_range(step) < _source_range(call)
+    }
+    twins = [step for step in earlier_calls.values() if _call_words(steps, step) == words]
     loops = (step for step in steps if "JUMP_BACKWARD" in step.opname and step.opname != "JUMP_BACKWARD_NO_INTERRUPT")
     is_in_loop = any(step.argval <= offset <= step.offset for step in loops)
     return _Call(words, len(twins), is_in_loop)
 
 
-class _Span(NamedTuple):
+class _SourceRange(NamedTuple):
     """A range of source code, from one (line, column) to another."""
 
     start: tuple[int, int]
     end: tuple[int, int]
 
 
-def _span(step: dis.Instruction) -> _Span:
+def _source_range(step: dis.Instruction) -> _SourceRange:
     line, end_line, column, end_column = step.positions or (0, 0, 0, 0)
-    return _Span(start=(line or 0, column or 0), end=(end_line or 0, end_column or 0))
+    return _SourceRange(start=(line or 0, column or 0), end=(end_line or 0, end_column or 0))
 
 
-def _words(steps: list[dis.Instruction], call: dis.Instruction) -> tuple[str, ...]:
+def _call_words(steps: list[dis.Instruction], call: dis.Instruction) -> tuple[str, ...]:
     """The identifiers, strings and integers in the source range of a call."""
-    start, end = _span(call)
-    loads = (step for step in steps if step.opname.startswith("LOAD") and start <= _span(step).start <= end)
+    start, end = _source_range(call)
+    loads = (step for step in steps if step.opname.startswith("LOAD") and start <= _source_range(step).start <= end)
     values: list[object] = []
     for step in loads:
         if type(step.argval) is tuple:
@@ -100,11 +104,11 @@ def _words(steps: list[dis.Instruction], call: dis.Instruction) -> tuple[str, ..
     return tuple(str(value) for value in values if type(value) in (str, int))
 
 
-def _plan(frame: Any) -> str:
+def _plan_text(frame: Any) -> str:
     """Return a DataFrame's analysed plan as text. PySpark's public `explain` only prints it."""
     if hasattr(type(frame), "_explain_string"):  # Spark Connect
         all_plans = str(frame._explain_string(extended=True))
         _, _, from_analyzed = all_plans.partition("== Analyzed")
-        analyzed, _, _ = from_analyzed.partition("== Optimized")
-        return analyzed
+        analyzed_plan, _, _ = from_analyzed.partition("== Optimized")
+        return analyzed_plan
     return str(frame._jdf.queryExecution().analyzed().toString())

@@ -17,7 +17,7 @@ from pyspark import TaskContext
 from jjq import InvalidArgument
 from pyspark_jjq.options.parse import local
 
-_REMOTE = re.compile(r"(?!file:)[A-Za-z][A-Za-z0-9+.-]*:")
+_REMOTE_SCHEME = re.compile(r"(?!file:)[A-Za-z][A-Za-z0-9+.-]*:")
 
 
 class LoggedBatch(NamedTuple):
@@ -55,7 +55,7 @@ def _digest(text: bytes) -> str:
 
 def location_digest(checkpoint: str) -> str:
     """Return a digest that tells a checkpoint from its copies, even from one with the same path on another machine."""
-    if not _REMOTE.match(checkpoint):
+    if not _REMOTE_SCHEME.match(checkpoint):
         with contextlib.suppress(InvalidArgument):
             checkpoint = f"{socket.gethostname()} {os.path.realpath(local(checkpoint))}"
     return _digest(os.fsencode(checkpoint))
@@ -90,11 +90,11 @@ def read_in_session(session: Any, query_id: str, batch: int) -> LoggedBatch:
         jvm = session._jvm
         queries = session._jsparkSession.sharedState().activeStreamingQueries()
         root = str(queries.get(jvm.java.util.UUID.fromString(query_id)).resolvedCheckpointRoot())
-        if found := read_local(root, query_id, batch):
-            return found
+        if logged_batch := read_local(root, query_id, batch):
+            return logged_batch
         file = jvm.org.apache.hadoop.fs.Path(root, f"offsets/{batch}")
-        files = file.getFileSystem(session._jsparkSession.sessionState().newHadoopConf())
-        with contextlib.closing(files.open(file)) as stream:
+        file_system = file.getFileSystem(session._jsparkSession.sessionState().newHadoopConf())
+        with contextlib.closing(file_system.open(file)) as stream:
             return LoggedBatch.parse(bytes(stream.readAllBytes()), root)
     except (Py4JError, AttributeError, TypeError):
         return LoggedBatch()

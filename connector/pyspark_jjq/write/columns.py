@@ -37,10 +37,10 @@ _INTEGERS = (ByteType, ShortType, IntegerType, LongType)
 
 
 def check_names(names: Sequence[str]) -> None:
-    bad = [name for name in names if is_reserved(name)]
-    if bad:
+    reserved_names = [name for name in names if is_reserved(name)]
+    if reserved_names:
         raise InvalidArgument(
-            f"the names of metadata columns are reserved: drop or rename {', '.join(bad)} (the read option metadata adds "
+            f"the names of metadata columns are reserved: drop or rename {', '.join(reserved_names)} (the read option metadata adds "
             "such columns)"
         )
 
@@ -53,11 +53,11 @@ def looks_like_kafka(schema: StructType) -> bool:
 
 def columns_beyond_kafka(schema: StructType) -> list[str]:
     """Return the other columns of a frame that has Kafka's `key` and `value`. They give a new topic a schema."""
-    kafka = StructType([field for field in schema if field.name in (*KAFKA_COLUMNS, *READ_ONLY_COLUMNS)])
-    is_meant_for_kafka = "key" in kafka.names and looks_like_kafka(kafka)
+    kafka_schema = StructType([field for field in schema if field.name in (*KAFKA_COLUMNS, *READ_ONLY_COLUMNS)])
+    is_meant_for_kafka = "key" in kafka_schema.names and looks_like_kafka(kafka_schema)
     if not is_meant_for_kafka:
         return []
-    return [name for name in schema.names if name not in kafka.names]
+    return [name for name in schema.names if name not in kafka_schema.names]
 
 
 def check_case(schema: StructType) -> None:
@@ -71,10 +71,10 @@ def check_case(schema: StructType) -> None:
 
 def named_column(option: str, name: str, columns: Sequence[str]) -> str:
     """Return the column that an option names, in any case. Raises InvalidArgument."""
-    [found] = match_names([name], columns)
-    if found not in columns:
+    [column] = match_names([name], columns)
+    if column not in columns:
         raise InvalidArgument(f"{option} names {name!r}, which is not a column; {suggest_name(name, columns)}")
-    return found
+    return column
 
 
 def timestamp_column(name: str, schema: StructType) -> str:
@@ -95,11 +95,11 @@ def _typed_column(option: str, name: str, schema: StructType, kind: type[DataTyp
     return field.name
 
 
-def check_key(options: SinkOptions, given: pa.Schema) -> None:
+def check_key(options: SinkOptions, frame_schema: pa.Schema) -> None:
     """Check that keyColumn, if it is set, names a column that can be a record key."""
     if options.key_column is None:
         return
-    kind = given.field(named_column("keyColumn", options.key_column, given.names)).type
+    kind = frame_schema.field(named_column("keyColumn", options.key_column, frame_schema.names)).type
     if pa.types.is_nested(kind):
         raise SchemaMismatch(
             f"keyColumn names {options.key_column!r}, which is {kind}; use a column of text, bytes, numbers or "
@@ -109,8 +109,8 @@ def check_key(options: SinkOptions, given: pa.Schema) -> None:
 
 def check_declared_key(options: SinkOptions, key: Sequence[str], names: Sequence[str]) -> None:
     """Check a write of the columns `names` to a topic with this key, which is empty unless the topic is keyed."""
-    declared = f"the key {', '.join(key)}" if key else "no declared key"
-    subject = f"topic {options.topic!r} has {declared}"
+    declaration = f"the key {', '.join(key)}" if key else "no declared key"
+    subject = f"topic {options.topic!r} has {declaration}"
     if options.key is not None and match_names(options.key, key) != list(key):
         raise InvalidArgument(
             f"key is {', '.join(options.key)}, but {subject}, which cannot change; remove the option or write to a "
@@ -118,16 +118,16 @@ def check_declared_key(options: SinkOptions, key: Sequence[str], names: Sequence
         )
     if key and options.key_column is not None and match_names([options.key_column], key) != list(key):
         raise InvalidArgument(f"keyColumn is {options.key_column!r}, but {subject}; remove the option")
-    if missing := [name for name in key if name not in match_names(names, key)]:
-        raise SchemaMismatch(f"{subject}, but the DataFrame lacks {', '.join(missing)}; every row needs its key")
+    if missing_names := [name for name in key if name not in match_names(names, key)]:
+        raise SchemaMismatch(f"{subject}, but the DataFrame lacks {', '.join(missing_names)}; every row needs its key")
     if options.delete_column is not None and match_names([options.delete_column], key)[0] in key:
         raise InvalidArgument(f"deleteColumn names {options.delete_column!r}, but {subject}; use another column")
 
 
 def check_sequence(options: SinkOptions, sequence: str | None, names: Sequence[str]) -> None:
     """Check a write of the columns `names` to an existing topic with this `sequence_by`."""
-    declared = f"the sequence column {sequence}" if sequence else "no sequence column"
-    subject = f"topic {options.topic!r} has {declared}"
+    declaration = f"the sequence column {sequence}" if sequence else "no sequence column"
+    subject = f"topic {options.topic!r} has {declaration}"
     if options.sequence_by is not None:
         is_same_column = sequence is not None and match_names([options.sequence_by], [sequence]) == [sequence]
         if not is_same_column:
@@ -146,14 +146,14 @@ def check_kafka_columns(schema: StructType) -> None:
             "a topic without a schema requires a column value (string or binary), but the columns are: "
             f"{', '.join(types)}; to store the whole row, select to_json(struct('*')) as value"
         )
-    wanted = {
+    allowed_types = {
         "value": _BYTES,
         "key": _BYTES,
         "topic": (StringType,),
         "partition": _INTEGERS,
         "timestamp": (TimestampType,),
     }
-    for name, kinds in wanted.items():
+    for name, kinds in allowed_types.items():
         if name in types and not isinstance(types[name], (*kinds, NullType)):
             words = " or ".join(kind.typeName() for kind in kinds)
             raise SchemaMismatch(f"column {name} is {types[name].simpleString()} and must be {words}; cast it")
@@ -161,15 +161,15 @@ def check_kafka_columns(schema: StructType) -> None:
         raise SchemaMismatch(
             f"column headers is {types['headers'].simpleString()} and must be array<struct<key:string,value:binary>>"
         )
-    extra = [name for name in types if name not in (*KAFKA_COLUMNS, *READ_ONLY_COLUMNS)]
-    if extra:
+    extra_names = [name for name in types if name not in (*KAFKA_COLUMNS, *READ_ONLY_COLUMNS)]
+    if extra_names:
         raise SchemaMismatch(
-            f"a topic without a schema cannot store {', '.join(extra)}; drop them or include them in value with to_json(struct('*')). Its columns are {', '.join(KAFKA_COLUMNS)}"
+            f"a topic without a schema cannot store {', '.join(extra_names)}; drop them or include them in value with to_json(struct('*')). Its columns are {', '.join(KAFKA_COLUMNS)}"
         )
 
 
 def _is_headers(kind: DataType) -> bool:
     if not (isinstance(kind, ArrayType) and isinstance(kind.elementType, StructType)):
         return False
-    parts = [(field.name, type(field.dataType)) for field in kind.elementType.fields]
-    return parts == [("key", StringType), ("value", BinaryType)]
+    fields = [(field.name, type(field.dataType)) for field in kind.elementType.fields]
+    return fields == [("key", StringType), ("value", BinaryType)]

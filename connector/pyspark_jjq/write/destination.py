@@ -71,13 +71,13 @@ def destination(options: SinkOptions, schema: StructType, *, streaming: bool, ov
     if options.timestamp_column is not None:
         options = replace(options, timestamp_column=timestamp_column(options.timestamp_column, schema))
         if options.timestamp_column == "_timestamp":  # copied from another topic; it is not a data column
-            schema = _without(schema, options.timestamp_column)
+            schema = _drop_columns(schema, options.timestamp_column)
     if options.delete_column is not None:
         options = replace(options, delete_column=delete_column(options.delete_column, schema))
     if streaming and options.replace_where is not None:
         raise InvalidArgument("replaceWhere is for batch writes; use it in foreachBatch")
     options = replace(options, overwrite_schema=options.overwrite_schema and overwrite and not streaming)
-    target = _destination(options, schema, streaming)
+    target = _choose_destination(options, schema, streaming)
     if streaming and overwrite and target.options.sequence_by is not None:
         raise InvalidArgument(
             f"complete mode cannot replace the table of topic {options.topic!r}, because rows with a higher "
@@ -86,45 +86,45 @@ def destination(options: SinkOptions, schema: StructType, *, streaming: bool, ov
     return replace(target, driver_path=DriverPath.of(options.path))
 
 
-def _without(schema: StructType, *names: str | None) -> StructType:
+def _drop_columns(schema: StructType, *names: str | None) -> StructType:
     return StructType([column for column in schema if column.name not in names])
 
 
-def _with_deleted(options: SinkOptions, schema: StructType, stored: Collection[str] = ()) -> StructType:
+def _with_deleted(options: SinkOptions, schema: StructType, stored_names: Collection[str] = ()) -> StructType:
     """The columns to write, with `_deleted` for the deleteColumn. That one stays only if the topic has it too."""
     name = options.delete_column
     if name is None:
         return schema
-    if match_names([name], list(stored))[0] not in stored:
-        schema = _without(schema, name)
+    if match_names([name], list(stored_names))[0] not in stored_names:
+        schema = _drop_columns(schema, name)
     if DELETED in match_names(schema.names, [DELETED]):
         return schema
     return StructType([*schema, StructField(DELETED, BooleanType())])
 
 
-def _destination(options: SinkOptions, schema: StructType, streaming: bool) -> Destination:
+def _choose_destination(options: SinkOptions, schema: StructType, streaming: bool) -> Destination:
     """Look up the topic, check the options and columns against it, and choose the kind of target."""
-    store = _store(options)
+    store = _find_store(options)
     if options.topic is None:
         return _with_partition_columns(_rows_with_topics(options, schema, new=store is None), None)
-    topic = None if store is None else _topic(store, options.topic, options)
+    topic = None if store is None else _resolve_topic(store, options.topic, options)
     if topic is None:
-        return _with_partition_columns(_new_topic(options, schema, options.topic), None)
+        return _with_partition_columns(_new_topic_target(options, schema, options.topic), None)
     _check_partitions(topic, options.partitions, may_have_grown=streaming or options.batch_id is not None)
     _check_producer_time(topic, options)
     check_declared_key(options, topic.key or (), schema.names)
     check_sequence(options, topic.config.sequence_by, schema.names)
     options = replace(options, sequence_by=topic.config.sequence_by)
-    if options.overwrite_schema and (other := _with_other_columns(options, schema, topic)) is not None:
-        target = other
+    if options.overwrite_schema and (new_target := _with_other_columns(options, schema, topic)) is not None:
+        target = new_target
     elif topic.schema is None:
-        ignored = "timestamp" in schema.fieldNames() and topic.config.timestamps == "broker"
-        target = replace(_kafka_rows(options, schema, f"topic {topic.name!r}"), ignores_timestamps=ignored)
+        ignores_times = "timestamp" in schema.fieldNames() and topic.config.timestamps == "broker"
+        target = replace(_kafka_rows(options, schema, f"topic {topic.name!r}"), ignores_timestamps=ignores_times)
     else:
         _check_holds_deletes(options, bool(topic.key))
         schema = _with_deleted(options, schema, topic.schema.names)
         target = SchemaRows(options, schema, _schema_after_write(topic, schema, options), key=tuple(topic.key or ()))
-    differing = [
+    differing_options = [
         option
         for option, name in TOPIC_SETTINGS.items()
         if name in options.settings and topic.config.changed({name: options.settings[name]}) != topic.config
@@ -134,7 +134,7 @@ def _destination(options: SinkOptions, schema: StructType, streaming: bool) -> D
         plan=plan_append(topic),
         topic_id=topic.id,
         origin=topic.row.origin,
-        ignored_settings=", ".join(differing),
+        ignored_settings=", ".join(differing_options),
     )
 
 
@@ -144,9 +144,9 @@ def _with_partition_columns(target: Destination, topic: Topic | None) -> Destina
 
 def _with_other_columns(options: SinkOptions, schema: StructType, topic: Topic) -> Destination | None:
     """The target of overwriteSchema, or None if the topic already has the frame's columns, and can keep its history."""
-    if topic.schema is None and looks_like_kafka(_without(schema, options.delete_column)):
+    if topic.schema is None and looks_like_kafka(_drop_columns(schema, options.delete_column)):
         return None
-    target = _new_rows(replace(options, key=topic.key or None), schema)
+    target = _new_schema_target(replace(options, key=topic.key or None), schema)
     if target.wanted == topic.schema:
         return None
     return replace(target, new=False, replaces_schema=True)
@@ -167,7 +167,7 @@ def _check_producer_time(topic: Topic, options: SinkOptions) -> None:
         )
 
 
-def _store(options: SinkOptions) -> Store | None:
+def _find_store(options: SinkOptions) -> Store | None:
     """Return the store, or None if it is missing and may be created."""
     try:
         return open_store(options.path)
@@ -178,7 +178,7 @@ def _store(options: SinkOptions) -> Store | None:
         raise
 
 
-def _topic(store: Store, name: str, options: SinkOptions) -> Topic | None:
+def _resolve_topic(store: Store, name: str, options: SinkOptions) -> Topic | None:
     """Return the topic, or None if it is missing and may be created."""
     return find_topic(store, name) if options.create_topic else store.topic(name)
 
@@ -204,17 +204,17 @@ def _kafka_rows(options: SinkOptions, schema: StructType, subject: str, *, new: 
     return KafkaRows(options, schema, new=new)
 
 
-def _new_topic(options: SinkOptions, schema: StructType, name: str) -> Destination:
+def _new_topic_target(options: SinkOptions, schema: StructType, name: str) -> Destination:
     """Validate a write to a topic that must be created first."""
     check_name(name, "topic")
     if options.sequence_by is not None and options.key is None:
         raise InvalidArgument('sequenceBy orders the changes of a key; also set .option("key", "id")')
-    if options.key is None and looks_like_kafka(_without(schema, options.delete_column)):
+    if options.key is None and looks_like_kafka(_drop_columns(schema, options.delete_column)):
         return _kafka_rows(options, schema, f"topic {name!r}, created from Kafka's columns,", new=True)
-    return _new_rows(options, schema)
+    return _new_schema_target(options, schema)
 
 
-def _new_rows(options: SinkOptions, schema: StructType) -> Destination:
+def _new_schema_target(options: SinkOptions, schema: StructType) -> Destination:
     """Validate a write whose columns become the topic's schema."""
     check_names(schema.fieldNames())
     _check_holds_deletes(options, options.key is not None)
@@ -230,55 +230,55 @@ def _new_rows(options: SinkOptions, schema: StructType) -> Destination:
     return SchemaRows(options, schema, columns, new=True, key=key)
 
 
-def _check_partitions(topic: Topic, wanted: int | None, *, may_have_grown: bool) -> None:
+def _check_partitions(topic: Topic, count: int | None, *, may_have_grown: bool) -> None:
     """Check the option `partitions`. A topic may gain partitions between the batches of one job."""
-    if wanted is None or wanted == topic.partitions:
+    if count is None or count == topic.partitions:
         return
-    if may_have_grown and wanted < topic.partitions:
+    if may_have_grown and count < topic.partitions:
         return
-    can_grow = wanted > topic.partitions and not topic.key
-    more = ", or add partitions with `jjq topic alter --partitions`" if can_grow else ""
+    can_grow = count > topic.partitions and not topic.key
+    growth_advice = ", or add partitions with `jjq topic alter --partitions`" if can_grow else ""
     raise InvalidArgument(
-        f"partitions is {wanted}, but topic {topic.name!r} has {topic.partitions}; remove the option{more}"
+        f"partitions is {count}, but topic {topic.name!r} has {topic.partitions}; remove the option{growth_advice}"
     )
 
 
-def _check_kafka_rows(options: SinkOptions, schema: StructType, why: str) -> None:
-    check_kafka_columns(_without(schema, options.timestamp_column, options.delete_column))
+def _check_kafka_rows(options: SinkOptions, schema: StructType, reason: str) -> None:
+    check_kafka_columns(_drop_columns(schema, options.timestamp_column, options.delete_column))
     for option, value in (("keyColumn", options.key_column), ("key", options.key), ("sequenceBy", options.sequence_by)):
         if value is not None:
-            raise InvalidArgument(f"{option} is for topics with a schema: {why}; remove the option")
+            raise InvalidArgument(f"{option} is for topics with a schema: {reason}; remove the option")
     if options.delete_column is not None and "key" not in schema.names:
-        raise InvalidArgument(f"deleteColumn needs the keys to delete: {why}; add it")
+        raise InvalidArgument(f"deleteColumn needs the keys to delete: {reason}; add it")
 
 
 def _schema_after_write(topic: Topic, schema: StructType, options: SinkOptions) -> pa.Schema:
     """Check the frame against the topic's schema and return the schema that it will have after the commit."""
     assert topic.schema is not None
     fields = {column.name: column for column in topic.schema}
-    given = topic_schema(schema)
-    names = match_names(given.names, list(fields))
-    missing = [name for name in names if name not in fields]
-    check_names(missing)
-    if DELETED in missing and not options.merge_schema:
+    frame_schema = topic_schema(schema)
+    names = match_names(frame_schema.names, list(fields))
+    new_names = [name for name in names if name not in fields]
+    check_names(new_names)
+    if DELETED in new_names and not options.merge_schema:
         raise SchemaMismatch(
             f"topic {topic.name!r} has no declared key, so it cannot hold the deletes in column {DELETED}; write to a "
             f'new topic with .option("key", "id"), or keep only the rows with NOT {DELETED} and drop the column, '
             "which keeps the earlier rows of deleted keys"
         )
-    if missing and not options.merge_schema:
-        lacks = describe_unknown_columns(missing, list(fields))
+    if new_names and not options.merge_schema:
+        problem = describe_unknown_columns(new_names, list(fields))
         raise SchemaMismatch(
-            f"topic {topic.name!r} has {lacks}; its columns are {', '.join(fields)}. Drop the extra columns, or "
+            f"topic {topic.name!r} has {problem}; its columns are {', '.join(fields)}. Drop the extra columns, or "
             'add them with .option("mergeSchema", True) or `jjq topic alter --add-column`'
         )
-    for name, column in zip(names, given, strict=True):
+    for name, column in zip(names, frame_schema, strict=True):
         if name in fields:
             check_details(column, fields[name])
-    wanted = merge_schemas(topic.schema, given) if options.merge_schema else topic.schema
-    conform(pa.Table.from_batches([], given), wanted)  # checks the types; tasks check the values
-    check_key(options, given)
-    return wanted
+    new_schema = merge_schemas(topic.schema, frame_schema) if options.merge_schema else topic.schema
+    conform(pa.Table.from_batches([], frame_schema), new_schema)  # checks the types; tasks check the values
+    check_key(options, frame_schema)
+    return new_schema
 
 
 @dataclass(frozen=True)
@@ -324,8 +324,8 @@ class Destination(abc.ABC):
             notices.warn_settings_ignored(self.options.path, self.options.topic, self.ignored_settings)
         if self.ignores_timestamps:
             notices.warn_timestamps_ignored(self.options.path, self.options.topic)
-        if self.new and not self._key_columns() and (extra := columns_beyond_kafka(self.schema)):
-            notices.warn_not_kafka_rows(self.options.path, self.options.topic, ", ".join(extra))
+        if self.new and not self._key_columns() and (extra_names := columns_beyond_kafka(self.schema)):
+            notices.warn_not_kafka_rows(self.options.path, self.options.topic, ", ".join(extra_names))
         for schema in (topic_schema(self.schema), self.wanted or pa.schema([])):
             for name in match_names(self._key_columns(), schema.names):
                 if name in schema.names and (kind := inexact_type(schema.field(name))):
@@ -338,8 +338,8 @@ class Destination(abc.ABC):
         if DELETED in match_names(self.schema.names, [DELETED]):
             return False
         set_in_deletes = [name for name in (*self.key, self.options.sequence_by, self.options.timestamp_column) if name]
-        ignored = match_names(set_in_deletes, self.schema.names)
-        values = [batch.column(column.name) for column in self.schema if column.name not in ignored]
+        ignored_names = match_names(set_in_deletes, self.schema.names)
+        values = [batch.column(column.name) for column in self.schema if column.name not in ignored_names]
         if not values or not all(column.null_count for column in values):
             return False
         is_all_null = reduce(pc.and_, (column.is_null() for column in values))
@@ -393,10 +393,10 @@ class Destination(abc.ABC):
     def add_columns(self, store: Store) -> None:
         """Apply mergeSchema's new columns for a write without rows, which has no staged file to carry them."""
         if self.options.merge_schema and self.options.topic is not None:
-            known = {column.name for column in store.topic(self.options.topic).schema or ()}
-            added = [column for column in self.wanted or () if column.name not in known]
-            if added:
-                store.alter_topic(self.options.topic, add_columns=pa.schema(added))
+            stored_names = {column.name for column in store.topic(self.options.topic).schema or ()}
+            new_columns = [column for column in self.wanted or () if column.name not in stored_names]
+            if new_columns:
+                store.alter_topic(self.options.topic, add_columns=pa.schema(new_columns))
 
     @property
     def time_column(self) -> str | None:
@@ -420,7 +420,7 @@ class Destination(abc.ABC):
         """Return whether the partition of every row is independent of the task that wrote it."""
         return any(not column.null_count for column in self._routing_columns(batch))
 
-    def _route(self, topic: Topic, batch: pa.RecordBatch, task: int) -> dict[str, Any]:
+    def _routing_arguments(self, topic: Topic, batch: pa.RecordBatch, task: int) -> dict[str, Any]:
         """The arguments of `Stage.write` that send rows without a key to the task's partition."""
         some_have_keys = any(column.null_count < len(batch) for column in self._routing_columns(batch))
         if some_have_keys or topic.key:
@@ -455,15 +455,15 @@ class SchemaRows(Destination):
             [key] = match_names([key], rows.schema.names)
         merge = self.options.merge_schema and rows.schema != topic.schema
         times = self._timestamps(topic, batch)
-        route = self._route(topic, batch, task)
+        route = self._routing_arguments(topic, batch, task)
         headers = None
-        inserted = None
+        is_insert = None
         if self.has_change_columns:
-            headers, inserted = _change_columns(batch)
+            headers, is_insert = _change_columns(batch)
         key_columns = [key] if key else []
-        admitted = self.plan.admit(rows, self.key or key_columns, inserted)
-        if any(admitted):  # the plan has noted something for the commit
-            staging.admitted.append(admitted)
+        admission = self.plan.admit(rows, self.key or key_columns, is_insert)
+        if any(admission):  # the plan has noted something for the commit
+            staging.admitted.append(admission)
         staging.stage.write(topic, rows, key=key, headers=headers, timestamps=times, merge_schema=merge, **route)
 
 
@@ -480,7 +480,7 @@ class KafkaRows(Destination):
                 self.plan.admit(pa.table({"key": batch["key"]}), ["key"])
             self._write_topic(staging.topic(self.options.topic), staging.stage, batch, task)
             return
-        for name, part in _by_value(batch, "topic"):
+        for name, topic_rows in _group_by_column(batch, "topic"):
             if name is None:
                 raise InvalidArgument(
                     "a row has a null topic: fill the column topic for every row, filter such rows out, "
@@ -489,10 +489,10 @@ class KafkaRows(Destination):
             if name == self.options.dead_letter:
                 raise InvalidArgument(f"a row names the topic {name!r}, which is only for dead letters")
             if name not in staging.topics:
-                staging.topics[name] = self._topic(staging.store, name)
-            self._write_topic(staging.topics[name], staging.stage, part, task)
+                staging.topics[name] = self._resolve_topic(staging.store, name)
+            self._write_topic(staging.topics[name], staging.stage, topic_rows, task)
 
-    def _topic(self, store: Store, name: str) -> Topic:
+    def _resolve_topic(self, store: Store, name: str) -> Topic:
         topic = find_topic(store, name)
         if topic is None:
             if not self.options.create_topic:
@@ -506,31 +506,31 @@ class KafkaRows(Destination):
 
     def _write_topic(self, topic: Topic, stage: Stage, batch: pa.RecordBatch, task: int) -> None:
         names = self._names
-        with_partition = _by_value(batch, "partition") if "partition" in names else [(None, batch)]
-        for partition, part in with_partition:
+        partition_groups = _group_by_column(batch, "partition") if "partition" in names else [(None, batch)]
+        for partition, rows in partition_groups:
             if partition is not None and not 0 <= partition < topic.partitions:
                 raise InvalidArgument(
                     f"a row names partition {partition}, and topic {topic.name!r} has 0 to {topic.partitions - 1}; "
                     "drop the column partition to let the key choose"
                 )
-            values = pa.RecordBatch.from_arrays([self._values(part)], names=["value"])
-            keys = _binary(part, "key") if "key" in names else None
-            headers = part.column("headers") if "headers" in names else None
-            times = self._timestamps(topic, part)
-            route = self._route(topic, part, task) if partition is None else {"partition": partition}
+            values = pa.RecordBatch.from_arrays([self._values(rows)], names=["value"])
+            keys = _binary_column(rows, "key") if "key" in names else None
+            headers = rows.column("headers") if "headers" in names else None
+            times = self._timestamps(topic, rows)
+            route = self._routing_arguments(topic, rows, task) if partition is None else {"partition": partition}
             stage.write(topic, values, keys=keys, headers=headers, timestamps=times, **route)
 
     def _values(self, batch: pa.RecordBatch) -> pa.Array:
         """The values, which are null in deletes."""
-        values = _binary(batch, "value")
+        values = _binary_column(batch, "value")
         if self.options.delete_column is None:
             return values
-        deleted = batch.column(self.options.delete_column).fill_null(False)
-        if batch.column("key").filter(deleted).null_count:
+        is_delete = batch.column(self.options.delete_column).fill_null(False)
+        if batch.column("key").filter(is_delete).null_count:
             raise InvalidArgument(
                 "a row that deleteColumn marks has a null key; a delete needs the key that it removes"
             )
-        return pc.if_else(deleted, None, values)
+        return pc.if_else(is_delete, None, values)
 
     @property
     def time_column(self) -> str | None:
@@ -545,29 +545,29 @@ class KafkaRows(Destination):
 
 def _change_columns(batch: pa.RecordBatch) -> tuple[pa.Array | None, pa.Array]:
     """Decode CHANGE_COLUMNS. A row has no headers if its flag is true or null; ChangeWriter.java gives the reason."""
-    headers, inserted = map(batch.column, CHANGE_COLUMNS)
+    headers, is_insert = map(batch.column, CHANGE_COLUMNS)
     kept_headers = None
-    if inserted.false_count:
-        kept_headers = pc.if_else(inserted, pa.scalar(None, headers.type), headers)
-    return kept_headers, inserted.fill_null(False)
+    if is_insert.false_count:
+        kept_headers = pc.if_else(is_insert, pa.scalar(None, headers.type), headers)
+    return kept_headers, is_insert.fill_null(False)
 
 
 def _mark_deletes(batch: pa.RecordBatch, column: str) -> pa.RecordBatch:
     """Set `_deleted` where the column is true. Rows that were deletes remain so."""
-    marked = batch.column(column).fill_null(False)
-    [own] = match_names([DELETED], batch.schema.names)
-    if own not in batch.schema.names:
-        return batch.append_column(DELETED, marked)
-    either = pc.or_(marked, batch.column(own).cast(pa.bool_()).fill_null(False))
-    return batch.set_column(batch.schema.get_field_index(own), own, either)
+    is_marked = batch.column(column).fill_null(False)
+    [flag_name] = match_names([DELETED], batch.schema.names)
+    if flag_name not in batch.schema.names:
+        return batch.append_column(DELETED, is_marked)
+    is_delete = pc.or_(is_marked, batch.column(flag_name).cast(pa.bool_()).fill_null(False))
+    return batch.set_column(batch.schema.get_field_index(flag_name), flag_name, is_delete)
 
 
-def _binary(batch: pa.RecordBatch, name: str) -> pa.Array:
+def _binary_column(batch: pa.RecordBatch, name: str) -> pa.Array:
     array = batch.column(name)
     return array if array.type == pa.binary() else array.cast(pa.binary())
 
 
-def _by_value(batch: pa.RecordBatch, name: str) -> Iterator[tuple[Any, pa.RecordBatch]]:
+def _group_by_column(batch: pa.RecordBatch, name: str) -> Iterator[tuple[Any, pa.RecordBatch]]:
     """Group rows by a column, keeping their order. A batch with a single value is not copied."""
     column = batch.column(name)
     try:

@@ -39,19 +39,19 @@ class EditedRows(Destination):
         selected_by: Sequence[str] = (),
     ) -> EditedRows:
         table_columns = StructType(schema.fields[: -len(EDIT_COLUMNS)])
-        rows = destination(options, table_columns, streaming=False)
+        insert_target = destination(options, table_columns, streaming=False)
         metadata = []
-        if rows.wanted is None:
+        if insert_target.wanted is None:
             metadata = [f"_{name}" for name in _KAFKA_METADATA]
         plan = EditRecords.begin(open_store(options.path), read_at, metadata)
         return cls(
-            rows.options,
-            rows.schema,
-            rows.wanted,
-            inserts=rows,
+            insert_target.options,
+            insert_target.schema,
+            insert_target.wanted,
+            inserts=insert_target,
             plan=replace(plan, operation=operation, selected_by=selected_by),
-            origin=rows.origin,
-            driver_path=rows.driver_path,
+            origin=insert_target.origin,
+            driver_path=insert_target.driver_path,
         )
 
     def _routing_columns(self, batch: pa.RecordBatch) -> list[pa.Array]:
@@ -75,8 +75,8 @@ def _check_constants(topic: Topic, edits: pa.RecordBatch) -> None:
     """Refuse an update of the columns that describe the topic. Records do not store them, so the commit cannot check."""
     is_update = pc.invert(edits[EDIT_COLUMNS[-1].name])
     for name, value in (("topic", topic.name), ("timestampType", TIMESTAMP_TYPES[topic.config.timestamps])):
-        written = set(edits[name].filter(is_update).unique().to_pylist())
-        if written - {value}:
+        written_values = set(edits[name].filter(is_update).unique().to_pylist())
+        if written_values - {value}:
             raise InvalidArgument(
                 f"an update cannot change the column {name} of table {topic.name!r}, so nothing was written; "
                 "change only value and headers"

@@ -77,13 +77,13 @@ class ConnectCaller:
     def run(self, query_name: str | None) -> Run:
         """Return the calling query's run. That query waits for the function, so others are ruled out as they move on."""
         if self._found is None:
-            later = [query for query in self._session.streams.active if str(query.runId) not in self._earlier]
-            caller = _blocked([query for query in later if query_name in (None, query.name)])
+            new_queries = [query for query in self._session.streams.active if str(query.runId) not in self._earlier]
+            caller = _find_blocked_query([query for query in new_queries if query_name in (None, query.name)])
             self._found = Run(str(caller.id), str(caller.runId))
         return self._found
 
 
-def _blocked(queries: list[StreamingQuery]) -> StreamingQuery:
+def _find_blocked_query(queries: list[StreamingQuery]) -> StreamingQuery:
     """The only query that stays in its current trigger. The query that was started last never has to wait."""
     deadline = time.monotonic() + WAIT_S
     candidates = [(query, _last_trigger(query)) for query in queries]
@@ -94,8 +94,8 @@ def _blocked(queries: list[StreamingQuery]) -> StreamingQuery:
             if query.isActive and query.status["isTriggerActive"] and _last_trigger(query) == trigger
         ]
         if len(candidates) == 1:
-            [(blocked, _)] = candidates
-            return blocked
+            [(blocked_query, _)] = candidates
+            return blocked_query
         if not candidates or time.monotonic() > deadline:
             raise InvalidArgument(
                 "write_batches cannot tell which query calls it on Spark Connect; name the query with "

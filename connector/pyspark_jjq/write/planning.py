@@ -93,8 +93,8 @@ class _DynamicBackfill(Overwrite):
     ) -> Commit:
         where = matching_values(Admitted.joined(admitted).partition_values, self.columns)
         point = rebase(store.topic(self.read_at.topic), self.first_uses, where) or self.rows.read_at
-        rebased = replace(self, rows=replace(self.rows, read_at=point))
-        return Overwrite.commit(rebased, store, files, batch, admitted)
+        rebased_plan = replace(self, rows=replace(self.rows, read_at=point))
+        return Overwrite.commit(rebased_plan, store, files, batch, admitted)
 
 
 def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statement: Statement) -> Destination:
@@ -102,13 +102,13 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
     if statement.draft is not None:
         target = destination(replace(options, topic=statement.draft), schema, streaming=False)
         if statement.source == "itself":
-            old = find_topic(open_store(options.path), str(options.topic))
-            if old:
-                check_losses(old, ALL_ROWS, _provenance(old, target, statement), keeps_key=bool(target.key))
-        where = _condition(target, given=None) or ALL_ROWS
+            old_topic = find_topic(open_store(options.path), str(options.topic))
+            if old_topic:
+                check_losses(old_topic, ALL_ROWS, _provenance(old_topic, target, statement), keeps_key=bool(target.key))
+        where = _resolve_condition(target, statement_where=None) or ALL_ROWS
         return with_plan(target, Swap(statement.draft, statement.read_at, where))
     if overwrite:
-        return _overwrite(options, schema, statement)
+        return _plan_overwrite(options, schema, statement)
     if options.replace_where is not None:
         raise InvalidArgument('replaceWhere chooses the rows that an overwrite replaces; add .mode("overwrite")')
     if statement.has_edit_columns and statement.read_at is not None:
@@ -121,8 +121,8 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
     if not target.key:
         if not open_store(options.path).backend.features().loads:
             return target
-        rows = Provenance("itself", statement.read_at)
-        return with_plan(target, _InsertMissing(statement.read_at, rows, ALL_ROWS, matches_nothing=True))
+        provenance = Provenance("itself", statement.read_at)
+        return with_plan(target, _InsertMissing(statement.read_at, provenance, ALL_ROWS, matches_nothing=True))
     operation = "merge" if statement.is_merge else statement.operation
     removed_rows = 0 if statement.operation == "update" else None
     change = Change(operation, removed_rows)
@@ -130,30 +130,30 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
     return replace(target, plan=plan, has_change_columns=statement.has_change_columns)
 
 
-def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -> Destination:
+def _plan_overwrite(options: SinkOptions, schema: StructType, statement: Statement) -> Destination:
     """Plan an overwrite of all rows, of those that match a condition, or of the written partition values."""
     name = options.topic
     if name is None:
         raise InvalidArgument('an overwrite replaces one topic; name it with .option("topic", "flights")')
     target = destination(options, schema, streaming=False, overwrite=True)
-    where = _condition(target, statement.where)
+    where = _resolve_condition(target, statement.where)
     store = open_store(options.path, create=target.new)
     if target.new:
         draft = Swap.begin(store, name, "create", **target.definition()).draft
         return with_plan(target, Swap(draft, None, where or ALL_ROWS))
-    old = store.topic_by_id(target.topic_id)
+    old_topic = store.topic_by_id(target.topic_id)
     if where is not None:
-        statement = replace(statement, read_at=rebase(old, statement.first_uses, where) or statement.read_at)
-    rows = _provenance(old, target, statement)
-    columns = _dynamic_columns(old, target, where, statement)
+        statement = replace(statement, read_at=rebase(old_topic, statement.first_uses, where) or statement.read_at)
+    provenance = _provenance(old_topic, target, statement)
+    columns = _dynamic_columns(old_topic, target, where, statement)
     if columns or where is not None:
         target = replace(target, new_partitioning="")  # a changed property would fail parallel loads of other rows
     column_names = [column.name for column in columns]
     compared_columns = column_names or (path[0] for path in paths(where or ALL_ROWS))
-    _check_comparable(old, target, compared_columns)
+    _check_comparable(old_topic, target, compared_columns)
     is_mode_unknown = statement.is_dynamic is None and not options.partition_overwrite_mode
     if where is None and is_mode_unknown:
-        target = replace(target, needs_static_session=is_partitioned(old) or bool(options.partitioned_by))
+        target = replace(target, needs_static_session=is_partitioned(old_topic) or bool(options.partitioned_by))
     if (target.replaces_schema and where is not None) or (options.overwrite_schema and columns):
         raise InvalidArgument(
             "overwriteSchema replaces all rows, so it takes no condition or dynamic mode; use mergeSchema instead, or "
@@ -161,62 +161,65 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
         )
     if target.replaces_schema:
         # This raises unless the new schema keeps the partition columns.
-        resolve_columns(options.partitioned_by or declared_in(dict(old.config.properties)), target.wanted)
-        return with_plan(target, plan_overwrite(store, old, None, rows, schema=target.wanted))
+        resolve_columns(options.partitioned_by or declared_in(dict(old_topic.config.properties)), target.wanted)
+        return with_plan(target, plan_overwrite(store, old_topic, None, provenance, schema=target.wanted))
     if columns:
-        given = set(match_names(schema.names, column_names)).difference(statement.filled_columns)
-        if missing := [name for name in column_names if name not in given]:
+        frame_names = set(match_names(schema.names, column_names)).difference(statement.filled_columns)
+        if missing_names := [name for name in column_names if name not in frame_names]:
             raise SchemaMismatch(
-                f"table {old.name!r} is partitioned by {', '.join(missing)}, which the rows of this dynamic overwrite "
+                f"table {old_topic.name!r} is partitioned by {', '.join(missing_names)}, which the rows of this dynamic overwrite "
                 "lack; add that column with the value to replace"
             )
-        now = rebase(old, statement.first_uses, NEVER)
-        if now and any(point != now for point in statement.first_uses):  # the rows come from an earlier state
-            plan = _DynamicBackfill(now, rows, ALL_ROWS, first_uses=statement.first_uses)
-            checked = Overwrite.of(old, replace(rows, read_at=now), columns=columns)
-            return with_plan(target, replace(plan, columns=checked.columns, is_compacted=checked.is_compacted))
-        return with_plan(target, Overwrite.of(old, rows, columns=columns).holding(store))
+        read_point = rebase(old_topic, statement.first_uses, NEVER)
+        # The rows may come from an earlier state of the topic.
+        if read_point and any(point != read_point for point in statement.first_uses):
+            plan = _DynamicBackfill(read_point, provenance, ALL_ROWS, first_uses=statement.first_uses)
+            checked_plan = Overwrite.of(old_topic, replace(provenance, read_at=read_point), columns=columns)
+            return with_plan(
+                target, replace(plan, columns=checked_plan.columns, is_compacted=checked_plan.is_compacted)
+            )
+        return with_plan(target, Overwrite.of(old_topic, provenance, columns=columns).holding(store))
     try:
-        chosen = plan_overwrite(store, old, where, rows)
-        if isinstance(chosen, Overwrite):
-            chosen = chosen.holding(store)
-        return with_plan(target, chosen)
+        overwrite_plan = plan_overwrite(store, old_topic, where, provenance)
+        if isinstance(overwrite_plan, Overwrite):
+            overwrite_plan = overwrite_plan.holding(store)
+        return with_plan(target, overwrite_plan)
     except (TopicInUse, Forbidden):
-        if where is None or old.key:
+        if where is None or old_topic.key:
             raise
     # The matching rows may be this batch's own, from a commit that only appended. Only a commit recognises a repeat.
-    return with_plan(target, Overwrite.of(old, rows, where))
+    return with_plan(target, Overwrite.of(old_topic, provenance, where))
 
 
 def _dynamic_columns(
-    old: Topic, target: Destination, where: Predicate | None, statement: Statement
+    old_topic: Topic, target: Destination, where: Predicate | None, statement: Statement
 ) -> list[PartitionColumn]:
     """The columns whose written values select the replaced rows, if the overwrite is dynamic."""
     options = target.options
     by_option = is_dynamic(options.partition_overwrite_mode)
-    if by_option and where is not None and (options.partitioned_by or is_partitioned(old)):
+    if by_option and where is not None and (options.partitioned_by or is_partitioned(old_topic)):
         raise InvalidArgument("an overwrite takes either a condition or partitionOverwriteMode=dynamic; remove one")
     if where is not None or not (by_option or statement.is_dynamic):
         return []
-    columns = resolve_columns(options.partitioned_by, target.wanted) or partition_columns(old)
+    columns = resolve_columns(options.partitioned_by, target.wanted) or partition_columns(old_topic)
     if not columns:
         if by_option or statement.overwrites_partitions:
-            check_no_format_stream(open_store(options.path), old)
+            check_no_format_stream(open_store(options.path), old_topic)
         log.warning(
             "table %r has no partition columns, so this dynamic overwrite replaces all its rows; `jjq topic restore` "
             "undoes that. To replace only the values that are written, declare their columns with %s",
-            old.name,
+            old_topic.name,
             DECLARE,
         )
     return columns
 
 
-def _condition(target: Destination, given: Predicate | None) -> Predicate | None:
+def _resolve_condition(target: Destination, statement_where: Predicate | None) -> Predicate | None:
     """Return an overwrite's condition, from the statement or from replaceWhere, or None if it has none."""
     sql = target.options.replace_where
     if sql is None:
-        return given
-    if given is not None:
+        return statement_where
+    if statement_where is not None:
         raise InvalidArgument("this overwrite already has a condition; remove the option replaceWhere")
     if target.wanted is None:
         raise InvalidArgument("replaceWhere is for topics with a schema; overwrite all records, or use DELETE")
@@ -224,30 +227,30 @@ def _condition(target: Destination, given: Predicate | None) -> Predicate | None
     return parse_where(sql, fields, limited=False, strict=True, doubled_quotes=versions.SPARK >= (4, 1))
 
 
-def _check_comparable(old: Topic, target: Destination, columns: Iterable[str]) -> None:
+def _check_comparable(old_topic: Topic, target: Destination, columns: Iterable[str]) -> None:
     """Check that the write keeps the types of these columns, because one condition applies to old and new rows."""
-    before = {field.name: field.type for field in old.schema or ()}
-    after = {field.name: field.type for field in target.wanted or ()}
+    old_types = {field.name: field.type for field in old_topic.schema or ()}
+    new_types = {field.name: field.type for field in target.wanted or ()}
     for name in columns:
-        if before.get(name) != after.get(name):
+        if old_types.get(name) != new_types.get(name):
             raise InvalidArgument(
                 f"the condition of this overwrite uses the column {name!r}, which the write adds or changes; alter "
                 "the topic first"
             )
 
 
-def _provenance(old: Topic, target: Destination, statement: Statement) -> Provenance:
+def _provenance(old_topic: Topic, target: Destination, statement: Statement) -> Provenance:
     """Describe where an overwrite's rows come from, and which record metadata they carry."""
     kafka_columns = target.schema.names if target.wanted is None else ()
-    written = {
+    written_metadata = {
         "_key": "key" in kafka_columns or target.key or target.options.key_column,
         "_headers": "headers" in kafka_columns,
-        "_timestamp": old.config.timestamps == "producer" and target.time_column,
+        "_timestamp": old_topic.config.timestamps == "producer" and target.time_column,
     }
     return Provenance(
         statement.source,
         statement.read_at,
-        frozenset(name for name, is_written in written.items() if is_written),
+        frozenset(name for name, is_written in written_metadata.items() if is_written),
         may_read_later=statement.may_read_later,
     )
 

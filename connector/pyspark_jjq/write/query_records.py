@@ -21,7 +21,7 @@ from pyspark_jjq.write.identity import numbered_writer
 
 log = logging.getLogger("jjq.spark")
 
-_BY_HAND = (
+_MANUAL_RESUME_ADVICE = (
     "If its checkpoint is lost, give each jjq or Kafka source the startingOffsets that `jjq writer show` prints, and use "
     "a new writerId"
 )
@@ -37,8 +37,8 @@ def query_in_session(session: SparkSession, query_id: str, batch: int) -> QueryI
     """Return the names and source offsets of the query that has called this thread's foreachBatch function."""
     context = session.sparkContext
     name = _query_name(context.getLocalProperty("spark.job.description"), query_id)
-    logged = read_in_session(session, query_id, batch)
-    offsets = tuple(position_in(line) for line in logged.offsets)
+    logged_batch = read_in_session(session, query_id, batch)
+    offsets = tuple(position_in(line) for line in logged_batch.offsets)
     return QueryInfo(name, context.appName, context.applicationId, offsets)
 
 
@@ -54,27 +54,31 @@ def written_topic(topic: Topic) -> WrittenTopic:
     return WrittenTopic(topic.name, topic.id, topic.row.origin)
 
 
-def describe(names: QueryInfo, logged: LoggedBatch, options: SinkOptions, batch: int, *, is_sink: bool) -> QueryRecord:
+def describe(
+    names: QueryInfo, logged_batch: LoggedBatch, options: SinkOptions, batch: int, *, is_sink: bool
+) -> QueryRecord:
     """Return a micro-batch's record, without its output. Raises InvalidArgument if resumeWriter would not be exact."""
-    info = replace(names, source_offsets=tuple(position_in(line) for line in logged.offsets))
-    record = QueryRecord(info, is_sink, logged.location, logged.has_state)
-    marks = [mark for mark in map(mark_in, logged.offsets) if mark is not None]
-    jobs = [job for job in map(job_options_in, logged.offsets) if job is not None]
+    info = replace(names, source_offsets=tuple(position_in(line) for line in logged_batch.offsets))
+    record = QueryRecord(info, is_sink, logged_batch.location, logged_batch.has_state)
+    resume_marks = [mark for mark in map(mark_in, logged_batch.offsets) if mark is not None]
+    jobs = [job for job in map(job_options_in, logged_batch.offsets) if job is not None]
     store_id = _store_id(options.path) if jobs else None
     subscribers = tuple(name for job in jobs if job.store == store_id for name in job.subscribers)
     record = replace(record, subscribers=subscribers)
-    resuming = [job for job in jobs if job.writer is not None]
-    if not resuming:
+    resuming_jobs = [job for job in jobs if job.writer is not None]
+    if not resuming_jobs:
         if is_sink and batch == 0 and options.writer_id is not None and _reads_other_format(record):
-            _warn_cannot_resume(f"works only if all sources are jjq topics. {_BY_HAND}")
+            _warn_cannot_resume(f"works only if all sources are jjq topics. {_MANUAL_RESUME_ADVICE}")
         return record
-    obstacle = _obstacle(resuming, record, options, batch)
-    found_commit = [mark.start is not None for mark in marks]
+    obstacle = _find_resume_obstacle(resuming_jobs, record, options, batch)
+    found_commit = [mark.start is not None for mark in resume_marks]
     if obstacle is None and batch == 0 and any(found_commit) and not all(found_commit):
         obstacle = "found that another query has just begun to commit as this writer; stop that query"
     record = replace(record, has_resume_writer=obstacle is None)
     if _has_ambiguous_sources(info):
-        _warn_cannot_resume(f"cannot tell apart two sources that are at different offsets of a partition. {_BY_HAND}")
+        _warn_cannot_resume(
+            f"cannot tell apart two sources that are at different offsets of a partition. {_MANUAL_RESUME_ADVICE}"
+        )
     if batch > 0:  # the checkpoint has made progress, so it must stay usable
         if obstacle is not None:
             _warn_cannot_resume(obstacle)
@@ -83,7 +87,7 @@ def describe(names: QueryInfo, logged: LoggedBatch, options: SinkOptions, batch:
         raise InvalidArgument(
             f"resumeWriter {obstacle}. Nothing was written; start again with a new checkpoint", option="resumeWriter"
         )
-    return replace(record, resumed_at=tuple(mark.start for mark in marks if mark.start is not None))
+    return replace(record, resumed_at=tuple(mark.start for mark in resume_marks if mark.start is not None))
 
 
 def _reads_other_format(record: QueryRecord) -> bool:
@@ -99,7 +103,7 @@ def _has_ambiguous_sources(info: QueryInfo) -> bool:
     return len(set(partitions)) < len(partitions)
 
 
-def _obstacle(jobs: list[JobOptions], record: QueryRecord, options: SinkOptions, batch: int) -> str | None:
+def _find_resume_obstacle(jobs: list[JobOptions], record: QueryRecord, options: SinkOptions, batch: int) -> str | None:
     """Return why a new checkpoint of this query would not write each row once, and what to do instead."""
     if record.has_state:
         return (
@@ -114,13 +118,13 @@ def _obstacle(jobs: list[JobOptions], record: QueryRecord, options: SinkOptions,
     if lacks_option or _reads_other_format(record):
         return (
             "is set on only some of the query's sources; set it on all of them, or remove it if the query also reads "
-            f"another format. {_BY_HAND}"
+            f"another format. {_MANUAL_RESUME_ADVICE}"
         )
     for job in jobs:
         if job.writer != options.writer_id:
             return f"is {job.writer!r}, but the sink's writerId is {options.writer_id!r}; give both the same name"
         if job.store != _store_id(options.path):
-            return f"looks for the writer in the source's store, but this query writes to another; remove the option. {_BY_HAND}"
+            return f"looks for the writer in the source's store, but this query writes to another; remove the option. {_MANUAL_RESUME_ADVICE}"
     return None
 
 
@@ -153,7 +157,7 @@ def record_progress(store: Store, query_id: str, batch: int, record: QueryRecord
             log.warning("the progress of query %s was not recorded: %s", query_id, error)
 
 
-def _check_letters_unread(info: QueryInfo, options: SinkOptions) -> None:
+def _check_dead_letters_unread(info: QueryInfo, options: SinkOptions) -> None:
     """Raise InvalidArgument if the query reads its dead-letter topic, which a pattern can match once it exists."""
     name = options.dead_letter
     if name is None:
@@ -180,7 +184,7 @@ def with_output(
 ) -> QueryRecord:
     """Add the dead letters, and the topics that rows have named. `topics` has those of the files by name."""
     info = record.info
-    _check_letters_unread(info, options)
+    _check_dead_letters_unread(info, options)
     if options.topic is None:
         targets = tuple(topic for name, topic in sorted(topics.items()) if name != options.dead_letter)
         info = replace(info, targets=targets)

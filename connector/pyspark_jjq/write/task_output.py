@@ -67,22 +67,22 @@ def write_task(
     origin: LetterOrigin,
 ) -> Staged:
     """Return a task's files or its serialised rows. Only files need the store. On error, no files remain."""
-    remaining = (batch for batch in batches if batch.num_rows)
-    held = []
-    room = allowance(task)
-    for batch in remaining:
-        held.append(batch)
-        room -= batch.nbytes
-        if room < 0:
+    unread_batches = (batch for batch in batches if batch.num_rows)
+    buffered_batches = []
+    free_bytes = allowance(task)
+    for batch in unread_batches:
+        buffered_batches.append(batch)
+        free_bytes -= batch.nbytes
+        if free_bytes < 0:
             break
-    if room >= 0:
-        rows = _serialised(held)
+    if free_bytes >= 0:
+        rows = _serialised(buffered_batches)
         if len(rows) <= allowance(task):
             return Staged((), task=task, rows=rows)
-    opened = store()
-    with opened.stage(default_partition=task, owner=owner) as stage:
-        staging = Staging(opened, stage)
-        for batch in itertools.chain(held, remaining):
+    task_store = store()
+    with task_store.stage(default_partition=task, owner=owner) as stage:
+        staging = Staging(task_store, stage)
+        for batch in itertools.chain(buffered_batches, unread_batches):
             stage_rows(target, staging, batch, task, origin)
         topics = tuple(written_topic(topic) for topic in staging.topics.values())
         return Staged(tuple(stage.finish()), task=task, admitted=tuple(staging.admitted), topics=topics)
@@ -106,21 +106,21 @@ def stage_messages(
     for message in messages:
         output.admitted.extend(message.admitted)
         output.topics.update({topic.name: topic for topic in message.topics})
-    written = (message for message in messages if message.rows or message.files)
-    for has_rows, neighbours in itertools.groupby(written, key=lambda message: bool(message.rows)):
+    nonempty_messages = (message for message in messages if message.rows or message.files)
+    for has_rows, neighbours in itertools.groupby(nonempty_messages, key=lambda message: bool(message.rows)):
         if not has_rows:
             output.files.extend(files_of(neighbours))
             continue
         with store.stage(owner=owner, inline_bytes=inline_bytes) as stage:
             staging = Staging(store, stage, output.admitted)
-            for task, batch in _merged(target, neighbours):
+            for task, batch in _merge_batches(target, neighbours):
                 stage_rows(target, staging, batch, task, origin)
             output.files.extend(stage.finish())
         output.topics.update({topic.name: written_topic(topic) for topic in staging.topics.values()})
         inline_bytes = 0  # the rows of several stages might exceed a broker's request limit
 
 
-def _merged(target: Destination, messages: Iterable[Staged]) -> Iterator[tuple[int, pa.RecordBatch]]:
+def _merge_batches(target: Destination, messages: Iterable[Staged]) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Join neighbouring batches, except where the task's number chooses the partition."""
 
     def routing_task(output: tuple[int, pa.RecordBatch]) -> int:

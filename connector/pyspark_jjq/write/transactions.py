@@ -40,7 +40,7 @@ def _table_writer(app: str, topic: str | None) -> str:
     except InvalidArgument:  # Delta Lake takes any text
         app = hashlib.sha256(app.encode()).hexdigest()[:_ID_LENGTH]
     name = visible_name(topic or "")
-    longest = len(app + PER_TABLE) + max(len(name), _ID_LENGTH)  # the store replaces the table's name with an ID
-    if not name or "#" in name or longest > _NAME_LENGTH:
+    longest_length = len(app + PER_TABLE) + max(len(name), _ID_LENGTH)  # the store replaces the table's name with an ID
+    if not name or "#" in name or longest_length > _NAME_LENGTH:
         return app
     return f"{app}{PER_TABLE}{name}"

@@ -89,13 +89,13 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
 
     has_null_rows = False
 
-    def inspected(rows: pa.RecordBatch) -> pa.RecordBatch:
+    def inspect_rows(rows: pa.RecordBatch) -> pa.RecordBatch:
         nonlocal has_null_rows
         has_null_rows = has_null_rows or target.has_null_rows(rows)
         return rows
 
     target.check_visible()  # even without files, or a misconfigured query would run until its first large batch
-    output = write_task(target, map(inspected, batches), context.partitionId(), owner, store, origin)
+    output = write_task(target, map(inspect_rows, batches), context.partitionId(), owner, store, origin)
     freeze_gc()  # a small task has not opened the store
     run_id = None
     names = QueryInfo()
@@ -142,11 +142,11 @@ def _store_with_topic(target: Destination, batch: int) -> Store:
             store.topic(target.options.topic)
         return store
     except (StoreNotFound, TopicNotFound) as error:
-        which = f"this is micro-batch {batch}" if batch else "that is already committed"
+        reason = f"this is micro-batch {batch}" if batch else "that is already committed"
         full_stop = "" if error.message.endswith("?") else "."
         raise type(error)(
             f"{error.message}{full_stop} A stream creates it only in its first "
-            f"micro-batch, and {which}, so the earlier output is lost, unless it went to another topic. If the topic "
+            f"micro-batch, and {reason}, so the earlier output is lost, unless it went to another topic. If the topic "
             "was renamed, restart the query with its new name. To continue "
             "without that output, create the topic with its columns and partitions (`jjq topic create`) and restart the query; "
             "to write all rows that the source still has, use a new checkpoint and startingOffsets=earliest, and a new "
@@ -157,7 +157,7 @@ def _store_with_topic(target: Destination, batch: int) -> Store:
 def _has_committed(path: str, writer: str | None, query_id: str | None) -> bool:
     """Return whether this query has committed before under this writer."""
     try:
-        return any(known.id == writer and known.query_id == query_id for known in open_store(path).writers())
+        return any(info.id == writer and info.query_id == query_id for info in open_store(path).writers())
     except (StoreNotFound, Forbidden):  # a token may allow writes but not reads
         return False
 
@@ -188,13 +188,13 @@ def commit_messages(
 
     Returns the names of the written topics.
     """
-    staged = [message for message in messages if isinstance(message, Staged)]
-    if len(staged) < len(messages):
+    task_outputs = [message for message in messages if isinstance(message, Staged)]
+    if len(task_outputs) < len(messages):
         raise JjqError(
-            f"{counted(len(messages) - len(staged), 'task')} of this write reported no result, so rows may be missing "
+            f"{counted(len(messages) - len(task_outputs), 'task')} of this write reported no result, so rows may be missing "
             "and nothing was written; a writer that wraps jjq's must return the message from its write method"
         )
-    if any(message.has_null_rows for message in staged):
+    if any(message.has_null_rows for message in task_outputs):
         warn_of_null_rows(target.options.path, target.options.topic)
     owner = None if batch is None else batch.owner
     origin = _letter_origin(owner)
@@ -206,24 +206,26 @@ def commit_messages(
     try:
         if target.options.dead_letter is not None and not is_later_micro_batch:
             find_dead_letter_topic(store, target.options.dead_letter)  # refuses an unfit one before it is needed
-        stage_messages(target, store, staged, owner, origin, output)
+        stage_messages(target, store, task_outputs, owner, origin, output)
         if batch is not None and record is not None:
             record = with_output(record, target.options, output.topics, files)
             run = RunId.parse(batch.run_id)._replace(query=record)
             batch = replace(batch, run_id=str(run))
-        done = target.plan.commit(store, files, batch, output.admitted)
+        commit = target.plan.commit(store, files, batch, output.admitted)
     except BaseException:
         driver_files = set(files) - set(files_of(messages))
         Append().abort(store, list(driver_files))  # Spark's abort knows only the tasks' files
         raise
     target.declare_partitioning(store)
-    if batch is not None and done.duplicate:
-        _log_duplicate(done, batch, files, expects_same_rows=isinstance(target.plan, Append))
-        return set(done.positions)
-    letters = sum(file.rows for file in files if file.topic == target.options.dead_letter)
-    if letters:
-        log.warning("%s could not be stored, and went to topic %r", counted(letters, "row"), target.options.dead_letter)
-    return set(done.positions)
+    if batch is not None and commit.duplicate:
+        _log_duplicate(commit, batch, files, expects_same_rows=isinstance(target.plan, Append))
+        return set(commit.positions)
+    rejected_rows = sum(file.rows for file in files if file.topic == target.options.dead_letter)
+    if rejected_rows:
+        log.warning(
+            "%s could not be stored, and went to topic %r", counted(rejected_rows, "row"), target.options.dead_letter
+        )
+    return set(commit.positions)
 
 
 def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage | None]) -> None:
@@ -236,10 +238,10 @@ def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage |
             log.warning("%s of a failed write left for maintenance: %s", counted(len(files), "staged file"), error)
 
 
-def sink_options(given: Mapping[str, str], schema: StructType) -> SinkOptions:
+def sink_options(raw_options: Mapping[str, str], schema: StructType) -> SinkOptions:
     """Parse and check a write's options, apart from the connector's private ones."""
-    public = {name: value for name, value in given.items() if name not in (RUN_OPTION, SOURCE_OPTION)}
-    options = parse_sink(to_write(public, schema))
+    public_options = {name: value for name, value in raw_options.items() if name not in (RUN_OPTION, SOURCE_OPTION)}
+    options = parse_sink(to_write(public_options, schema))
     takes_any_name = options.is_per_table and options.batch_id is not None  # as Delta Lake's txnAppId does
     if options.writer_id is not None and not takes_any_name:
         check_name(options.writer_id, "writer")
@@ -247,13 +249,17 @@ def sink_options(given: Mapping[str, str], schema: StructType) -> SinkOptions:
 
 
 def _logged_batch(
-    known: LoggedBatch, options: SinkOptions, messages: Sequence[WriterCommitMessage | None], query_id: str, batch: int
+    known_batch: LoggedBatch,
+    options: SinkOptions,
+    messages: Sequence[WriterCommitMessage | None],
+    query_id: str,
+    batch: int,
 ) -> LoggedBatch:
-    """Return a micro-batch's entry in the checkpoint. It is `known` if the adapter or `write_batches` has read it."""
-    if known.offsets:
-        return known
+    """Return a micro-batch's entry in the checkpoint. It is `known_batch` if the adapter or `write_batches` has read it."""
+    if known_batch.offsets:
+        return known_batch
     checkpoint = options.checkpoint or _first_output(messages).checkpoint
-    return read_local(checkpoint, query_id, batch) or known
+    return read_local(checkpoint, query_id, batch) or known_batch
 
 
 def _first_output(messages: Sequence[WriterCommitMessage | None]) -> Staged:
@@ -272,12 +278,12 @@ def _with_target(record: QueryRecord, target: Destination) -> QueryRecord:
     return replace(record, info=replace(record.info, targets=(topic,)))
 
 
-def _micro_batch_id(run: RunId, target: Destination, record: QueryRecord, logged: LoggedBatch) -> str:
+def _micro_batch_id(run: RunId, target: Destination, record: QueryRecord, logged_batch: LoggedBatch) -> str:
     """Add a micro-batch's target and source offsets to its run ID, so that the store can recognise a repeat."""
-    origin = ""
+    table_id = ""
     if record.info.targets and not isinstance(target.plan, Swap):  # the swap compares its own result
-        origin = record.info.targets[0].origin
-    return str(run._replace(is_micro_batch=True, topic_id=origin, source=run.source or logged.digest))
+        table_id = record.info.targets[0].origin
+    return str(run._replace(is_micro_batch=True, topic_id=table_id, source=run.source or logged_batch.digest))
 
 
 class BatchWriter(DataSourceArrowWriter):
@@ -289,18 +295,18 @@ class BatchWriter(DataSourceArrowWriter):
 
     def __init__(
         self,
-        given: Mapping[str, str],
+        raw_options: Mapping[str, str],
         schema: StructType,
         overwrite: bool,
         statement: Statement | None = None,
     ) -> None:
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
         self.run: Run | None = None
-        if RUN_OPTION in given:
-            self.run = Run(*given[RUN_OPTION].split(maxsplit=1))
-        options = sink_options(given, schema)
+        if RUN_OPTION in raw_options:
+            self.run = Run(*raw_options[RUN_OPTION].split(maxsplit=1))
+        options = sink_options(raw_options, schema)
         self.options = options
-        self.logged = LoggedBatch.from_option(given.get(SOURCE_OPTION))
+        self.logged = LoggedBatch.from_option(raw_options.get(SOURCE_OPTION))
         statement = statement or Statement()
         only_appends = not overwrite and statement.draft is None and statement.operation == "append"
         check_appends(options, only_appends=only_appends and not statement.is_merge)
@@ -324,8 +330,8 @@ class BatchWriter(DataSourceArrowWriter):
     @message_first()
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         store = open_store(self.options.path)
-        batch, record = self._batch(messages)
-        progress = self._progress(messages) if record is None else None
+        batch, record = self._identify_batch(messages)
+        progress = self._describe_progress(messages) if record is None else None
         has_rows = any(message.rows or message.files for message in messages if isinstance(message, Staged))
         if not has_rows:
             self.target.add_columns(store)
@@ -335,15 +341,17 @@ class BatchWriter(DataSourceArrowWriter):
             names = {self.options.topic} if self.options.topic else written_names - {self.options.dead_letter}
             record_progress(store, str(output.query_id), output.micro_batch or 0, progress, names)
 
-    def _progress(self, messages: Sequence[WriterCommitMessage | None]) -> QueryRecord | None:
+    def _describe_progress(self, messages: Sequence[WriterCommitMessage | None]) -> QueryRecord | None:
         """Describe the query in whose foreachBatch this write runs, if any. Raises InvalidArgument for resumeWriter."""
         output = _first_output(messages)
         if output.query_id is None or output.micro_batch is None:
             return None
-        logged = _logged_batch(self.logged, self.options, messages, output.query_id, output.micro_batch)
-        return describe(output.names, logged, self.options, output.micro_batch, is_sink=False)
+        logged_batch = _logged_batch(self.logged, self.options, messages, output.query_id, output.micro_batch)
+        return describe(output.names, logged_batch, self.options, output.micro_batch, is_sink=False)
 
-    def _batch(self, messages: Sequence[WriterCommitMessage | None]) -> tuple[WriterBatch | None, QueryRecord | None]:
+    def _identify_batch(
+        self, messages: Sequence[WriterCommitMessage | None]
+    ) -> tuple[WriterBatch | None, QueryRecord | None]:
         """Identify the write if it has a writer, and describe its query if it is part of a micro-batch."""
         owner = _first_output(messages).owner or batch_owner(self.options, setting=lambda _: None)
         if owner is None:
@@ -358,10 +366,10 @@ class BatchWriter(DataSourceArrowWriter):
         if query and is_micro_batch:
             # A repeat can have other rows, if a lookup table has changed. Only the run tells it from a second write.
             may_differ = run is not None
-            logged = _logged_batch(self.logged, self.options, messages, query, batch)
-            record = describe(_first_output(messages).names, logged, self.options, batch, is_sink=False)
+            logged_batch = _logged_batch(self.logged, self.options, messages, query, batch)
+            record = describe(_first_output(messages).names, logged_batch, self.options, batch, is_sink=False)
             record = _with_target(record, self.target)
-            run = _micro_batch_id(RunId.parse(run or uuid.uuid4().hex), self.target, record, logged)
+            run = _micro_batch_id(RunId.parse(run or uuid.uuid4().hex), self.target, record, logged_batch)
         return WriterBatch(writer, batch, query, run, rows_may_differ=may_differ, retry=with_retries), record
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
@@ -373,7 +381,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
 
     def __init__(
         self,
-        given: Mapping[str, str],
+        raw_options: Mapping[str, str],
         schema: StructType,
         overwrite: bool,
         *,
@@ -384,11 +392,11 @@ class StreamWriter(DataSourceStreamArrowWriter):
 
         `is_first` marks the first micro-batch of a run of `toTable`, for which Spark has created a missing table.
         """
-        self.logged = LoggedBatch.from_option(given.get(SOURCE_OPTION))
+        self.logged = LoggedBatch.from_option(raw_options.get(SOURCE_OPTION))
         self.is_table = is_table
         self.is_first = is_first
         self.is_complete = overwrite
-        options = sink_options(given, schema)
+        options = sink_options(raw_options, schema)
         self.options = options
         check_appends(options, only_appends=not overwrite)
         if options.batch_id is not None:
@@ -418,8 +426,8 @@ class StreamWriter(DataSourceStreamArrowWriter):
             )
         writer = writer_of(self.options, query_id)
         assert writer is not None
-        logged = _logged_batch(self.logged, self.options, messages, query_id, batchId)
-        record = describe(_first_output(messages).names, logged, self.options, batchId, is_sink=True)
+        logged_batch = _logged_batch(self.logged, self.options, messages, query_id, batchId)
+        record = describe(_first_output(messages).names, logged_batch, self.options, batchId, is_sink=True)
         record = replace(record, is_to_table=self.is_table)
         record = replace(record, is_complete=self.is_complete)
         if record.resumed_at and self.target.new:
@@ -434,7 +442,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
         run = RunId(uuid.uuid4().hex, is_first=self.is_first and self._is_unwritten(store))
         if run.is_first and batchId and not _has_committed(self.options.path, writer, query_id):
             warn_if_new(store.topic_by_id(self.target.topic_id))  # real-time batches leave no writer to compare with
-        run_id = _micro_batch_id(run, self.target, record, logged)
+        run_id = _micro_batch_id(run, self.target, record, logged_batch)
         # A non-deterministic query may replay different rows. The first commit wins.
         batch = WriterBatch(writer, batchId, query_id, run_id, rows_may_differ=True, retry=with_retries)
         commit_messages(self.target, store, messages, batch, record)
@@ -458,16 +466,16 @@ def warn_if_new(topic: Topic) -> None:
         )
 
 
-def _log_duplicate(done: Commit, batch: WriterBatch, files: Sequence[StagedFile], *, expects_same_rows: bool) -> None:
+def _log_duplicate(commit: Commit, batch: WriterBatch, files: Sequence[StagedFile], *, expects_same_rows: bool) -> None:
     """Warn that a repeated batch was skipped, and again if its row count has changed unexpectedly."""
     log.warning("batch %s of writer %s was committed before; skipping the duplicate", batch.batch_id, batch.writer_id)
     rows = sum(file.rows for file in files)
-    if expects_same_rows and rows != done.rows:
+    if expects_same_rows and rows != commit.rows:
         log.warning(
             "the skipped batch has %s instead of %d, so the query is not deterministic or has changed; if its "
             "checkpoint was restored or copied instead, rows may be missing",
             counted(rows, "row"),
-            done.rows,
+            commit.rows,
         )
 
 

@@ -56,14 +56,14 @@ class Block:
 
     def split(self, times: Times, rows: int) -> Iterator[Block]:
         """Yield blocks of `rows` records, with the exact limits of their times."""
-        for at in range(0, len(times), rows):
-            part_times = times[at : at + rows]
-            start = self.piece.start + at
-            valid = part_times != NULL_TIME
-            high = int(part_times.max())
-            low = int(part_times.min(initial=high, where=valid))
-            nulls = len(part_times) - int(np.count_nonzero(valid))
-            yield Block(self.piece.part(start, start + len(part_times)), low, high, nulls, is_sampled=True)
+        for index in range(0, len(times), rows):
+            block_times = times[index : index + rows]
+            start = self.piece.start + index
+            has_time = block_times != NULL_TIME
+            high = int(block_times.max())
+            low = int(block_times.min(initial=high, where=has_time))
+            nulls = len(block_times) - int(np.count_nonzero(has_time))
+            yield Block(self.piece.part(start, start + len(block_times)), low, high, nulls, is_sampled=True)
 
 
 class TopicTimes:
@@ -75,53 +75,53 @@ class TopicTimes:
 
     def blocks(self, partitions: Sequence[Sequence[Slice]]) -> list[Block]:
         """Cover each partition's slices with blocks, without reading a record."""
-        return self._cover(partitions, batches=True)
+        return self._cover_slices(partitions, batches=True)
 
     def files(self, partitions: Sequence[Sequence[Slice]]) -> list[Block]:
         """Like `blocks`, but with one block for each file that has only known times. The catalog has most of those."""
-        found = self._cover(partitions, batches=False)
-        finer = self.batches([block for block in found if block.is_unknown or block.nulls])
-        return [part for block in found for part in finer.get(block, [block])]
+        file_blocks = self._cover_slices(partitions, batches=False)
+        batch_blocks = self.batches([block for block in file_blocks if block.is_unknown or block.nulls])
+        return [child for block in file_blocks for child in batch_blocks.get(block, [block])]
 
     def batches(self, files: Sequence[Block]) -> dict[Block, list[Block]]:
         """Divide ordered blocks by the statistics in their files' footers."""
-        partitions = itertools.groupby((file.piece for file in files), lambda piece: piece.partition)
+        partitions = itertools.groupby((file.piece for file in files), lambda chunk: chunk.partition)
         try:
-            parts = iter(self.blocks([list(pieces) for _, pieces in partitions]))
+            batch_blocks = iter(self.blocks([list(slices) for _, slices in partitions]))
         except TopicDeleted:  # the next micro-batch reports that
             return {file: [replace(file, is_file=False)] for file in files}
-        found: dict[Block, list[Block]] = {}
+        blocks_by_file: dict[Block, list[Block]] = {}
         for file in files:
-            blocks = [next(parts)]
+            blocks = [next(batch_blocks)]
             while blocks[-1].piece.end < file.piece.end:
-                blocks.append(next(parts))
-            found[file] = blocks
-        return found
+                blocks.append(next(batch_blocks))
+            blocks_by_file[file] = blocks
+        return blocks_by_file
 
-    def _cover(self, partitions: Sequence[Sequence[Slice]], *, batches: bool) -> list[Block]:
+    def _cover_slices(self, partitions: Sequence[Sequence[Slice]], *, batches: bool) -> list[Block]:
         """Return a block for each batch or file that has statistics, and blocks of unknown times for the gaps."""
-        slices = [piece for pieces in partitions for piece in pieces]
+        slices = [chunk for group in partitions for chunk in group]
         name = name_of(self._column.path)
         statistics = self._topic.reader.bounds(slices, [name], batches=batches) if slices else ()
-        unknown_blocks = _unknown if batches else functools.partial(map, Block)
-        known: dict[int, list[tuple[int, int, tuple[int, int, int]]]] = {}
+        unknown_blocks = _split_unknown_slices if batches else functools.partial(map, Block)
+        ranges_by_partition: dict[int, list[tuple[int, int, tuple[int, int, int]]]] = {}
         for partition, start, end, (bounds,) in statistics:
-            limits = self._limits(bounds)
+            limits = self._time_limits(bounds)
             if limits is not None:
-                known.setdefault(partition, []).append((start, end, limits))
-        found: list[Block] = []
-        for pieces in filter(None, partitions):
-            at = pieces[0].start
-            for start, end, (low, high, nulls) in known.get(pieces[0].partition, ()):
-                found += unknown_blocks(intersect(pieces, [(at, start)]))
-                found += [
-                    Block(piece, low, high, nulls, is_file=not batches) for piece in intersect(pieces, [(start, end)])
+                ranges_by_partition.setdefault(partition, []).append((start, end, limits))
+        blocks: list[Block] = []
+        for group in filter(None, partitions):
+            offset = group[0].start
+            for start, end, (low, high, nulls) in ranges_by_partition.get(group[0].partition, ()):
+                blocks += unknown_blocks(intersect(group, [(offset, start)]))
+                blocks += [
+                    Block(chunk, low, high, nulls, is_file=not batches) for chunk in intersect(group, [(start, end)])
                 ]
-                at = end
-            found += unknown_blocks(intersect(pieces, [(at, pieces[-1].end)]))
-        return found
+                offset = end
+            blocks += unknown_blocks(intersect(group, [(offset, group[-1].end)]))
+        return blocks
 
-    def _limits(self, bounds: Bounds | None) -> tuple[int, int, int] | None:
+    def _time_limits(self, bounds: Bounds | None) -> tuple[int, int, int] | None:
         """Return the lowest time, the highest time and the number of nulls, or None if the statistics lack them."""
         # Brokers before 0.6 have no statistics for the record timestamp, which is never null.
         if bounds is None or (bounds.nulls and self._column.path == (RECORD_TIME,)):
@@ -134,32 +134,32 @@ class TopicTimes:
 
     def read(self, blocks: Sequence[Block]) -> Iterator[tuple[Block, Times | None]]:
         """Yield each block with its times, or with None if records are gone. Their micro-batch reports that."""
-        done = 0
-        while wanted := blocks[done : done + _READ_TOGETHER]:
-            end = done + len(wanted)
+        done_count = 0
+        while next_blocks := blocks[done_count : done_count + _READ_TOGETHER]:
+            end = done_count + len(next_blocks)
             with contextlib.suppress(DataLoss, TopicDeleted):
-                for found in self._read(wanted):
-                    yield found
-                    done += 1
-            if done < end:
-                yield blocks[done], None
-                done += 1
+                for block_with_times in self._read_times(next_blocks):
+                    yield block_with_times
+                    done_count += 1
+            if done_count < end:
+                yield blocks[done_count], None
+                done_count += 1
 
-    def _read(self, blocks: Sequence[Block]) -> Iterator[tuple[Block, Times]]:
+    def _read_times(self, blocks: Sequence[Block]) -> Iterator[tuple[Block, Times]]:
         columns, metadata = selection(self._column)
-        pieces = [block.piece for block in blocks]
-        batches = iter(self._topic.reader.read(pieces, self._topic.select(columns), metadata, _BATCH_BYTES))
-        held = np.empty(0, np.int64)
+        slices = [block.piece for block in blocks]
+        batches = iter(self._topic.reader.read(slices, self._topic.select(columns), metadata, _BATCH_BYTES))
+        buffered_times = np.empty(0, np.int64)
         for block in blocks:
-            while len(held) < block.rows:
-                held = np.concatenate([held, times_of(self._column, next(batches)).to_numpy()])
-            yield block, held[: block.rows]
-            held = held[block.rows :]
+            while len(buffered_times) < block.rows:
+                buffered_times = np.concatenate([buffered_times, times_of(self._column, next(batches)).to_numpy()])
+            yield block, buffered_times[: block.rows]
+            buffered_times = buffered_times[block.rows :]
 
 
-def _unknown(slices: Sequence[Slice]) -> Iterator[Block]:
+def _split_unknown_slices(slices: Sequence[Slice]) -> Iterator[Block]:
     """Cut slices without statistics into blocks that are small enough for the driver to read."""
-    for piece in slices:
-        rows = min(_BLOCK_ROWS, 1 + (piece.end - piece.start) * _BLOCK_BYTES // max(1, piece.bytes))
-        for start, end in itertools.pairwise([*range(piece.start, piece.end, rows), piece.end]):
-            yield Block(piece.part(start, end))
+    for chunk in slices:
+        rows = min(_BLOCK_ROWS, 1 + (chunk.end - chunk.start) * _BLOCK_BYTES // max(1, chunk.bytes))
+        for start, end in itertools.pairwise([*range(chunk.start, chunk.end, rows), chunk.end]):
+            yield Block(chunk.part(start, end))

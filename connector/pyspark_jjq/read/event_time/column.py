@@ -14,8 +14,7 @@ from jjq.integration import compute as pc
 from pyspark_jjq.options.parse import SourceOptions
 
 RECORD_TIME = "_timestamp"
-# nulls come before all times
-NULL_TIME = -(2**63)
+NULL_TIME = -(2**63)  # nulls come before all times
 LAST_TIME = 2**63 - 1
 _DAY_US = 86_400 * 10**6
 _LAST_DAY = LAST_TIME // _DAY_US  # dates reach further than timestamps
@@ -57,9 +56,9 @@ def find_column(topic: Topic, name: str) -> Column:
     fields[RECORD_TIME] = pa.field(RECORD_TIME, pa.timestamp("us", "UTC"))
     if topic.schema is None:
         fields["timestamp"] = fields[RECORD_TIME]
-    plain = name.replace("`", "")
-    is_top_level = plain.lower() in map(str.lower, fields)
-    path = [plain] if is_top_level else plain.split(".")
+    unquoted_name = name.replace("`", "")
+    is_top_level = unquoted_name.lower() in map(str.lower, fields)
+    path = [unquoted_name] if is_top_level else unquoted_name.split(".")
     try:
         column, _ = filter_columns.resolve(path, fields)
     except ValueError as error:
@@ -95,8 +94,8 @@ def times_of(column: Column, batch: pa.RecordBatch) -> pa.Array:
 def time_of(bound: date) -> int:
     """Convert a minimum or maximum of the statistics."""
     if isinstance(bound, datetime):
-        aware = bound if bound.tzinfo else bound.replace(tzinfo=UTC)
-        return to_us(aware)
+        zoned_time = bound if bound.tzinfo else bound.replace(tzinfo=UTC)
+        return to_us(zoned_time)
     return (bound - date(1970, 1, 1)).days * _DAY_US
 
 
@@ -112,5 +111,5 @@ class TimeRange:
     def filter(self, column: Column, batch: pa.RecordBatch) -> pa.RecordBatch:
         times = times_of(column, batch)
         first, last = pa.array([self.first, self.last], pa.int64())
-        inside = pc.and_(pc.greater_equal(times, first), pc.less_equal(times, last))
-        return batch if inside.true_count == len(batch) else batch.filter(inside)
+        is_in_range = pc.and_(pc.greater_equal(times, first), pc.less_equal(times, last))
+        return batch if is_in_range.true_count == len(batch) else batch.filter(is_in_range)

@@ -25,10 +25,10 @@ Planned = Iterable[tuple[Topic, Sequence[Sequence[Slice]]]]
 
 _HOUR_US = 3600 * 10**6  # what counts as far older; a source does not know the watermark's delay
 # Limits on the effort for one backlog.
-_FILES = 256  # about how many files have their statistics fetched
+_MAX_FILES = 256  # about how many files have their statistics fetched
 _BYTES = 16 << 20  # the bytes that are read to get finer blocks
-_PARTS = 64  # the most finer blocks that one sample is split into
-_SAMPLES = 32  # the most places to read in a backlog that exceeds those bytes
+_MAX_SUBBLOCKS = 64  # the most finer blocks that one sample is split into
+_MAX_SAMPLES = 32  # the most places to read in a backlog that exceeds those bytes
 _PAUSE_S = 60  # between two surveys, for a stream that is always a little behind
 
 
@@ -50,15 +50,17 @@ class Disorder:
         if not self._blocks and time.monotonic() >= self._next_survey:
             self._next_survey = time.monotonic() + _PAUSE_S
             with contextlib.suppress(JjqError):  # the read reports damage and loss
-                self._survey(backlog())
-        ends = {(topic.id, p): at.offset for topic in end.topics.values() for p, at in topic.partitions.items()}
+                self._survey_backlog(backlog())
+        end_offsets = {
+            (topic.id, p): position.offset for topic in end.topics.values() for p, position in topic.partitions.items()
+        }
         record_time_last = sorted(self._blocks, key=lambda column: column == RECORD_TIME)
         for column in record_time_last:
-            read, unread = _read_and_unread_times(self._blocks[column], ends)
-            if not unread:
+            read_times, unread_times = _read_and_unread_times(self._blocks[column], end_offsets)
+            if not unread_times:
                 del self._blocks[column]
-            elif read:
-                gap_us = max(read) - min(unread)
+            elif read_times:
+                gap_us = max(read_times) - min(unread_times)
                 if gap_us > _HOUR_US:
                     self._warn_of_gap(column, gap_us)
                     return
@@ -95,7 +97,7 @@ class Disorder:
         self._blocks = {}
         self._has_warned = True
 
-    def _survey(self, backlog: Planned) -> None:
+    def _survey_backlog(self, backlog: Planned) -> None:
         """Collect a sample of the backlog's blocks for each time column that all of its topics have.
 
         A block is a range of records with their minimum and maximum time. Blocks come from stored statistics.
@@ -105,60 +107,62 @@ class Disorder:
         if not topics:
             return
         file_count = sum(len(slices) for _, partitions in topics for slices in partitions)
-        step = 1 + file_count // _FILES
-        shared = set.intersection(*(_time_columns(topic) for topic, _ in topics))
-        for column in shared:
+        step = 1 + file_count // _MAX_FILES
+        shared_columns = set.intersection(*(_time_columns(topic) for topic, _ in topics))
+        for column in shared_columns:
             if any(why_unordered(topic, column, self._options) for topic, _ in topics):
                 self._unorderable_columns.add(column)
             times = {topic.id: TopicTimes(topic, column) for topic, _ in topics}
-            found = [
+            column_blocks = [
                 block
                 for topic, partitions in topics
                 for block in times[topic.id].blocks([slices[::step] for slices in partitions])
             ]
-            sample = _sample([block for block in found if block.high - block.low > _HOUR_US])
+            sample = _sample_blocks([block for block in column_blocks if block.high - block.low > _HOUR_US])
             for topic_id, blocks in itertools.groupby(sample, key=lambda block: block.piece.topic_id):
                 for block, values in times[topic_id].read(list(blocks)):
                     if values is not None:
                         # The original block stays, because the sample may cover only its first records.
-                        found += block.split(values, ceil_div(block.rows, _PARTS))
-            self._blocks[column] = [block for block in found if block.low != NULL_TIME]
+                        column_blocks += block.split(values, ceil_div(block.rows, _MAX_SUBBLOCKS))
+            self._blocks[column] = [block for block in column_blocks if block.low != NULL_TIME]
 
 
-def _read_and_unread_times(blocks: Sequence[Block], ends: Mapping[tuple[str, int], int]) -> tuple[list[int], list[int]]:
+def _read_and_unread_times(
+    blocks: Sequence[Block], end_offsets: Mapping[tuple[str, int], int]
+) -> tuple[list[int], list[int]]:
     """Return the highest read time and the lowest unread time of each block that has such records."""
-    read = []
-    unread = []
+    read_times = []
+    unread_times = []
     for block in blocks:
-        piece = block.piece
-        at = ends.get((piece.topic_id, piece.partition), piece.end)
-        is_partly_read = piece.start < at < piece.end
+        records = block.piece
+        end_offset = end_offsets.get((records.topic_id, records.partition), records.end)
+        is_partly_read = records.start < end_offset < records.end
         if is_partly_read:  # assume the harmless case
-            read.append(block.low)
-            unread.append(block.high)
-        elif at > piece.start:
-            read.append(block.high)
-        elif at < piece.end:
-            unread.append(block.low)
-    return read, unread
+            read_times.append(block.low)
+            unread_times.append(block.high)
+        elif end_offset > records.start:
+            read_times.append(block.high)
+        elif end_offset < records.end:
+            unread_times.append(block.low)
+    return read_times, unread_times
 
 
-def _sample(blocks: Sequence[Block]) -> Sequence[Block]:
+def _sample_blocks(blocks: Sequence[Block]) -> Sequence[Block]:
     """Sample the whole backlog within the byte budget, by taking the first records of evenly spaced blocks."""
     if sum(block.piece.bytes for block in blocks) <= _BYTES:
         return blocks
-    pieces = [block.piece for block in blocks[:: 1 + len(blocks) // _SAMPLES]]
-    share = _BYTES / max(_BYTES, sum(piece.bytes for piece in pieces))
+    slices = [block.piece for block in blocks[:: 1 + len(blocks) // _MAX_SAMPLES]]
+    share = _BYTES / max(_BYTES, sum(records.bytes for records in slices))
     sample = []
-    for piece in pieces:
-        rows = math.ceil((piece.end - piece.start) * share)
-        sample.append(Block(piece.part(piece.start, piece.start + rows)))
+    for records in slices:
+        rows = math.ceil((records.end - records.start) * share)
+        sample.append(Block(records.part(records.start, records.start + rows)))
     return sample
 
 
 def _time_columns(topic: Topic) -> set[str]:
     """Return the likely event times: the record timestamp, `sequence_by`, and the only other timestamp column."""
     timestamps = [field.name for field in topic.schema or () if pa.types.is_timestamp(field.type)]
-    others = [name for name in timestamps if name != topic.config.sequence_by]
-    ambiguous = others if len(others) > 1 else []
-    return {RECORD_TIME, *timestamps} - set(ambiguous)
+    other_names = [name for name in timestamps if name != topic.config.sequence_by]
+    ambiguous_names = other_names if len(other_names) > 1 else []
+    return {RECORD_TIME, *timestamps} - set(ambiguous_names)

@@ -16,26 +16,28 @@ from pyspark_jjq.read.stream_losses import START_OVER
 
 
 def report_erased_times(
-    topic: Topic, times: TimeRange, unread: Sequence[tuple[int, int, int]], policy: LossPolicy
+    topic: Topic, times: TimeRange, unread_ranges: Sequence[tuple[int, int, int]], policy: LossPolicy
 ) -> None:
     """Report a loss if a redaction since the backlog was fixed has left null times among the unread records.
 
-    `unread` has partitions, starts and ends. `topic` must have been opened after they were planned or read.
+    `unread_ranges` has partitions, starts and ends. `topic` must have been opened after they were planned or read.
     """
     column = find_column(topic, times.column)
     last_known_redaction = times.redacted.get(topic.id, 0)
-    for entry in erased_times(topic.row, column.path[0], last_known_redaction):
-        spans = {partition: (low, high) for partition, low, high in entry.spans}
-        for partition, start, end in unread:
-            low, high = spans.get(partition, (0, 0))
+    for redaction in erased_times(topic.row, column.path[0], last_known_redaction):
+        erased_ranges = {partition: (low, high) for partition, low, high in redaction.spans}
+        for partition, start, end in unread_ranges:
+            low, high = erased_ranges.get(partition, (0, 0))
             if _has_null(topic, times.column, partition, max(start, low), min(end, high)):
-                finish = "" if entry.finished_at else "let the redaction finish, or repeat it if it has stopped. Then "
+                finish_advice = (
+                    "" if redaction.finished_at else "let the redaction finish, or repeat it if it has stopped. Then "
+                )
                 policy.lost(
                     f"a redaction erased {times.column!r} in topic {topic.name!r} while eventTimeOrder was reading its "
-                    f"backlog, so any redacted records that were unread are skipped. To get each record once, {finish}"
+                    f"backlog, so any redacted records that were unread are skipped. To get each record once, {finish_advice}"
                     f"{START_OVER}",
                     topic=topic.name,
-                    redacted_at=entry.finished_at,
+                    redacted_at=redaction.finished_at,
                 )
                 break
 
@@ -45,5 +47,5 @@ def _has_null(topic: Topic, column: str, partition: int, start: int, end: int) -
         return False
     source = TopicTimes(topic, column)
     blocks = source.blocks([topic.reader.plan(partition, start, end, skip_lost=True)])
-    found = source.read([block for block in blocks if block.overlaps(NULL_TIME, NULL_TIME)])
-    return any(times is not None and NULL_TIME in times for _, times in found)
+    block_times = source.read([block for block in blocks if block.overlaps(NULL_TIME, NULL_TIME)])
+    return any(times is not None and NULL_TIME in times for _, times in block_times)

@@ -22,11 +22,11 @@ from pyspark_jjq.read.planning import ceil_div
 
 Spans = dict[tuple[str, int], list[tuple[int, int]]]  # ordered offset ranges, by topic ID and partition
 
-_FULL = 1 + 1e-9  # the limit, with room for rounding
-_UNCERTAIN = 0.5  # how much of a range may be in blocks that it cuts without a sample
+_FULL_SHARE = 1 + 1e-9  # the limit, with room for rounding
+_MAX_UNCERTAIN_SHARE = 0.5  # how much of a range may be in blocks that it cuts without a sample
 _SAMPLES_PER_RANGE = 256
 _MAX_SAMPLES = 1 << 20
-_PARTS = 16  # a sampled block is split into at most this many, none smaller than the same part of a range
+_MAX_SUBBLOCKS = 16  # a sampled block is split into at most this many, none smaller than the same part of a range
 
 
 class _Estimate(NamedTuple):
@@ -61,8 +61,8 @@ class Replay:
 
     def covers(self, backlog: Backlog) -> bool:
         """Return whether this plan is for the same backlog, and has not advanced beyond its time."""
-        planned = self._backlog
-        return replace(planned, time=backlog.time) == backlog and planned.time <= backlog.time
+        own_backlog = self._backlog
+        return replace(own_backlog, time=backlog.time) == backlog and own_backlog.time <= backlog.time
 
     def advance(self, backlog: Backlog, before: int | None = None) -> Offsets:
         """Return the offsets after the range that starts at the backlog's time. `before` sets its end."""
@@ -71,85 +71,87 @@ class Replay:
         time = self._range_end(backlog.time) if before is None else before
         if time is None:
             return Offsets(backlog.until)
-        unread = self.spans(time, LAST_TIME)
-        if not unread:
+        unread_ranges = self.spans(time, LAST_TIME)
+        if not unread_ranges:
             return Offsets(backlog.until)
         starts = {}
         for name, topic in backlog.until.items():
             partitions = dict(topic.partitions)
             for p, end in topic.partitions.items():
-                if (topic.id, p) in unread:
-                    first_unread, _ = unread[topic.id, p][0]
+                if (topic.id, p) in unread_ranges:
+                    first_unread, _ = unread_ranges[topic.id, p][0]
                     partitions[p] = replace(end, offset=first_unread)
             starts[name] = replace(topic, partitions=partitions)
         return Offsets(starts, backlog=replace(backlog, time=time))
 
-    def spans(self, first: int, last: int) -> Spans:
-        """The offsets at which a record may have a time from `first` to `last`."""
-        found: Spans = {}
-        for piece in (block.piece for block in self._blocks if block.overlaps(first, last)):
-            spans = found.setdefault((piece.topic_id, piece.partition), [])
-            if spans:
-                previous_start, previous_end = spans[-1]
-                if previous_end == piece.start:
-                    spans[-1] = (previous_start, piece.end)
+    def spans(self, first_time: int, last_time: int) -> Spans:
+        """The offsets at which a record may have a time from `first_time` to `last_time`."""
+        ranges_by_partition: Spans = {}
+        for records in (block.piece for block in self._blocks if block.overlaps(first_time, last_time)):
+            offset_ranges = ranges_by_partition.setdefault((records.topic_id, records.partition), [])
+            if offset_ranges:
+                previous_start, previous_end = offset_ranges[-1]
+                if previous_end == records.start:
+                    offset_ranges[-1] = (previous_start, records.end)
                     continue
-            spans.append((piece.start, piece.end))
-        return found
+            offset_ranges.append((records.start, records.end))
+        return ranges_by_partition
 
-    def _range_end(self, first: int) -> int | None:
-        """Return the exclusive end of the range that starts at `first`, or None if it has all remaining rows.
+    def _range_end(self, first_time: int) -> int | None:
+        """Return the exclusive end of the range that starts at `first_time`, or None if it has all remaining rows.
 
         The blocks that the estimated end cuts are refined until few of their rows are uncertain.
         """
-        self._sample([block for block in self._blocks if block.is_unknown and not block.is_sampled], first)
-        while (estimate := self._estimate(first)) is not None:
-            cut = [block for block in self._blocks if not block.is_sampled and estimate.cuts(block)]
-            files = [block for block in cut if block.is_file]
+        self._sample_times([block for block in self._blocks if block.is_unknown and not block.is_sampled], first_time)
+        while (estimate := self._estimate_end(first_time)) is not None:
+            cut_blocks = [block for block in self._blocks if not block.is_sampled and estimate.cuts(block)]
+            files = [block for block in cut_blocks if block.is_file]
             if files:
-                self._open(files)
-            elif self._size(cut) <= _UNCERTAIN:
+                self._expand_files(files)
+            elif self._size(cut_blocks) <= _MAX_UNCERTAIN_SHARE:
                 return estimate.end if estimate.end <= LAST_TIME else None
             else:
-                self._sample(cut, first)
+                self._sample_times(cut_blocks, first_time)
         return None
 
-    def _open(self, files: Sequence[Block]) -> None:
+    def _expand_files(self, files: Sequence[Block]) -> None:
         """Replace the blocks of whole files with those of their batches."""
-        for topic_id, topic_files in _by_topic(files).items():
-            parts = self._topics[topic_id].batches(topic_files)
-            self._blocks = [part for block in self._blocks for part in parts.get(block, [block])]
+        for topic_id, topic_files in _group_by_topic(files).items():
+            subblocks = self._topics[topic_id].batches(topic_files)
+            self._blocks = [child for block in self._blocks for child in subblocks.get(block, [block])]
 
-    def _estimate(self, first: int) -> _Estimate | None:
-        """Estimate the end of the range that starts at `first`. Returns None if all remaining rows fit."""
-        unsampled = [block for block in self._blocks if not block.is_sampled]
+    def _estimate_end(self, first_time: int) -> _Estimate | None:
+        """Estimate the end of the range that starts at `first_time`. Returns None if all remaining rows fit."""
+        unsampled_blocks = [block for block in self._blocks if not block.is_sampled]
         # Pairs of a time and the size of its rows.
         points = [
-            (NULL_TIME, min(block.nulls, block.rows) * self._row_size(block)) for block in unsampled if block.nulls
+            (NULL_TIME, min(block.nulls, block.rows) * self._row_size(block))
+            for block in unsampled_blocks
+            if block.nulls
         ]
-        points += [(block.high, self._size([block])) for block in unsampled if block.high != NULL_TIME]
+        points += [(block.high, self._size([block])) for block in unsampled_blocks if block.high != NULL_TIME]
         times = np.concatenate([self._times, np.array([time for time, _ in points], np.int64)])
         sizes = np.concatenate([self._sizes, [size for _, size in points]])
-        already_read = np.count_nonzero(times < first)
-        order = np.argsort(times, kind="stable")[already_read:]
-        index = np.searchsorted(np.cumsum(sizes[order]), _FULL, side="right")
+        read_count = np.count_nonzero(times < first_time)
+        order = np.argsort(times, kind="stable")[read_count:]
+        index = np.searchsorted(np.cumsum(sizes[order]), _FULL_SHARE, side="right")
         if index == len(order):
             return None
         overflow_time = int(times[order[index]])
         earliest_time = int(times[order[0]])
         return _Estimate(overflow_time, end=max(overflow_time, earliest_time + 1))
 
-    def _sample(self, blocks: Sequence[Block], first: int) -> None:
+    def _sample_times(self, blocks: Sequence[Block], first_time: int) -> None:
         """Read the blocks' times, keep evenly spaced quantiles, and replace the blocks with smaller ones."""
         if not blocks:
             return
         times = [self._times]
         sizes = [self._sizes]
-        parts = dict[Block, list[Block]]()
-        for topic_id, topic_blocks in _by_topic(blocks).items():
+        subblocks = dict[Block, list[Block]]()
+        for topic_id, topic_blocks in _group_by_topic(blocks).items():
             for block, block_times in self._topics[topic_id].read(topic_blocks):
                 if block_times is None:
-                    parts[block] = [replace(block, is_sampled=True)]
+                    subblocks[block] = [replace(block, is_sampled=True)]
                     continue
                 row_size = self._row_size(block)
                 step = max(1, int(self._share_per_sample / row_size))
@@ -158,14 +160,14 @@ class Replay:
                 times.append(quantiles)
                 sizes.append(np.full(len(quantiles), step * row_size))
                 rows_per_range = int(1 / row_size)
-                rows_per_part = ceil_div(max(block.rows, rows_per_range), _PARTS)
-                parts[block] = list(block.split(block_times, rows_per_part))
-        self._blocks = [part for block in self._blocks for part in parts.get(block, [block])]
-        joined = np.concatenate(times)
-        already_read = np.count_nonzero(joined < first)
-        order = np.argsort(joined, kind="stable")[already_read:]
+                subblock_rows = ceil_div(max(block.rows, rows_per_range), _MAX_SUBBLOCKS)
+                subblocks[block] = list(block.split(block_times, subblock_rows))
+        self._blocks = [child for block in self._blocks for child in subblocks.get(block, [block])]
+        all_times = np.concatenate(times)
+        read_count = np.count_nonzero(all_times < first_time)
+        order = np.argsort(all_times, kind="stable")[read_count:]
         self._sizes = np.concatenate(sizes)[order]
-        self._times = joined[order]
+        self._times = all_times[order]
 
     def _row_size(self, block: Block) -> float:
         """Return the fraction of the stricter limit that one row of the block uses."""
@@ -181,8 +183,8 @@ class Replay:
         return sum(block.rows * self._row_size(block) for block in blocks)
 
 
-def _by_topic(blocks: Iterable[Block]) -> Mapping[str, list[Block]]:
-    found: dict[str, list[Block]] = {}
+def _group_by_topic(blocks: Iterable[Block]) -> Mapping[str, list[Block]]:
+    blocks_by_topic: dict[str, list[Block]] = {}
     for block in blocks:
-        found.setdefault(block.piece.topic_id, []).append(block)
-    return found
+        blocks_by_topic.setdefault(block.piece.topic_id, []).append(block)
+    return blocks_by_topic

@@ -27,28 +27,28 @@ _MATCHES = {
 _GREGORIAN_START = dt.date(1582, 10, 15)
 
 
-def translate(pushed: spark.Filter, fields: Fields) -> Predicate | None:
+def translate(spark_filter: spark.Filter, fields: Fields) -> Predicate | None:
     """Return the predicate that selects the same rows as a filter, or None if there is none."""
     try:
-        return _predicate(pushed, negated=False, fields=fields)
+        return _translate_filter(spark_filter, negated=False, fields=fields)
     except (TypeError, ValueError, OverflowError, pa.ArrowException):
         return None
 
 
-def _predicate(pushed: Any, negated: bool, fields: Fields) -> Predicate | None:
-    kind = type(pushed)
+def _translate_filter(spark_filter: Any, negated: bool, fields: Fields) -> Predicate | None:
+    kind = type(spark_filter)
     if kind is spark.Not:
-        return _predicate(pushed.child, not negated, fields)
-    if kind in (spark.IsNull, spark.IsNotNull) or (kind is spark.EqualNullSafe and pushed.value is None):
-        column, _ = resolve(pushed.attribute, fields)
+        return _translate_filter(spark_filter.child, not negated, fields)
+    if kind in (spark.IsNull, spark.IsNotNull) or (kind is spark.EqualNullSafe and spark_filter.value is None):
+        column, _ = resolve(spark_filter.attribute, fields)
         if kind is spark.IsNotNull:
             negated = not negated
         return IsNull(column, negated)
     if kind not in (spark.EqualTo, spark.EqualNullSafe, spark.In, *_ORDERINGS, *_MATCHES):
         return None
-    column = comparable(pushed.attribute, fields)
-    values = pushed.value if kind is spark.In else (pushed.value,)
-    constants = tuple(_constant(value, column) for value in values if value is not None)
+    column = comparable(spark_filter.attribute, fields)
+    values = spark_filter.value if kind is spark.In else (spark_filter.value,)
+    constants = tuple(_convert_constant(value, column) for value in values if value is not None)
     if not constants or (negated and len(constants) < len(values)):
         return NEVER  # neither a comparison with null nor its negation is true
     if kind in _ORDERINGS:
@@ -58,19 +58,19 @@ def _predicate(pushed: Any, negated: bool, fields: Fields) -> Predicate | None:
         return Compare(column, function, constants[0])
     if kind in _MATCHES:
         return Matches(column, _MATCHES[kind], constants[0], negated)
-    equal = OneOf(column, constants, negated)
+    equality = OneOf(column, constants, negated)
     if kind is spark.EqualNullSafe and negated:
-        return Junction(every=False, parts=(equal, IsNull(column)))
-    return equal
+        return Junction(every=False, parts=(equality, IsNull(column)))
+    return equality
 
 
-def _constant(value: Any, column: Column) -> Any:
+def _convert_constant(value: Any, column: Column) -> Any:
     """Return a value in the form of the column's statistics. Raises ValueError unless it has the column's type."""
     if isinstance(value, bytearray):
         value = bytes(value)
-    stored = pa.scalar(value, column.type).as_py()
+    stored_value = pa.scalar(value, column.type).as_py()
     is_nan = value != value
-    is_unchanged = type(stored) is type(value) and (stored == value or is_nan)
+    is_unchanged = type(stored_value) is type(value) and (stored_value == value or is_nan)
     if not is_unchanged or not _is_as_written(value):
         raise ValueError(f"{value!r} is not an exact {column.type}")
     return value.encode() if isinstance(value, str) else value

@@ -29,9 +29,9 @@ from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.stores import find_topic, with_retries
 from pyspark_jjq.write.destination import Destination, Staging
 
-_PREFIX = "jjq-dead-"
+_HEADER_PREFIX = "jjq-dead-"
 _EPOCH = datetime.fromtimestamp(0, UTC)
-_KEPT_BYTES = 64 << 10  # of a letter that is too large
+_TRUNCATED_BYTES = 64 << 10  # of a letter that is too large
 _LETTER_OVERHEAD_BYTES = 64  # a generous allowance for offsets, of which each header has more
 _HEADER_OVERHEAD_BYTES = 16
 
@@ -45,7 +45,7 @@ class LetterOrigin(NamedTuple):
     batch: int | None = None
 
 
-class _Letter(NamedTuple):
+class _DeadLetter(NamedTuple):
     value: bytes | None
     key: bytes | None
     headers: Headers
@@ -108,7 +108,7 @@ def stage_letters(
     assert name is not None
     if name not in staging.topics:
         staging.topics[name] = _dead_letter_topic(staging.store, name)
-    writer = _LetterWriter(target, staging, staging.topics[name])
+    writer = _DeadLetterWriter(target, staging, staging.topics[name])
     positions: dict[str | None, Headers] = {}  # by target
     added_headers = []
     for index, reason in enumerate(reasons):
@@ -116,9 +116,11 @@ def stage_letters(
         target_name = topic_of_row(target, row)
         if target_name not in positions:
             positions[target_name] = _position_headers(staging, target_name)
-        about = {"topic": target_name, "writer": origin.writer, "batch": origin.batch, "reason": reason}
-        added: Headers = [(_PREFIX + key, str(value).encode()) for key, value in about.items() if value is not None]
-        added_headers.append(added + positions[target_name])
+        details = {"topic": target_name, "writer": origin.writer, "batch": origin.batch, "reason": reason}
+        headers: Headers = [
+            (_HEADER_PREFIX + key, str(value).encode()) for key, value in details.items() if value is not None
+        ]
+        added_headers.append(headers + positions[target_name])
     try:
         writer.write(rows, added_headers)
     except InvalidArgument as error:
@@ -130,7 +132,7 @@ def topic_of_row(target: Destination, row: pa.RecordBatch) -> str | None:
     """Return the topic that a single row is meant for."""
     if target.options.topic is not None:
         return target.options.topic
-    name = _value(row["topic"])
+    name = _only_value(row["topic"])
     return name if isinstance(name, str) else None
 
 
@@ -143,7 +145,7 @@ def _position_headers(staging: Staging, name: str | None) -> Headers:
     return [(POSITION_HEADER, TargetPosition(topic.row.origin, topic.id, end_offsets).to_header())]
 
 
-class _LetterWriter:
+class _DeadLetterWriter:
     """Stages letters. One that is too large keeps the beginning of its value, and all of it as a large object."""
 
     def __init__(self, target: Destination, staging: Staging, topic: Topic) -> None:
@@ -153,38 +155,42 @@ class _LetterWriter:
         self._max_bytes = min(topic.config.max_record_bytes, staging.store.backend.max_value_bytes())
 
     def write(self, rows: pa.RecordBatch, added_headers: Sequence[Headers]) -> None:
-        letters = [self._letter(rows.slice(index, 1), added) for index, added in enumerate(added_headers)]
+        letters = [
+            self._build_dead_letter(rows.slice(index, 1), headers) for index, headers in enumerate(added_headers)
+        ]
         groups = [letters]
         if any(letter.size > self._max_bytes for letter in letters):  # it was checked alone, and may barely fit
             groups = [[letter] for letter in letters]
         for group in groups:
             self._staging.stage.write(self._topic, _to_table(group), partition=0)
 
-    def _letter(self, row: pa.RecordBatch, added: Headers) -> _Letter:
-        values = {name: _value(row[name]) for name in row.schema.names}
+    def _build_dead_letter(self, row: pa.RecordBatch, added_headers: Headers) -> _DeadLetter:
+        values = {name: _only_value(row[name]) for name in row.schema.names}
         time = None
         if self._topic.config.timestamps == "producer" and self._target.time_column is not None:
-            time = _time(row[self._target.time_column][0])
+            time = _record_time(row[self._target.time_column][0])
         is_record = _is_record(self._target, values)
         if is_record:
-            own: Headers = [(header["key"], header["value"]) for header in values.get("headers") or ()]
-            letter = _Letter(_bytes(values["value"]), _bytes(values.get("key")), own + added, time)
+            row_headers: Headers = [(header["key"], header["value"]) for header in values.get("headers") or ()]
+            letter = _DeadLetter(
+                _to_bytes(values["value"]), _to_bytes(values.get("key")), row_headers + added_headers, time
+            )
         else:
-            letter = _Letter(json_text(jsonable(values)).encode(), None, added, time)
+            letter = _DeadLetter(json_text(jsonable(values)).encode(), None, added_headers, time)
         if self._fits(letter):
             return letter
 
-        truncated = self._truncate(letter)
+        short_letter = self._truncate(letter)
         has_own_object = OBJECT_HEADER in dict(letter.headers)
-        if not is_record or has_own_object or truncated.size > self._max_bytes:
+        if not is_record or has_own_object or short_letter.size > self._max_bytes:
             # The small columns identify the row, so they must come before the cut.
             smallest_first = {name: values[name] for name in sorted(values, key=lambda name: row[name].nbytes)}
-            letter = _Letter(json_text(jsonable(smallest_first)).encode(), None, added, time)
-            truncated = self._truncate(letter)
+            letter = _DeadLetter(json_text(jsonable(smallest_first)).encode(), None, added_headers, time)
+            short_letter = self._truncate(letter)
         self._staging.store.backend.stage_object(self._topic.id, letter.value or b"")
-        return truncated
+        return short_letter
 
-    def _fits(self, letter: _Letter) -> bool:
+    def _fits(self, letter: _DeadLetter) -> bool:
         if letter.size <= self._max_bytes:
             return True
         stage = CheckingStage(self._staging.store, topics=self._staging.topics)
@@ -194,16 +200,16 @@ class _LetterWriter:
             return False
         return True
 
-    def _truncate(self, letter: _Letter) -> _Letter:
+    def _truncate(self, letter: _DeadLetter) -> _DeadLetter:
         value = letter.value or b""
         reference = f"sha256:{hashlib.sha256(value).hexdigest()}"
         headers = [*letter.headers, (TRUNCATED_HEADER, str(len(value)).encode()), (OBJECT_HEADER, reference.encode())]
-        without_value = letter._replace(value=None, headers=headers)
-        room = max(0, min(_KEPT_BYTES, self._max_bytes - without_value.size))
-        return without_value._replace(value=value[:room])
+        empty_letter = letter._replace(value=None, headers=headers)
+        free_bytes = max(0, min(_TRUNCATED_BYTES, self._max_bytes - empty_letter.size))
+        return empty_letter._replace(value=value[:free_bytes])
 
 
-def _to_table(letters: Sequence[_Letter]) -> pa.Table:
+def _to_table(letters: Sequence[_DeadLetter]) -> pa.Table:
     columns = {
         "value": pa.array([letter.value for letter in letters], pa.binary()),
         "key": pa.array([letter.key for letter in letters], pa.binary()),
@@ -221,11 +227,11 @@ def _is_record(target: Destination, values: dict[str, Any]) -> bool:
     return all(header is not None and isinstance(header["key"], str) for header in values.get("headers") or ())
 
 
-def _bytes(value: str | bytes | None) -> bytes | None:
+def _to_bytes(value: str | bytes | None) -> bytes | None:
     return value.encode() if isinstance(value, str) else value
 
 
-def _time(scalar: pa.Scalar) -> datetime:
+def _record_time(scalar: pa.Scalar) -> datetime:
     """Return a row's record time, or the current time if it has no usable one."""
     value = python_value(scalar)
     if isinstance(value, datetime) and value >= _EPOCH:
@@ -233,7 +239,7 @@ def _time(scalar: pa.Scalar) -> datetime:
     return datetime.now(UTC)
 
 
-def _value(column: pa.Array) -> Any:
+def _only_value(column: pa.Array) -> Any:
     """Return a column's only value. Spark's text need not be UTF-8, and is then given as bytes."""
     try:
         return python_value(column[0])

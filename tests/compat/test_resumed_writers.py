@@ -26,7 +26,7 @@ def test_writer_keeps_its_offsets_and_dead_letters(release, tmp_path):
     with jjq.open(location, maintenance=False) as store:
         [writer] = store.writers()
         assert (writer.id, writer.last_batch) == ("copy", 2)
-        assert (writer.query.dead_letter, writer.query.dead_letters) == ("dead", 3)
+        assert (writer.query.dead_letter.name, writer.query.dead_letters) == ("dead", 3)
         assert [job["lag"] for job in store.stats()["jobs"]] == [3]
         assert written_numbers(store) == [1, 2, 4, 5, 7]
         assert rejected_numbers(store) == [0, 3, 6]

@@ -31,9 +31,9 @@ def short_repr(value: object) -> str:
     return text if len(text) <= _MAX_REPR_CHARS else f"{text[:_MAX_REPR_CHARS]}... ({len(text):,} characters)"
 
 
-def counted(number: int, singular: str, plural: str | None = None) -> str:
-    """Format a count: `1 record`, `1,234 records`. `plural` is an irregular plural."""
-    return f"{number:,} {singular if number == 1 else plural or singular + 's'}"
+def counted(number: int, one: str, more: str | None = None) -> str:
+    """Format a count: `1 record`, `1,234 records`. `more` is an irregular plural."""
+    return f"{number:,} {one if number == 1 else more or one + 's'}"
 
 
 def sized(count: float) -> str:

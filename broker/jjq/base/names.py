@@ -15,20 +15,20 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,248}", re.ASCII)
 _TOPIC_NAME = re.compile(r"(?!:|\.\.?\Z)[A-Za-z0-9._:-]+(#ephemeral)?")  # URLs cannot address `.` and `..`
 
 
-def check_name(name: object, kind: str) -> str:
+def check_name(name: object, what: str) -> str:
     """Returns a valid name for a topic, subscriber, channel or writer, or raises InvalidName.
 
     A name has 1 to 249 characters from `A-Z a-z 0-9 . _ : -` and starts with a letter or digit. As in NSQ, the name of
     a topic or channel may also start with `.`, `_` or `-`, and may end in `#ephemeral`.
     """
     if not isinstance(name, str):
-        raise InvalidName(f"a {kind} name must be a str, not {type(name).__name__}")
-    pattern = _TOPIC_NAME if kind in ("topic", "channel") else _NAME
+        raise InvalidName(f"a {what} name must be a str, not {type(name).__name__}")
+    pattern = _TOPIC_NAME if what in ("topic", "channel") else _NAME
     if len(name) > 249 or not pattern.fullmatch(name):
         name = hide_passwords(name[:4096])
         short_name = name if len(name) <= 60 else name[:57] + "..."
         raise InvalidName(
-            f"invalid {kind} name {short_name!r}: use 1 to 249 of A-Z a-z 0-9 . _ : - and begin with a letter or digit"
+            f"invalid {what} name {short_name!r}: use 1 to 249 of A-Z a-z 0-9 . _ : - and begin with a letter or digit"
         )
     return name
 

@@ -66,9 +66,9 @@ def meant(typed_name: str, names: Iterable[str]) -> list[str]:
     return names_by_word[similar_words[0]] if similar_words else []
 
 
-def did_you_mean(typed_name: str, names: Iterable[str], quote: str = "") -> str:
+def did_you_mean(given: str, names: Iterable[str], quote: str = "") -> str:
     """Return `did you mean topic?`, or an empty string if nothing is close."""
-    matches = meant(typed_name, names)
+    matches = meant(given, names)
     return f"did you mean {either([f'{quote}{name}{quote}' for name in matches])}?" if matches else ""
 
 

@@ -111,6 +111,7 @@ def test_a_retried_task_gets_the_same_rows(store):
     assert rows(reader, planned) == before
     assert {row["id"]: row["name"] for row in before} == {n: "second" if n < 3 else "first" for n in range(6)}
     topic.empty()
+    maintain(store)  # deletes the files, which a planned read may use until then
     with pytest.raises(jjq.DataLoss):
         rows(reader, planned)
 
